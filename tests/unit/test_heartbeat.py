@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import socket
 import subprocess
@@ -86,6 +87,35 @@ def test_a_late_watchdog_tells_who_was_lost_first() -> None:
         ends[1][1].close()
         message, lost, _ = dog.wait()
         assert (message, lost.ranks) == (b"", [2])
+
+
+@pytest.mark.parametrize(
+    ("ended_by", "lost"),
+    [
+        pytest.param({1: signal.SIGKILL}, 1, id="rank 0 tells an error that comes of it"),
+        pytest.param({1: signal.SIGKILL, 0: signal.SIGTERM}, 1, id="rank 0 dies of it"),
+        pytest.param({0: signal.SIGKILL, 1: signal.SIGKILL}, 0, id="the launcher has begun to clean up"),
+        pytest.param({0: signal.SIGTERM, 1: signal.SIGKILL, 2: signal.SIGKILL}, 0, id="it has cleaned up"),
+    ],
+)
+def test_a_killed_rank_is_known_before_its_connection_closes(ended_by, lost) -> None:
+    """Rank 0 is heard of first."""
+    with ExitStack() as stack:
+        ends = [tuple(map(stack.enter_context, socket.socketpair())) for _ in range(3)]
+        sleeps = [*PYTHON, "-c", "import signal; signal.pause()"]
+        ranks = [stack.enter_context(subprocess.Popen(sleeps)) for _ in ends]
+        for process in ranks:
+            stack.callback(process.kill)
+        dog = Watchdog({ends[rank][0]: Watched("here", [rank], ranks[rank].pid) for rank in range(3)}, 20, [])
+        for rank, number in ended_by.items():
+            ranks[rank].send_signal(number)
+            os.waitid(os.P_PID, ranks[rank].pid, os.WEXITED | os.WNOWAIT)
+        if 0 in ended_by:
+            ends[0][1].close()
+        else:
+            ends[0][1].send(OVER)
+        message, named, _ = dog.wait()
+        assert (message, named.ranks) == (b"", [lost])
 
 
 def test_a_process_that_has_got_the_id_of_an_ended_one_is_left_alone() -> None:

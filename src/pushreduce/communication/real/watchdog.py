@@ -29,6 +29,7 @@ _SECONDS_TO_END = 3
 """Of a launcher whose ranks have gone."""
 _SECONDS_TO_FORWARD = 0.5
 """Launchers drop what they have not yet read when the first ranks are gone."""
+_KILLED = "killed, or crashed: dmesg there tells whether memory ran out"
 
 
 @dataclass(frozen=True)
@@ -84,16 +85,31 @@ class Watchdog:
         # them. epoll tells first what happened first.
         key, _ = self._selector.select()[0]
         assert isinstance(key.fileobj, socket.socket)
+        if killed := self._killed_before(key.fileobj):
+            return b"", self._watched.pop(killed), _KILLED
         message, why = self._hear(key.fileobj)
         return message, self._watched.pop(key.fileobj), why
 
+    def _killed_before(self, first: socket.socket) -> socket.socket | None:
+        """The connection of a killed rank for want of which the rank of `first` has failed, if there is one.
+
+        A killed process gives its memory back before it closes its connections. On a busy machine a rank that reads
+        from that memory fails, and is heard of, in between.
+        """
+        statuses = {
+            connection: _wait_status(each.pid) for connection, each in self._watched.items() if each.pid
+        }
+        killed = [connection for connection, status in statuses.items() if status == signal.SIGKILL]
+        has_failed = statuses.get(first) not in (None, signal.SIGKILL)
+        # A launcher that cleans up after a crash kills, too, but leaves nobody alive.
+        return killed[0] if has_failed and len(killed) == 1 and 0 in statuses.values() else None
+
     def _hear(self, connection: socket.socket) -> tuple[bytes, str]:
         """What is said over it; or nothing, and why nothing will be."""
-        why = "killed, or crashed: dmesg there tells whether memory ran out"
         try:
-            return connection.recv(1), why
+            return connection.recv(1), _KILLED
         except ConnectionError:
-            return b"", why
+            return b"", _KILLED
         except OSError:  # a time-out, or no route to it
             silence = f"no sign of life at {socket.gethostname()} for {self._silence_seconds:g} s"
             return b"", f"{silence}: see whether both hosts are up, and the network between them"
@@ -118,9 +134,19 @@ class Watchdog:
 
 def _started(pid: int) -> str:
     """When this process started, in ticks since the system did; "": there is none."""
+    return _stat(pid, 22)
+
+
+def _wait_status(pid: int) -> int | None:
+    """What `wait` will tell of this process, from the moment that it begins to end; 0 before; None: there is none."""
+    return int(status) if (status := _stat(pid, 52)) else None
+
+
+def _stat(pid: int, field: int) -> str:
+    """By its number in proc_pid_stat(5), from 3 on; "": there is no such process."""
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
-            return file.read().rpartition(")")[2].split()[19]
+            return file.read().rpartition(")")[2].split()[field - 3]
     except OSError:
         return ""
 
