@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 from conftest import RATE_BITS_PER_SECOND
@@ -58,3 +59,19 @@ def bits_per_second(cluster, pairs) -> float:
 )
 def test_a_host_neither_sends_nor_receives_faster_than_its_link(cluster, pairs):
     assert bits_per_second(cluster, pairs) <= TOLERANCE * RATE_BITS_PER_SECOND
+
+
+def test_a_fair_link_has_a_queue_for_each_host_and_none_for_acknowledgements(own):
+    own.up("--hosts", "3", "--rate", "1gbit", "--fair-links")
+    assert own.call("change", "--rate", "200mbit").returncode == 0
+    assert bits_per_second(own, [(0, 1), (0, 2)]) <= TOLERANCE * 200e6
+
+    def bytes_by_queue(host: int) -> list[int]:
+        shown = own.output("tc", "-s", "class", "show", "dev", "eth0", "parent", "2:", host=host)
+        return [int(number) for number in re.findall(r"Sent ([1-9]\d*) bytes", shown)]
+
+    assert bytes_by_queue(0) == pytest.approx([NUM_BYTES] * 2, rel=0.2)  # with headers
+    first = re.search(r"direct_packets_stat (\d+)", own.output("tc", "qdisc", "show", "dev", "eth0", host=1))
+    assert int(first[1]) > NUM_BYTES / 2**17  # one for two segments of the largest size, at least
+    refused = own.call("change", "--rate", "unlimited")
+    assert (refused.returncode, refused.stderr.count("\n")) == (2, 1)

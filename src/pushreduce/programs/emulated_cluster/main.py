@@ -96,6 +96,11 @@ def parse(words: list[str]) -> argparse.Namespace:
         help="time, so that many hosts stay true (default: 1)",
     )
     up_parser.add_argument(
+        "--fair-links",
+        action="store_true",
+        help="shared evenly, with small buffers (default: one deep queue)",
+    )
+    up_parser.add_argument(
         "--ssh", choices=["auto", "sshd", "stand-in"], default="auto", help="(default: sshd where installed)"
     )
     up_parser.set_defaults(action=up)
@@ -154,6 +159,7 @@ def up(arguments: argparse.Namespace) -> int:
             arguments.ranks_per_host,
             slow_hosts,
             arguments.stretch,
+            arguments.fair_links,
         )
         if namespaces.remove(arguments.name):
             print(f"removed what was left of an earlier cluster {arguments.name}", file=sys.stderr)
@@ -243,6 +249,8 @@ def describe(cluster: Cluster) -> str:
         lines.append(f"  losing packets: {', '.join(lossy)}")
     if slow := [f"{cluster.hosts[number]} {factor:g} times" for number, factor in cluster.slow_hosts]:
         lines.append(f"  slower in emulated steps: {', '.join(slow)}")
+    if cluster.has_fair_links:
+        lines.append("  links are shared evenly, and buffers are small")
     if cluster.time_stretch != 1:
         lines.append(f"  time is stretched by {cluster.time_stretch:g}: links have that part of their rate")
     lines += [

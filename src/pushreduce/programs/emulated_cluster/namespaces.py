@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from pushreduce.programs.emulated_cluster import plan
+from pushreduce.programs.emulated_cluster import fair_links, plan
 from pushreduce.programs.emulated_cluster.plan import Cluster, UserError
 
 GRACE_SECONDS = 3.0
@@ -60,6 +60,9 @@ def build(cluster: Cluster, start_ssh: Callable[[Cluster], None]) -> None:
         _write_attributes(cluster)
         for command in plan.build_commands(cluster):
             call(command)
+        if cluster.has_fair_links:
+            for command in fair_links.commands(cluster):
+                call(command)
         _start_holders(cluster)
         start_ssh(cluster)
         (cluster.directory / "ready").touch()

@@ -65,6 +65,8 @@ class Cluster:
     """Numbers of hosts that compute more slowly than the others, ascending, each with its factor."""
     time_stretch: float = 1.0
     """All that can be slowed down takes so many times as long: the links, and what is computed by the clock."""
+    has_fair_links: bool = False
+    """See `fair_links.py`."""
 
     def __post_init__(self) -> None:
         check_name(self.name)
@@ -87,6 +89,8 @@ class Cluster:
         """Refuses what is no rate, or none that this cluster's links can have."""
         if rate != "unlimited":
             bits_per_second(rate)
+        elif self.has_fair_links:
+            raise UserError("--rate unlimited has nothing to share: give a rate, or leave --fair-links out")
         elif self.time_stretch != 1:
             raise UserError("--rate unlimited cannot be stretched: give a rate, or leave --stretch out")
 
@@ -105,9 +109,14 @@ class Cluster:
         """Their names, which are also those of the switch's ports: at most 15 characters."""
         return [f"node{index}" for index in range(self.num_hosts)]
 
+    @property
+    def subnet(self) -> ipaddress.IPv4Network:
+        """That all hosts are in."""
+        return ipaddress.IPv4Network(f"10.78.{self.network}.0/24")
+
     def address(self, host: str) -> str:
         """IPv4 address of a host."""
-        return str(ipaddress.IPv4Address("10.78.0.1") + 256 * self.network + self.hosts.index(host))
+        return str(self.subnet[1 + self.hosts.index(host)])
 
     def namespace(self, host: str) -> str:
         """Name of the network namespace of a host."""
@@ -199,15 +208,18 @@ def parse_slow_hosts(words: Sequence[str]) -> tuple[tuple[int, float], ...]:
     return tuple(sorted(factors.items()))
 
 
-def shaping_command(namespace: str, device: str, rate: str, time_stretch: float = 1.0) -> list[str]:
+def shaping_command(
+    namespace: str, device: str, rate: str, time_stretch: float = 1.0, *, is_fair: bool = False
+) -> list[str]:
     """Shapes what `device` of a network namespace sends out. Repeated with another rate, it keeps what is queued.
 
     Args:
         rate: as it would be if time were not stretched.
+        is_fair: an eighth as much passes at once after a pause.
     """
     bits = bits_per_second(rate)
-    burst = max(_MIN_BURST_BYTES, round(bits / 8 * _BURST_SECONDS))
-    shaping = ["tbf", "rate", f"{round(bits / time_stretch)}bit", "burst", f"{burst}b"]
+    burst = max(_MIN_BURST_BYTES, round(bits / 8 * _BURST_SECONDS)) // (8 if is_fair else 1)
+    shaping = ["handle", "1:", "tbf", "rate", f"{round(bits / time_stretch)}bit", "burst", f"{burst}b"]
     queue = ["latency", f"{_QUEUE_SECONDS * time_stretch * 1e3:g}ms"]
     return ["tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", *shaping, *queue]
 
@@ -220,7 +232,9 @@ def rate_commands(cluster: Cluster, host: str, rate: str, shaped: bool) -> list[
     """
     ends = ((cluster.namespace(host), INTERFACE), (cluster.switch, host))
     if rate != "unlimited":
-        return [shaping_command(*end, rate, cluster.time_stretch) for end in ends]
+        return [
+            shaping_command(*end, rate, cluster.time_stretch, is_fair=cluster.has_fair_links) for end in ends
+        ]
     return [
         ["tc", "-n", namespace, "qdisc", "del", "dev", device, "root"] for namespace, device in ends if shaped
     ]
