@@ -125,9 +125,7 @@ def measure_rounds(piece: Piece, first: int, name: str, blocks: Path) -> None:
     with cluster(name, piece) as hostfile, tempfile.TemporaryDirectory() as directory:
         plan = Path(directory) / "piece.json"
         plan.write_text(json.dumps(asdict(piece)))
-        command = [str(EMULATED_CLUSTER), "run", "--name", name, "--", sys.executable]
-        command += [str(ROOT / "scripts" / "launch"), "--hostfile", str(hostfile), sys.executable]
-        command += [str(FOLDER / "ranks.py"), str(plan), str(first)]
+        command = on_all_hosts(name, hostfile, [str(FOLDER / "ranks.py"), str(plan), str(first)])
         shared: dict[str, Any] = {"num_hosts": piece.num_hosts, "stretch": piece.stretch}
         shared |= {"rate_mbit": rate_mbit(piece)} | ({"network": piece.network} if piece.network else {})
         with blocks.open("a") as file:
@@ -139,6 +137,12 @@ def measure_rounds(piece: Piece, first: int, name: str, blocks: Path) -> None:
                 print(f"  {block['system']}", file=sys.stderr, flush=True)
 
 
+def on_all_hosts(name: str, hostfile: Path, program: Sequence[str]) -> list[str]:
+    """The command that runs a Python program, with its arguments, on the ranks of a cluster."""
+    launch = [sys.executable, str(ROOT / "scripts" / "launch"), "--hostfile", str(hostfile)]
+    return [str(EMULATED_CLUSTER), "run", "--name", name, "--", *launch, sys.executable, *program]
+
+
 def rate_mbit(piece: Piece) -> float:
     """Of its links, each way, before time is stretched."""
     return RATE_MBIT * piece.speed_up
@@ -148,7 +152,7 @@ def rate_mbit(piece: Piece) -> float:
 def cluster(name: str, piece: Piece) -> Iterator[Path]:
     """A cluster that stands; its hostfile."""
     words = ["--name", name, "--hosts", str(piece.num_hosts), "--rate", f"{rate_mbit(piece):g}mbit"]
-    words += ["--stretch", f"{piece.stretch:g}"]
+    words += ["--stretch", f"{piece.stretch:g}", *(["--fair-links"] if piece.has_fair_links else [])]
     try:
         done = subprocess.run(
             [str(EMULATED_CLUSTER), "up", *words], capture_output=True, text=True, env=environment()

@@ -41,9 +41,10 @@ MORE_OF_OURS = (
     "Parameter server, 4 ranks",
 )
 """Named as `scripts/plan` names them, if it does. SlowMo sends what DiLoCo does."""
-BFLOAT16 = "DDP, bfloat16"
+BFLOAT16, FLOAT16 = "DDP, bfloat16", "DDP, float16"
+TORCH_POWER_SGD = {f"DDP, PowerSGD({rank})": rank for rank in (1, 2, 3, 4)}
 TORCH_LOCAL_SGD = "PyTorch's local SGD(8)"
-FOR_SLOW_NETWORKS = (BFLOAT16, "DDP, PowerSGD(1)", "DDP, PowerSGD(4)", TORCH_LOCAL_SGD)
+FOR_SLOW_NETWORKS = (BFLOAT16, FLOAT16, *TORCH_POWER_SGD, TORCH_LOCAL_SGD)
 """What PyTorch itself has against them."""
 DILOCO = "torchft's DiLoCo(8)"
 """Of a package that the environment does not have by itself."""
@@ -91,6 +92,8 @@ class Piece:
     compute_seconds: float = COMPUTE_SECONDS
     network: str | None = None
     """The one on which ResNet-50 would take as much of its computation's time to send; None: sizes are compared."""
+    has_fair_links: bool = False
+    """As `scripts/emulated_cluster up --fair-links` makes them."""
 
     def lead_in_of(self, system: str) -> int:
         """Longer where averages have a period: a block ends with one."""

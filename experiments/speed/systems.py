@@ -17,7 +17,7 @@ import pieces
 import torch
 from torch import nn
 from torch.distributed import TCPStore
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook, fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import (
     PostLocalSGDState,
     post_localSGD_hook,
@@ -207,8 +207,8 @@ SYSTEMS: dict[str, Callable[[Communicator, EmulationSettings], Worker]] = {
     "DDP": DDP,
     pieces.ONE_BUCKET: partial(DDP, bucket_mb=None),
     pieces.BFLOAT16: partial(DDP, hook=(None, bf16_compress_hook)),
-    "DDP, PowerSGD(1)": _power_sgd(1),
-    "DDP, PowerSGD(4)": _power_sgd(4),
+    pieces.FLOAT16: partial(DDP, hook=(None, fp16_compress_hook)),
+    **{name: _power_sgd(rank) for name, rank in pieces.TORCH_POWER_SGD.items()},
     pieces.TORCH_LOCAL_SGD: partial(TorchLocalSGD, period=8),
     pieces.DILOCO: partial(TorchftDiLoCo, period=8),
 }

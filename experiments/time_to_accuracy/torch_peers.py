@@ -25,7 +25,7 @@ from pathlib import Path
 import torch
 from accuracy_times import ACCURACY
 from torch import distributed, nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook, fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import (
     PostLocalSGDState,
     post_localSGD_hook,
@@ -63,6 +63,11 @@ def bfloat16(net: DistributedDataParallel, optimizer: Optimizer) -> Optimizer:
     return optimizer
 
 
+def float16(net: DistributedDataParallel, optimizer: Optimizer) -> Optimizer:
+    net.register_comm_hook(None, fp16_compress_hook)
+    return optimizer
+
+
 def power_sgd(rank: int) -> Callable[[DistributedDataParallel, Optimizer], Optimizer]:
     def prepare(net: DistributedDataParallel, optimizer: Optimizer) -> Optimizer:
         state = PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=2)
@@ -81,8 +86,8 @@ def local_sgd(net: DistributedDataParallel, optimizer: Optimizer) -> Optimizer:
 PEERS = {  # by the names that experiments/speed has
     "DDP": plain,
     "DDP, bfloat16": bfloat16,
-    "DDP, PowerSGD(1)": power_sgd(1),
-    "DDP, PowerSGD(4)": power_sgd(4),
+    "DDP, float16": float16,
+    **{f"DDP, PowerSGD({rank})": power_sgd(rank) for rank in (1, 2, 3, 4)},
     "PyTorch's local SGD(8)": local_sgd,
 }
 
