@@ -53,10 +53,10 @@ def assert_whole(run_dir: Path, num_ranks: int) -> None:
     [
         (1, "allreduce", signal.SIGINT, [0]),
         (2, "lasgd", signal.SIGINT, [0, 1]),
-        (2, "allreduce", signal.SIGTERM, [1]),
+        (2, "allreduce", signal.SIGUSR1, [1]),
         (2, "sgp --tau 1", signal.SIGTERM, [1]),
     ],
-    ids=["interrupted-alone", "interrupted", "one-terminated", "sgp-one-terminated"],
+    ids=["interrupted-alone", "interrupted", "one-pre-empted", "sgp-one-terminated"],
 )
 def test_a_signal_saves_a_checkpoint_and_says_how_to_go_on(num_ranks, algorithm, number, ranks, tmp_path):
     run_dir = tmp_path / "run"

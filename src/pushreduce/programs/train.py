@@ -157,7 +157,10 @@ def run_rank(
             **facts(),
         ),
     )
-    return 0 if ended else 128 + (stop_signal() or signal.SIGTERM)
+    if ended:
+        return 0
+    # The same on all ranks, whichever got the signal: launchers make one code of theirs, each in its own way.
+    return 128 + next(filter(None, communicator.allgather(stop_signal())), signal.SIGTERM)
 
 
 def loader_workers(communicator: Communicator) -> int:
