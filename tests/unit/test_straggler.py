@@ -21,8 +21,8 @@ def pace(step_seconds: float, share_blocked: float = 0.0, num_steps: int = 100) 
 
 def test_the_slowest_is_named_with_what_the_others_wait() -> None:
     warning = describe_straggler([pace(0.1, 0.75), pace(0.1, 0.75), pace(0.4), pace(0.2, 0.5)])
-    assert "rank 2 on node works 400 ms" in warning
-    assert "others 100 ms; they wait for 67 % " in warning
+    assert "rank 2 on node works 400.0 ms" in warning
+    assert "others 100.0 ms; they wait for 67 % " in warning
 
 
 @pytest.mark.parametrize(
@@ -64,5 +64,5 @@ def test_a_run_warns_once_and_only_the_bound_ones_wait(algorithm, waits, tmp_pat
         SimulatedCluster(4).run(lambda communicator: build(settings, communicator, tmp_path).run())
     (warning,) = [each for each in caplog.messages if "works" in each]
     assert "rank 2 on" in warning
-    assert "works 2e+03 ms on a step, the others 1e+03 ms" in warning
+    assert "works 2000.0 ms on a step, the others 1000.0 ms" in warning
     assert f"they wait for {waits}" in warning

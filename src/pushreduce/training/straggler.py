@@ -85,6 +85,6 @@ def describe_straggler(paces: Sequence[Pace]) -> str:
     blocked = sum(pace.blocked_seconds for pace in others)
     share = blocked / (blocked + sum(pace.own_seconds for pace in others) or 1.0)
     return (
-        f"warning: rank {rank} on {slow.host} works {1e3 * seconds[rank]:.3g} ms on a step, the others "
-        f"{1e3 * usual:.3g} ms; they wait for {100 * share:.0f} % of their time: see what else runs on that host"
+        f"warning: rank {rank} on {slow.host} works {1e3 * seconds[rank]:.1f} ms on a step, the others "
+        f"{1e3 * usual:.1f} ms; they wait for {100 * share:.0f} % of their time: see what else runs on that host"
     )
