@@ -37,15 +37,20 @@ def present(cluster: Cluster) -> dict[str, Link]:
     queues = json.loads(namespaces.call(["tc", "-j", "-n", cluster.switch, "qdisc", "show"]))
     bytes_per_second = {queue["dev"]: queue["options"]["rate"] for queue in queues if queue["kind"] == "tbf"}
     lossy = {queue["dev"] for queue in queues if queue["kind"] == "clsact"}
-    ports = json.loads(namespaces.call(["ip", "-j", "-n", cluster.switch, "link", "show"]))
-    joined = {port["ifname"] for port in ports if port.get("master") == plan.BRIDGE}
+    cut = cut_off(cluster)
     links = {}
     for host in cluster.hosts:
         rate = "unlimited"
         if host in bytes_per_second:
             rate = plan.rate_of(8 * bytes_per_second[host] * cluster.time_stretch)
-        links[host] = Link(rate, host not in joined, host in lossy)
+        links[host] = Link(rate, host in cut, host in lossy)
     return links
+
+
+def cut_off(cluster: Cluster) -> set[str]:
+    """The hosts that have an outage."""
+    ports = json.loads(namespaces.call(["ip", "-j", "-n", cluster.switch, "link", "show"]))
+    return set(cluster.hosts) - {port["ifname"] for port in ports if port.get("master") == plan.BRIDGE}
 
 
 def change_rate(name: str, numbers: Sequence[int] | None, rate: str) -> Cluster:

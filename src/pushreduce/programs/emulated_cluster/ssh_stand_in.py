@@ -4,7 +4,8 @@
 
 As ssh does, it gives the words of the command, joined by blanks, to the user's shell in the home directory. Unlike
 ssh it brings the whole environment along (the sshd of an emulated cluster does, too), and nothing goes over the
-emulated network. Options are accepted and, but for `-n` and `-G`, without effect.
+emulated network; but a host that is cut off is not reached. Options are accepted and, but for `-n` and `-G`, without
+effect.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ def parse(words: list[str]) -> Request:
 
 def main() -> None:
     """Becomes the command in the other host; exit code 255 where that cannot be, as ssh's."""
-    from pushreduce.programs.emulated_cluster import namespaces, plan
+    from pushreduce.programs.emulated_cluster import links, namespaces, plan
     from pushreduce.programs.emulated_cluster.plan import Cluster
 
     try:
@@ -79,6 +80,8 @@ def main() -> None:
         if host not in cluster.hosts:
             raise ValueError(f"{host} is no host of cluster {cluster.name}")
         pid = namespaces.holder_pid(cluster, host)
+        if host in links.cut_off(cluster):
+            raise ValueError(f"connect to host {host}: No route to host")
     except (OSError, ValueError) as error:
         print(f"ssh: {error}", file=sys.stderr)
         sys.exit(255)

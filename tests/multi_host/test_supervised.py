@@ -1,0 +1,57 @@
+"""A run under scripts/supervise on hosts that go and come back."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import psutil
+from emulated import ROOT, TRAIN, processes_in, wait_until
+
+from pushreduce.programs.supervise import checkpoints
+from pushreduce.training.metrics import read_records
+
+TRAINING = "--model mlp --emulated-step-seconds 0.02 --epochs 1e6 --checkpoint-every-epochs 1 --run-dir run"
+
+
+def num_saved_ranks(run_dir: Path) -> int:
+    """In the newest checkpoint."""
+    return sum(len([*run_dir.glob(f"checkpoints/{name}/rank*.pt")]) for name in checkpoints(run_dir)[-1:])
+
+
+def kill_rank(cluster, host: int) -> None:
+    for pid in processes_in({cluster.namespaces()[host].stat().st_ino}):
+        if (process := psutil.Process(pid)).cmdline()[1:2] == [str(TRAIN)]:
+            process.kill()
+            return
+    raise AssertionError(f"host {host} has no rank")
+
+
+def test_a_lost_host_is_left_out_and_used_again_when_it_is_back(own, tmp_path):
+    own.up("--hosts", "2")
+    run_dir = tmp_path / "run"
+    command = f"{ROOT}/scripts/supervise -- horovodrun -np 2 -H node0:1,node1:1 python {TRAIN} {TRAINING}"
+    logged = f"exec python {command} > log 2>&1"
+    job = own.start("run", "--", "sh", "-c", logged, cwd=tmp_path)
+
+    def wait_for_checkpoint_of(num_ranks: int) -> None:
+        wait_until(lambda: job.poll() is not None or num_saved_ranks(run_dir) == num_ranks, 240)
+        assert job.poll() is None, (tmp_path / "log").read_text()
+
+    wait_for_checkpoint_of(2)
+    outage = own.start("change", "--outage-seconds", "1000", "--host", "1")
+    wait_for_checkpoint_of(1)
+    outage.terminate()
+    own.finish(outage)
+    kill_rank(own, host=0)
+    wait_for_checkpoint_of(2)
+    job.terminate()
+    code, said = own.finish(job).returncode, (tmp_path / "log").read_text()
+
+    assert code in (128 + signal.SIGTERM, 128 + signal.SIGUSR1), said
+    assert "rank 1 on node1 is gone" in said
+    assert said.count("left out: host node1") == 1
+    assert said.index("ranks: 1 instead of 2, from the consensus") < said.index("ranks: 2 instead of 1")
+    records = read_records(run_dir / "metrics.rank0.jsonl")
+    steps = [record["step"] for record in records if record["kind"] == "step"]
+    assert steps == list(range(1, len(steps) + 1))
