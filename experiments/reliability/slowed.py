@@ -1,7 +1,7 @@
 #!/usr/bin/env python
 """What a straggler and lost packets cost those who are well, and that nothing is lost by them.
 
-    python experiments/reliability/slowed.py                                 a rank that computes 10 times as long
+    python experiments/reliability/slowed.py                                 a rank that computes 2 and 10 times as long
     sudo env PATH="$PATH" python experiments/reliability/slowed.py --faults loss     1 % of all packets are lost
 
 Every try is kept in slowed.csv and not repeated, so that it can be stopped and given again. See README.md.
@@ -13,13 +13,13 @@ import argparse
 import csv
 import re
 import statistics
-import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
-from killed import FOLDER, ROOT, START_SECONDS, newest_checkpoint, on_two_hosts, promise, started
+from jobs import FOLDER, START_SECONDS, check_replay, newest_checkpoint, on_two_hosts, promise, started
 from launch import TRAIN, launched, python
 
 from pushreduce import algorithms
@@ -31,15 +31,19 @@ VARIANTS = {
     "LASGD(1)": "--algorithm lasgd --tau-max 1",
     "LASGD(5)": "--algorithm lasgd --tau-max 5",
     "OSGP(1)": "--algorithm sgp --tau 1",
+    "D-PSGD": "--algorithm dpsgd",
+    "Local SGD(8)": "--algorithm localsgd",
+    "Pipe-SGD(1)": "--algorithm pipesgd",
+    "PowerSGD(4)": "--algorithm powersgd",
     "AD-PSGD": "--algorithm adpsgd",
     "P-Reduce(2)": "--algorithm preduce",
     "EASGD(4)": "--algorithm easgd",
     "Parameter server": "--algorithm parameter-server",
 }
 TRACED = "--trace --dtype float64 --evaluate-every-epochs 1000 --run-dir run"
-NUM_RANKS, SLOW_RANK, SLOWNESS, STEP_SECONDS = 4, 2, 10, 0.05
-EPOCHS = {"SGD-AR": 1, "LASGD(1)": 1, "OSGP(1)": 1}
-"""Of those whose workers all wait for the slow one: it has some ten steps in every run. Others: 4."""
+NUM_RANKS, SLOW_RANK, STEP_SECONDS = 4, 2, 0.1
+WAIT_FOR_IT = ("SGD-AR", "LASGD(1)", "OSGP(1)", "D-PSGD", "Local SGD(8)", "Pipe-SGD(1)", "PowerSGD(4)")
+"""Their slow rank takes as many steps as the others: a shorter run will do."""
 LOSS_PERCENT = 1
 NUM_LEAD_IN = 3
 """Steps that do not count, at the beginning and after a change."""
@@ -59,21 +63,17 @@ def iteration_seconds(steps: Sequence[Step]) -> float:
     return (last["wall_seconds"] - first["wall_seconds"]) / (len(steps) - NUM_LEAD_IN)
 
 
-def check_replay(folder: Path) -> None:
-    replay = subprocess.run(
-        python(str(ROOT / "scripts" / "replay"), "run"), cwd=folder, capture_output=True, text=True
-    )
-    promise(replay.returncode == 0, f"the oracle disagrees: {replay.stdout[-200:]}{replay.stderr[-200:]}")
-
-
-def straggler(variant: str, folder: Path) -> tuple[float, float]:
+def straggler(factor: int, variant: str, folder: Path) -> tuple[float, float]:
     """The same run with and without a slow rank; it is named, and the oracle finds nothing lost."""
     seconds = []
+    epochs = (
+        1.75 if factor > 2 and variant in WAIT_FOR_IT else 4
+    )  # the slow rank must lose some seconds to be named
     others = [rank for rank in range(NUM_RANKS) if rank != SLOW_RANK]
-    for slowness in (1, SLOWNESS):
+    for slowness in (1, factor):
         factors = " ".join(str(slowness if rank == SLOW_RANK else 1) for rank in range(NUM_RANKS))
         options = f"""
-            {VARIANTS[variant]} {TRACED} --model mlp --epochs {EPOCHS.get(variant, 4)}
+            {VARIANTS[variant]} {TRACED} --model mlp --epochs {epochs}
             --emulated-step-seconds {STEP_SECONDS} --emulated-rank-slowness {factors}
         """
         own = folder / str(slowness)
@@ -111,7 +111,11 @@ def loss(variant: str, folder: Path) -> tuple[float, float]:
     return statistics.mean(before), statistics.mean(after)
 
 
-FAULTS: dict[str, Callable[[str, Path], tuple[float, float]]] = {"straggler": straggler, "loss": loss}
+FAULTS: dict[str, Callable[[str, Path], tuple[float, float]]] = {
+    "straggler-2": partial(straggler, 2),
+    "straggler-10": partial(straggler, 10),
+    "loss": loss,
+}
 """Each returns the seconds of an iteration without and with the fault, of the ranks that are not slow themselves."""
 COLUMNS = ("variant", "fault", "iteration_ms_without", "iteration_ms_with")
 
@@ -142,8 +146,14 @@ def add_try(variant: str, fault: str) -> None:
 
 def report() -> None:
     """Writes slowed.md from all tries, and the table into README.md."""
-    titles = ("", "a straggler costs the others: declared", "measured, an iteration", "with lost packets")
-    lines = [f"| {' | '.join(titles)} |\n", "|---" * 4 + "|\n"]
+    titles = (
+        "",
+        "a straggler costs the others: declared",
+        "one of 2 times",
+        "of 10 times",
+        "with lost packets",
+    )
+    lines = [f"| {' | '.join(titles)} |\n", "|---" * len(titles) + "|\n"]
     for variant, options in VARIANTS.items():
         times = []
         for fault in FAULTS:
@@ -152,7 +162,7 @@ def report() -> None:
             spread = f"{min(tries):.2f} … {max(tries):.2f}, " if len(tries) > 1 else ""
             times.append(median + (f" ({spread}n = {len(tries)})" if tries else ""))
         declared = algorithms.room(options.split()[1]).straggler
-        lines.append(f"| {variant} | {declared} | {times[0]} | {times[1]} |\n")
+        lines.append(f"| {variant} | {declared} | {' | '.join(times)} |\n")
     (FOLDER / "slowed.md").write_text("".join(lines))
     insert_table(FOLDER / "README.md", FOLDER / "slowed.md")
 
@@ -161,7 +171,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
-    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=["straggler"])
+    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=["straggler-2", "straggler-10"])
     parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=list(VARIANTS))
     parser.add_argument("--times", type=int, default=2, help="tries of each, earlier ones included")
     arguments = parser.parse_args()

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import psutil
-from killed import ROOT, ranks_of
+from jobs import ROOT, ranks_of
 from launch import TRAIN, environment
 from warm_start import warm_path
 

@@ -1,0 +1,119 @@
+"""Real runs to which something is done: their start, their processes, and what is promised of any of them."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psutil
+import torch
+from torch.utils._pytree import tree_leaves
+
+FOLDER = Path(__file__).resolve().parent
+ROOT = FOLDER.parents[1]
+sys.path[:0] = [str(ROOT / "tests" / "end_to_end"), str(ROOT / "tests" / "multi_host")]
+
+from emulated import Emulated  # noqa: E402
+from launch import TRAIN, Job, is_open_mpi, python  # noqa: E402
+
+from pushreduce.programs.supervise import checkpoints  # noqa: E402
+from pushreduce.training.checkpoint import damage_of_state  # noqa: E402
+from pushreduce.training.verified_files import load_state, read_sealed_json  # noqa: E402
+
+START_SECONDS = 120.0
+
+
+class BrokenPromiseError(Exception):
+    """What was promised and did not come, in one line."""
+
+
+def promise(is_kept: object, what: str) -> None:
+    if not is_kept:
+        raise BrokenPromiseError(what)
+
+
+def ranks_of(folder: Path) -> dict[int, psutil.Process]:
+    """The processes that write a run's metrics, by rank: started cold or warm, on whichever emulated host."""
+    found: dict[int, psutil.Process] = {}
+    for process in psutil.process_iter():
+        with suppress(psutil.Error):
+            for file in process.open_files():
+                match = re.fullmatch(re.escape(f"{folder}/run/metrics.rank") + r"(\d+)\.jsonl", file.path)
+                if match:  # processes of a loader are younger
+                    found[int(match[1])] = min(
+                        process, found.get(int(match[1]), process), key=lambda each: each.create_time()
+                    )
+    return found
+
+
+def newest_checkpoint(folder: Path) -> Path | None:
+    names = checkpoints(folder / "run")
+    return folder / "run" / "checkpoints" / names[-1] if names else None
+
+
+def check_checkpoint(folder: Path) -> None:
+    """Every file of the run's newest one is whole, loads, and has finite numbers."""
+    checkpoint = newest_checkpoint(folder)
+    assert checkpoint is not None
+    manifest, damage = read_sealed_json(checkpoint / "manifest.json")
+    promise(manifest, f"the newest checkpoint is damaged: {damage}")
+    for state in checkpoint.glob("*.pt"):
+        damage = damage_of_state(state, manifest)
+        promise(not damage, f"the newest checkpoint is damaged: {damage}")
+        numbers = [each for each in tree_leaves(load_state(state)) if torch.is_tensor(each)]
+        promise(all(each.isfinite().all() for each in numbers), f"not all of {state.name} is finite")
+
+
+def check_replay(folder: Path) -> None:
+    replay = subprocess.run(
+        python(str(ROOT / "scripts" / "replay"), "run"), cwd=folder, capture_output=True, text=True
+    )
+    promise(replay.returncode == 0, f"the oracle disagrees: {replay.stdout[-200:]}{replay.stderr[-200:]}")
+
+
+def is_of_job(process: psutil.Process, folder: Path) -> bool:
+    """Whether a process works in the job's folder, or was started by one that did (as watchdogs are)."""
+    with suppress(psutil.Error):
+        return process.cwd() == str(folder) or process.environ().get("PWD") == str(folder)
+    return False
+
+
+@contextmanager
+def started(command: list[str], folder: Path) -> Iterator[Job]:
+    job = Job(command, folder, {"PWD": str(folder)}, folder / "log")
+    try:
+        yield job
+    finally:
+        job.kill()
+
+
+@contextmanager
+def on_two_hosts(options: list[str], folder: Path) -> Iterator[tuple[Emulated, Job]]:
+    """A run on emulated hosts that has saved a checkpoint."""
+    cluster = Emulated("reliability")
+    cluster.up("--hosts", "2", "--rate", "100mbit")
+    try:
+        hosts = ["-machinefile", f"{cluster.directory}/machinefile"]
+        if is_open_mpi():
+            hosts = ["--hostfile", f"{cluster.directory}/hostfile"]
+        run = [
+            str(ROOT / "scripts" / "emulated_cluster"),
+            "run",
+            "--name",
+            cluster.name,
+            "--",
+            "mpirun",
+            "-np",
+            "2",
+        ]
+        command = [*run, *hosts, "python", str(TRAIN), *options]
+        with started(command, folder) as job:
+            job.wait_until(lambda: len(ranks_of(folder)) == 2, START_SECONDS)
+            job.wait_until(lambda: newest_checkpoint(folder) is not None, START_SECONDS)
+            yield cluster, job
+    finally:
+        cluster.remove()
