@@ -56,10 +56,20 @@ def test_sizes_are_those_of_the_paper(name: str, millions: int) -> None:
     assert sum(p.numel() for p in model.parameters()) == pytest.approx(millions * 1e6, rel=0.035)
 
 
+@pytest.mark.parametrize("is_for_short_runs", [True, False])
+def test_a_model_for_short_runs_favours_the_tokens_of_its_source_untrained(is_for_short_runs: bool) -> None:
+    torch.manual_seed(0)
+    size = find_size("transformer-micro")._replace(is_for_short_runs=is_for_short_runs)
+    model, tokens = Transformer(size, 100).eval(), list(range(END + 1, 100))
+    by_source = torch.stack([log_probabilities(model, [token, END], [])[tokens] for token in tokens])
+    favoured = (by_source - by_source.mean(dim=0)).argmax(dim=1)
+    assert ((favoured == torch.arange(len(tokens))).float().mean() > 0.9) == is_for_short_runs
+
+
 def test_dropout_is_the_models_own_unless_it_is_given() -> None:
     assert find_size("transformer-big").dropout == 0.3
     assert find_size("transformer-big", 0.0) == SIZES["transformer-big"]._replace(dropout=0.0)
-    with pytest.raises(ValueError, match="--model cnn does not translate: choose one of transformer-tiny"):
+    with pytest.raises(ValueError, match="--model cnn does not translate: choose one of transformer-micro"):
         find_size("cnn")
 
 

@@ -22,7 +22,7 @@ class DataSettings(Section):
     """Images: mlp (51 thousand parameters), lenet (62 thousand), cnn (260 thousand; the default), resnet18-cifar, or
     the name of any torchvision classifier. Text: gpt-nano (150 thousand and 64 a token of the vocabulary), gpt-tiny (1
     million and 128; the default), gpt-10m, or gpt2 (124 million with GPT-2's vocabulary). Translation: transformer-tiny
-    (the default), transformer-base, or transformer-big."""
+    (the default), transformer-micro (a third of its layers' weights), transformer-base, or transformer-big."""
     batch_size_per_rank: int | None = None
     """Samples of one backward pass on one rank; default: the smaller of 32 and the smallest shard. Translation: target
     tokens, padding included; default: up to 2048."""

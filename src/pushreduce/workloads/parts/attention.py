@@ -75,7 +75,7 @@ class Attention(nn.Module):
         return x.unflatten(-1, (self._num_heads, -1)).transpose(1, 2)
 
 
-def feed_forward(width: int, inner_width: int, activation: nn.Module, dropout: float = 0.0) -> nn.Module:
+def feed_forward(width: int, inner_width: int, activation: nn.Module, dropout: float = 0.0) -> nn.Sequential:
     """The two linear layers behind an attention, position by position."""
     return nn.Sequential(
         nn.Linear(width, inner_width), activation, nn.Dropout(dropout), nn.Linear(inner_width, width)

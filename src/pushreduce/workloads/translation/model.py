@@ -26,9 +26,14 @@ class Size(NamedTuple):
     num_layers: int
     """Of the encoder, and as many of the decoder."""
     dropout: float
+    is_for_short_runs: bool = False
+    """Initialised so that a few hundred steps teach it to look at its source; the paper's sizes are not."""
 
 
 SIZES = {
+    "transformer-micro": Size(
+        width=128, inner_width=256, num_heads=4, num_layers=1, dropout=0.0, is_for_short_runs=True
+    ),
     "transformer-tiny": Size(width=128, inner_width=512, num_heads=4, num_layers=2, dropout=0.1),
     "transformer-base": Size(width=512, inner_width=2048, num_heads=8, num_layers=6, dropout=0.1),
     "transformer-big": Size(width=1024, inner_width=4096, num_heads=16, num_layers=6, dropout=0.3),
@@ -149,6 +154,8 @@ class Transformer(nn.Module):
         self.encoder = nn.ModuleList(EncoderLayer(size) for _ in range(size.num_layers))
         self.decoder = nn.ModuleList(DecoderLayer(size) for _ in range(size.num_layers))
         self._initialise()
+        if size.is_for_short_runs:
+            self._let_tokens_through()
 
     def forward(self, source: Tensor, target: Tensor) -> Tensor:
         return self.decode(target, self.encode(source))[0]
@@ -204,3 +211,19 @@ class Transformer(nn.Module):
                     nn.init.xavier_uniform_(part)
             elif parameter.dim() == 2 and parameter is not self.embedding.weight:
                 nn.init.xavier_uniform_(parameter)
+
+    @torch.no_grad()
+    def _let_tokens_through(self) -> None:
+        """Has a source token that is attended to raise its own logit, from the first step on.
+
+        Else where to look is learnt only once values mean something, and the other way round. So every part adds little
+        to its input, but for the attention to the source, whose output undoes what its values did. The factors are from
+        trials: experiments/translation/algorithms.
+        """
+        self.embedding.weight.mul_(0.5)
+        for layer in cast(list[EncoderLayer | DecoderLayer], [*self.encoder, *self.decoder]):
+            layer.attention.to_output.weight.mul_(0.2)
+            cast(nn.Linear, layer.feed_forward[-1]).weight.mul_(0.2)
+            if isinstance(layer, DecoderLayer):
+                _, to_values = layer.source_attention.to_keys_and_values.weight.chunk(2)
+                layer.source_attention.to_output.weight.copy_(0.5 * to_values.T)
