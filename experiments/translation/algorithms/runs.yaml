@@ -1,19 +1,20 @@
-# Seeds, and for every variant the options that it adds to settings.yaml.
+# Seeds, and for every variant the options that it adds to settings.yaml. Who has an Adam of their own takes twice the
+# rate, the root of the number of workers: see README.md.
 cluster: cluster.yaml
 num_hosts: 4
-seeds: [0, 1, 2]
+seeds: [0, 1]
 baseline: SGD-AR
 variants:
   SGD-AR: --algorithm allreduce
-  LASGD(1): --algorithm lasgd
-  SGP: --algorithm sgp
-  OSGP(1): --algorithm sgp --tau 1
-  Local SGD(8): --algorithm localsgd
-  D-PSGD: --algorithm dpsgd
-  AD-PSGD: --algorithm adpsgd
-  Pipe-SGD(1): --algorithm pipesgd
-  P-Reduce(2): --algorithm preduce
-  EASGD(4), 2 shards: --algorithm easgd --centre-shards 2
-  Parameter server, 2 ranks: --algorithm parameter-server --servers 2
+  Pipe-SGD(1): --algorithm pipesgd --adam-betas 0.5 0.98
+  EASGD(1), 2 shards: --algorithm easgd --centre-shards 2 --communication-period 1 --base-lr 0.01
+  LASGD(1): --algorithm lasgd --base-lr 0.01
+  SGP: --algorithm sgp --base-lr 0.01
+  OSGP(1): --algorithm sgp --tau 1 --base-lr 0.01
+  Local SGD(8): --algorithm localsgd --base-lr 0.01
+  D-PSGD: --algorithm dpsgd --base-lr 0.01
+  AD-PSGD: --algorithm adpsgd --base-lr 0.01
+  P-Reduce(2): --algorithm preduce --base-lr 0.01
+  Parameter server, 2 ranks: --algorithm parameter-server --servers 2 --base-lr 0.01
   PowerSGD(4): --algorithm powersgd
   PowerSGD(4), feedback: --algorithm powersgd --gradient-rest feedback

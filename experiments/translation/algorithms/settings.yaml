@@ -2,21 +2,20 @@
 data:
   dataset: translation
   data_dir: data/short_en_de
-  model: transformer-tiny
+  model: transformer-micro
   batch_size_per_rank: 256
-  dropout: 0.0
 translation:
   max_extra_tokens: 10
 optimizer:
   optimizer: adam
   adam_betas: [0.9, 0.98]
-  base_lr: 3.0e-3
+  base_lr: 5.0e-3
   reference_batch_size: 1024
   weight_decay: 0.0
   schedule: cosine
-  warmup_steps: 200
+  warmup_steps: 100
 training:
   epochs: 1.0
-  evaluate_every_epochs: 0.2
+  evaluate_every_epochs: 0.25
   checkpoint_every_epochs: 0.5
   keep_checkpoints: 1
