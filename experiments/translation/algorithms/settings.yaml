@@ -9,7 +9,7 @@ translation:
 optimizer:
   optimizer: adam
   adam_betas: [0.9, 0.98]
-  base_lr: 5.0e-3
+  base_lr: 3.0e-3
   reference_batch_size: 1024
   weight_decay: 0.0
   schedule: cosine
