@@ -40,6 +40,11 @@ LONGEST_PAUSE_SECONDS = 2.0
 STOPPED_SECONDS, OUTAGE_SECONDS, GRACE_SECONDS = 20.0, 5.0, 30.0
 
 
+def options_of(algorithm: str) -> list[str]:
+    """Its name may have options behind it."""
+    return ["--algorithm", *algorithm.split()]
+
+
 def check_end(
     job: Job, folder: Path, lost: int, host: str, fault: Callable[[], object], limit_seconds: float
 ) -> float:
@@ -70,7 +75,7 @@ def check_end(
 @contextmanager
 def under_way(algorithm: str, folder: Path, program: Path = TRAIN) -> Iterator[Job]:
     """A run on this host, at a random moment after its first checkpoint."""
-    command = launched(NUM_RANKS, python(str(program), *ENDLESS, "--algorithm", algorithm))
+    command = launched(NUM_RANKS, python(str(program), *ENDLESS, *options_of(algorithm)))
     with started(command, folder) as job:
         job.wait_until(lambda: newest_checkpoint(folder) is not None, START_SECONDS)
         time.sleep(random.uniform(0, LONGEST_PAUSE_SECONDS))
@@ -85,8 +90,8 @@ def killed(algorithm: str, folder: Path) -> float:
 
 
 def stopped(algorithm: str, folder: Path) -> None:
-    """SIGSTOP to a random rank for 20 s: the run goes on, and names it once."""
-    with under_way(algorithm, folder) as job:
+    """SIGSTOP to a random rank for 20 s: the run goes on and names it once, and the oracle finds nothing lost."""
+    with under_way(f"{algorithm} --trace --dtype float64", folder) as job:
         ranks, slow = ranks_of(folder), random.randrange(NUM_RANKS)
         ranks[slow].suspend()
         time.sleep(STOPPED_SECONDS)
@@ -100,26 +105,38 @@ def stopped(algorithm: str, folder: Path) -> None:
     promise(finished.exit_code == 128 + signal.SIGTERM, f"exit code {finished.exit_code}")
     warnings = re.findall(r"warning: (rank \d+) on .* works", finished.output)
     promise(warnings == [f"rank {slow}"], f"rank {slow} was slow, and named: {warnings}")
+    check_replay(folder)
 
 
 def cut(algorithm: str, folder: Path) -> float:
     """A host's link is cut for good."""
-    with on_two_hosts([*ENDLESS, "--algorithm", algorithm], folder) as (cluster, job):
+    with on_two_hosts([*ENDLESS, *options_of(algorithm)], folder) as (cluster, job):
         for_good = ["change", "--outage-seconds", "1000", "--host", "1"]  # ends with the cluster
         return check_end(job, folder, 1, "node1", lambda: cluster.start(*for_good), 30)
+
+
+def deleted(algorithm: str, folder: Path) -> float:
+    """A host is no more, as after a loss of power: neither its link nor its processes nor its network namespace."""
+    with on_two_hosts([*ENDLESS, *options_of(algorithm)], folder) as (cluster, job):
+        host = cluster.namespaces()[1].name
+        script = f"ip -n {host} link del eth0; kill -9 $(ip netns pids {host}); ip netns del {host}"
+        return check_end(
+            job, folder, 1, "node1", lambda: subprocess.run(["sh", "-c", script], check=True), 30
+        )
 
 
 def outage(algorithm: str, folder: Path) -> None:
     """A link is down for 5 s, then has a tenth of its rate: the run ends well, and the oracle finds nothing lost."""
     options = "--epochs 2 --checkpoint-every-epochs 0.7 --evaluate-every-epochs 2 --run-dir run --trace --dtype float64"
     emulated = "--model mlp --emulated-step-seconds 0.3"  # two epochs are 46 steps
-    with on_two_hosts([*options.split(), *emulated.split(), "--algorithm", algorithm], folder) as (
+    with on_two_hosts([*options.split(), *emulated.split(), *options_of(algorithm)], folder) as (
         cluster,
         job,
     ):
         done = cluster.call("change", "--outage-seconds", f"{OUTAGE_SECONDS:g}", "--host", "1")
         promise(done.returncode == 0, done.stderr)
-        cluster.call("change", "--rate", "10mbit", "--host", "1")
+        done = cluster.call("change", "--rate", "10mbit", "--host", "1")
+        promise(done.returncode == 0, done.stderr)
         finished = job.finish()
     promise(finished.exit_code == 0, f"exit code {finished.exit_code}")
     steps = [each for rank in range(2) for each in read_records(folder / "run" / f"metrics.rank{rank}.jsonl")]
@@ -153,7 +170,7 @@ def check_told(job: Job, reason: str) -> None:
 
 
 def poisoned(algorithm: str, folder: Path) -> None:
-    """One rank's gradients turn into NaN: all end, the rank is named, and nothing of it is saved."""
+    """One rank's gradients turn into NaN: all end, the rank is named, and the newest checkpoint has none."""
     with under_way(algorithm, folder, FOLDER / "poisoned_rank.py") as job:
         rank, process = random.choice(list(ranks_of(folder).items()))
         (folder / f"poison.{process.pid}").touch()
@@ -192,6 +209,20 @@ def read_only(algorithm: str, folder: Path) -> None:
     check_checkpoint(folder)
 
 
+def tolerated(algorithm: str, folder: Path) -> None:
+    """The same for a while, with `--disk-failure warn`: the run says so, goes on, and saves again."""
+    run = folder / "run"
+    with under_way(f"{algorithm} --disk-failure warn", folder) as job:
+        with mounted(run, "--bind", "-o", "ro", str(run)):
+            job.wait_until(lambda: "training goes on, but" in job.output)
+            before = newest_checkpoint(folder)
+        job.wait_until(lambda: newest_checkpoint(folder) != before)
+        ranks_of(folder)[0].terminate()
+        finished = job.finish()
+    promise(finished.exit_code == 128 + signal.SIGTERM, f"exit code {finished.exit_code}")
+    check_checkpoint(folder)
+
+
 def vanished(algorithm: str, folder: Path) -> None:
     """The run's directory is moved away: no half of a run is begun in its place."""
     (elsewhere := folder / "elsewhere").mkdir()
@@ -205,12 +236,14 @@ def vanished(algorithm: str, folder: Path) -> None:
 FAULTS: dict[str, Callable[[str, Path], float | None]] = {
     "killed": killed,
     "cut": cut,
+    "deleted": deleted,
     "outage": outage,
     "stopped": stopped,
     "signalled": signalled,
     "poisoned": poisoned,
     "full": full,
     "read-only": read_only,
+    "tolerated": tolerated,
     "vanished": vanished,
 }
 """Each runs one try in an empty folder, and returns the seconds until the last rank was gone, where all are to go."""

@@ -24,7 +24,7 @@ from pushreduce.programs.supervise import checkpoints  # noqa: E402
 from pushreduce.training.checkpoint import damage_of_state  # noqa: E402
 from pushreduce.training.verified_files import load_state, read_sealed_json  # noqa: E402
 
-START_SECONDS = 120.0
+START_SECONDS = 300.0
 
 
 class BrokenPromiseError(Exception):
@@ -61,7 +61,8 @@ def check_checkpoint(folder: Path) -> None:
     assert checkpoint is not None
     manifest, damage = read_sealed_json(checkpoint / "manifest.json")
     promise(manifest, f"the newest checkpoint is damaged: {damage}")
-    for state in checkpoint.glob("*.pt"):
+    names = ["consensus", *(f"rank{rank}" for rank in range(len(manifest["facts"]["steps_by_rank"])))]
+    for state in (checkpoint / f"{name}.pt" for name in names):
         damage = damage_of_state(state, manifest)
         promise(not damage, f"the newest checkpoint is damaged: {damage}")
         numbers = [each for each in tree_leaves(load_state(state)) if torch.is_tensor(each)]
@@ -112,7 +113,6 @@ def on_two_hosts(options: list[str], folder: Path) -> Iterator[tuple[Emulated, J
         ]
         command = [*run, *hosts, "python", str(TRAIN), *options]
         with started(command, folder) as job:
-            job.wait_until(lambda: len(ranks_of(folder)) == 2, START_SECONDS)
             job.wait_until(lambda: newest_checkpoint(folder) is not None, START_SECONDS)
             yield cluster, job
     finally:

@@ -44,6 +44,8 @@ def add_try(algorithm: str, fault: str, commit: str) -> None:
         try:
             seconds = FAULTS[fault](algorithm, folder)
         except (BrokenPromiseError, AssertionError) as error:  # of `Job`: it does not end, or ends too early
+            if not (folder / "log").exists():
+                sys.exit(f"{fault} cannot be tried: {error}")
             broken = " ".join(str(error).split())[:300]
             print((folder / "log").read_text(errors="replace")[-5000:])
     is_first = not (FOLDER / "tries.csv").exists()
@@ -65,7 +67,7 @@ def report() -> None:
         seconds = [float(each["seconds"]) for each in own if each["seconds"]]
         times = [f"{number(seconds):.1f}" if seconds else "-" for number in (statistics.median, max)]
         num_kept = sum(not each["broken_promise"] for each in own)
-        cells = (fault, len({each["algorithm"] for each in own}), len(own), num_kept, *times)
+        cells = (fault, len({each["algorithm"].split()[0] for each in own}), len(own), num_kept, *times)
         lines.append(f"| {' | '.join(map(str, cells))} |\n")
     (FOLDER / "results.md").write_text("".join(lines))
     insert_table(FOLDER / "README.md", FOLDER / "results.md")
@@ -77,7 +79,7 @@ def main() -> None:
     )
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
     parser.add_argument(
-        "--algorithms", nargs="+", choices=algorithms.rooms(), default=list(algorithms.rooms())
+        "--algorithms", nargs="+", default=list(algorithms.rooms()), help="names, or such as 'sgp --tau 1'"
     )
     parser.add_argument(
         "--times", type=int, default=1, help="tries of each fault with each algorithm, earlier ones included"

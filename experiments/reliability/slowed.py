@@ -67,7 +67,7 @@ def straggler(factor: int, variant: str, folder: Path) -> tuple[float, float]:
     """The same run with and without a slow rank; it is named, and the oracle finds nothing lost."""
     seconds = []
     epochs = (
-        1.75 if factor > 2 and variant in WAIT_FOR_IT else 4
+        1.75 if factor > 2 and variant in WAIT_FOR_IT else 6
     )  # the slow rank must lose some seconds to be named
     others = [rank for rank in range(NUM_RANKS) if rank != SLOW_RANK]
     for slowness in (1, factor):
