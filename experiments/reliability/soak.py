@@ -109,8 +109,9 @@ def kill_the_launchers_child(run: SupervisedRun) -> str:
     launcher = run.launcher()
     assert launcher is not None
     (child,) = launcher.children()
+    name = child.name()
     child.kill()
-    return f"{child.name()}, beside the ranks, killed"
+    return f"{name}, beside the ranks, killed"
 
 
 def in_turn() -> Iterator[Callable[[SupervisedRun], str]]:

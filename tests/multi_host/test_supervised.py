@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
+import pytest
 from emulated import ROOT, TRAIN, processes_in, wait_until
 
 from pushreduce.programs.supervise import checkpoints
@@ -21,12 +23,14 @@ def num_saved_ranks(run_dir: Path) -> int:
 
 def kill_rank(cluster, host: int) -> None:
     for pid in processes_in({cluster.namespaces()[host].stat().st_ino}):
-        if (process := psutil.Process(pid)).cmdline()[1:2] == [str(TRAIN)]:
-            process.kill()
-            return
+        with suppress(psutil.NoSuchProcess):
+            if (process := psutil.Process(pid)).cmdline()[1:2] == [str(TRAIN)]:
+                process.kill()
+                return
     raise AssertionError(f"host {host} has no rank")
 
 
+@pytest.mark.timeout(900)
 def test_a_lost_host_is_left_out_and_used_again_when_it_is_back(own, tmp_path):
     own.up("--hosts", "2")
     run_dir = tmp_path / "run"
