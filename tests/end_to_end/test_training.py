@@ -137,6 +137,11 @@ def test_summary_has_the_numbers_that_runs_are_compared_by(trained):
     )
 
 
+def test_no_library_complains_at_the_start_or_the_end(trained):
+    *_, finished = trained
+    assert not re.findall(r".*(?:leaked|UCX +(?:WARN|ERROR)|Warning|WARNING|Exception).*", finished.output)
+
+
 def test_it_learns(trained):
     directory, _, _ = trained
     values = list(losses(directory).values())

@@ -1,7 +1,7 @@
 """Whatever a file or a command line holds, the answer is a run or one line: no traceback, no hang, no code that runs.
 
 In process, as a rank meets it: `agree` makes one line for all ranks of what is raised. `--hypothesis-profile many`
-tries 2 500 cases.
+tries 3 200 cases.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import numpy as np
 import pytest
 import torch
 import yaml
+from counting_aloud import write_corpus
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from PIL import Image
@@ -35,6 +36,7 @@ from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.language.settings import LanguageSettings
 from pushreduce.workloads.settings import DataSettings
+from pushreduce.workloads.translation.settings import TranslationSettings
 
 SETTINGS = to_yaml(run_settings()).encode()
 NAMES = [name for name, _ in leaves(run_settings())]
@@ -176,7 +178,20 @@ def fashion_mnist(directory: Path) -> tuple[DataSettings, object]:
     return DataSettings(dataset="fashion-mnist", batch_size_per_rank=2), ImageSettings()
 
 
-@pytest.mark.parametrize("make", [text, shards, fashion_mnist])
+def folders(directory: Path) -> tuple[DataSettings, object]:
+    for split in ("train", "val"):
+        for name in ("red/a.JPEG", "blue/b.png"):
+            (path := directory / split / name).parent.mkdir(parents=True)
+            Image.new("RGB", (8, 8), path.parent.name).save(path)
+    return DataSettings(dataset="imagefolder", batch_size_per_rank=2), ImageSettings(image_size=8)
+
+
+def pairs(directory: Path) -> tuple[DataSettings, object]:
+    write_corpus(directory)
+    return DataSettings(dataset="translation"), TranslationSettings()
+
+
+@pytest.mark.parametrize("make", [text, shards, fashion_mnist, folders, pairs])
 @given(data=st.data())
 def test_data_sets(
     make: Callable[[Path], tuple[DataSettings, object]],
