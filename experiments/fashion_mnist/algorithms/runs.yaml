@@ -20,6 +20,8 @@ variants:
   OSGP(1): --algorithm sgp --tau 1
   Local SGD(8): --algorithm localsgd
   SlowMo(8): --algorithm localsgd --outer slowmo
+  # SlowMo's outer momentum: its paper's 0.9 is for AdamW inside, and blocks of hundreds of steps.
+  DiLoCo(8): --algorithm localsgd --outer nesterov --outer-lr 0.7 --outer-momentum 0.5
   CO2(8): --algorithm localsgd --delay-steps 8
   post-local SGD(8): --algorithm localsgd --averaged-steps 470
   Pipe-SGD(1): --algorithm pipesgd
