@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+import torch
+
 from pushreduce import algorithms
+from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.communication.virtual.exchange import Exchange
 from pushreduce.programs.algorithm_table import choice_table, cost_table
 from pushreduce.programs.choice_picture import draw_choice, read_points
 from pushreduce.programs.measured_accuracies import measured_accuracies
@@ -40,10 +45,46 @@ def test_every_room_says_what_a_user_chooses_by() -> None:
     for room in algorithms.rooms().values():
         assert room.travels
         assert room.straggler
+        assert room.exact
         assert room.choose_when
         settings = room.settings() if room.settings else None
         assert room.memory_model_sizes(settings) > 0
         assert room.payload_model_sizes(settings) > 0
+
+
+@pytest.mark.parametrize("name", algorithms.rooms())
+def test_the_traffic_that_a_room_declares_is_that_of_its_page(name: str, monkeypatch) -> None:
+    num_hosts, num_steps, width = 8, 24, 256
+    sent, put, meet = [], Exchange.put, Exchange.meet
+
+    def counted_put(exchange, source, target, num_bytes, on_arrival):
+        sent.append(num_bytes if source != target else 0)
+        return put(exchange, source, target, num_bytes, on_arrival)
+
+    def counted_meet(exchange, rank, key, kind, value, num_bytes, **more):
+        sent.append(2 * num_bytes)  # on a long ring
+        return meet(exchange, rank, key, kind, value, num_bytes, **more)
+
+    monkeypatch.setattr(Exchange, "put", counted_put)
+    monkeypatch.setattr(Exchange, "meet", counted_meet)
+
+    def body(communicator) -> int:
+        model = torch.nn.Linear(width, width, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        algorithm = algorithms.build(name, model, optimizer, communicator, None)
+        at_start = sum(sent)
+        for _ in range(num_steps):
+            optimizer.zero_grad()
+            model(torch.randn(8, width)).square().mean().backward()
+            communicator.clock.sleep(1.0)
+            algorithm.step(8)
+        in_steps = sum(sent) - at_start
+        algorithm.finish()
+        return in_steps
+
+    model_sizes = min(SimulatedCluster(num_hosts).run(body)) / (num_hosts * num_steps * 4 * width**2)
+    # An eighth of what lies in shards is a host's own, and the last exchange has only begun.
+    assert model_sizes == pytest.approx(algorithms.room(name).traffic_model_sizes, rel=0.3)
 
 
 def test_every_room_has_a_page_an_oracle_and_a_time_line() -> None:

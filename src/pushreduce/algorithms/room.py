@@ -40,10 +40,14 @@ class AlgorithmRoom:
     """A subclass of `contract.Algorithm`."""
     travels: str
     """What a worker sends, for people."""
+    traffic_model_sizes: float
+    """What leaves a host in a step, in model sizes: the mean of many hosts of one worker, with default settings."""
     payload_model_sizes: Callable[[Any], float]
     """What a worker sends at a time, in model sizes, by the algorithm's settings."""
     memory_model_sizes: Callable[[Any], float]
     """Memory beside model, gradients and optimizer, likewise."""
+    exact: str
+    """What holds up to rounding whatever the timing, with default settings, for people."""
     straggler: str
     """What a slow worker costs the others, for people."""
     choose_when: str

@@ -1,7 +1,7 @@
 """The tables of algorithms, from the catalogue and from what experiments have measured: `scripts/algorithms`.
 
-One is to choose by, in the README; the other has memory and stragglers, in `docs/algorithms.md`. Owns which experiments
-the measured columns come from. What an algorithm is, its room says.
+One is to choose by, in the README; the other has memory, stragglers and what is exact, in `docs/algorithms.md`. Owns
+which experiments the measured columns come from. What an algorithm is, its room says.
 
     scripts/algorithms      prints both; --write: renews them in experiments/ and where they are shown, and what
                             scripts/plan knows of accuracy
@@ -30,6 +30,7 @@ SPEED, NETWORKS = "speed/networks/emulated.csv", ("1 Gbit/s", "10 Gbit/s")
 CHOICE_HEADINGS = (
     "`--algorithm`",
     "what a worker sends",
+    "bytes a step and host, in model sizes",
     "top-1 minus {baseline}'s, data alike / skewed¹",
     "an iteration over {baseline}'s, 1 / 10 Gbit/s²",
     "choose it when",
@@ -40,7 +41,7 @@ CHOICE_NOTES = (
     "² of ResNet-50 on 8 hosts, by what sending the model takes of a step's computation, "
     f"[emulated, median](experiments/{Path(SPEED).parent})."
 )
-COST_HEADINGS = ("`--algorithm`", "memory¹", "a straggler costs the others")
+COST_HEADINGS = ("`--algorithm`", "memory¹", "a straggler costs the others", "what is exact")
 COST_NOTES = "¹ beside model, gradients and optimizer, in model sizes, with default settings."
 
 Row = Mapping[str, str]
@@ -58,6 +59,7 @@ def choice_table(experiments: Path) -> str:
         [
             _name(room),
             room.travels,
+            f"{room.traffic_model_sizes:g}",
             "0" if room.is_baseline else _accuracy(room, baseline, accuracies),
             "1" if room.is_baseline else _speed(room, baseline, speeds),
             room.choose_when,
@@ -69,12 +71,13 @@ def choice_table(experiments: Path) -> str:
 
 
 def cost_table() -> str:
-    """Markdown: what each algorithm takes of memory, and of the others' time where one worker is slow."""
+    """Markdown: what each algorithm takes of memory and of the others' time beside a slow worker; what is exact."""
     rows = [
         [
             _name(room),
             f"{room.memory_model_sizes(room.settings() if room.settings else None):g}",
             room.straggler,
+            room.exact,
         ]
         for room in algorithms.rooms().values()
     ]

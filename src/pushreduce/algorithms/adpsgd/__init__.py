@@ -13,8 +13,10 @@ ROOM = AlgorithmRoom(
     timing="pushreduce.algorithms.adpsgd.timing:VARIANTS",
     shows=(Quantity("exchange_steps", "steps that an exchange took", "distribution", "steps"),),
     travels="the weights of every second worker to one of the others and back, by one-sided get and put, in every step",
+    traffic_model_sizes=1.0,
     payload_model_sizes=lambda settings: 1.0,
     memory_model_sizes=lambda settings: 4.0,
+    exact="averaging leaves a pair's sum as it is",
     straggler="nothing",
     choose_when="workers are of unequal or changing speed",
 )

@@ -14,9 +14,11 @@ ROOM = AlgorithmRoom(
     among_hosts=False,
     is_baseline=True,
     travels="the gradients, by an all-reduce at every step",
+    traffic_model_sizes=2.0,
     payload_model_sizes=lambda settings: settings.wire_share,
     # What rounding leaves is kept, and as much again is under way.
     memory_model_sizes=lambda settings: 1.0 + 2.0 * (settings.wire_dtype != "full"),
+    exact="the steps of one machine with the global batch",
     straggler="all wait for it at every step",
     choose_when="the network hides behind the backward pass, or accuracy must be one machine's",
 )

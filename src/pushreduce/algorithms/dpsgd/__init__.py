@@ -29,8 +29,10 @@ ROOM = AlgorithmRoom(
     oracle="pushreduce.algorithms.dpsgd.oracle:replay",
     timing="pushreduce.algorithms.dpsgd.timing:VARIANTS",
     travels="the weights, by one-sided puts to each neighbour in every step",
+    traffic_model_sizes=2.0,
     payload_model_sizes=_payload_model_sizes,
     memory_model_sizes=_memory_model_sizes,
+    exact="averaging leaves the mean of all weights as it is",
     straggler="its neighbours at once, theirs a step later, and so on",
     choose_when="workers are few; if their data are unlike, with `--mixing after --correction d2`",
 )

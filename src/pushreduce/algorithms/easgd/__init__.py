@@ -13,8 +13,10 @@ ROOM = AlgorithmRoom(
     timing="pushreduce.algorithms.easgd.timing:VARIANTS",
     shows=(Quantity("centre_distance", "distance to the centre", "gauge", "L2"),),
     travels="the centre to the worker and back, by one-sided get and put, every `--communication-period` steps",
+    traffic_model_sizes=0.5,
     payload_model_sizes=lambda settings: 1.0,
     memory_model_sizes=lambda settings: 3.0,
+    exact="pulls leave the sum of workers and centre as it is",
     straggler="nobody waits for it; synchronous, all do every `--communication-period` steps",
     choose_when="workers are of unequal speed, and the centre's few ranks have the network for all",
 )

@@ -16,6 +16,7 @@ ROOM = AlgorithmRoom(
         Quantity("steps_per_allreduce", "local steps per all-reduce", "distribution", "local steps"),
     ),
     travels="the weights, by an all-reduce that nobody waits for",
+    traffic_model_sizes=2.0,
     payload_model_sizes=lambda settings: settings.wire_share,
     # A rounded message has the last mean beside it, and as much again while it is under way.
     memory_model_sizes=lambda settings: (
@@ -24,6 +25,7 @@ ROOM = AlgorithmRoom(
         + (settings.gradient_point < 1.0)
         + 2.0 * (settings.wire_dtype != "full")
     ),
+    exact="averaging leaves the mean of all weights as it is",
     straggler="nothing up to `--tau-max` steps late, then its lateness; with 0 nothing",
     choose_when="averaging takes a step or more, and workers are few and their data alike",
 )

@@ -23,8 +23,10 @@ ROOM = AlgorithmRoom(
     timing="pushreduce.algorithms.localsgd.timing:VARIANTS",
     shows=(Quantity("drift", "drift before the last average", "gauge", "L2 to the mean"),),
     travels="the weights, by an all-reduce every `--local-steps` steps",
+    traffic_model_sizes=0.25,
     payload_model_sizes=lambda settings: settings.wire_share / settings.num_fragments,
     memory_model_sizes=_memory_model_sizes,
+    exact="after every block all workers have the mean",
     straggler="all wait for it every `--local-steps` steps, with `--delay-steps` as many later",
     choose_when="an average takes many steps: slow links between sites",
 )

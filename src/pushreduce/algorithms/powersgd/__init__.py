@@ -19,8 +19,10 @@ ROOM = AlgorithmRoom(
     timing="pushreduce.algorithms.powersgd.timing:VARIANTS",
     shows=(Quantity("low_rank_share", "gradient's part of low rank", "gauge", "share of its L2 norm"),),
     travels="a part of low rank of the gradients, by two small all-reduces; the rest by one that may take a step",
+    traffic_model_sizes=2.0,
     payload_model_sizes=_payload_model_sizes,
     memory_model_sizes=lambda settings: 1.0,
+    exact="workers stay identical, and no part of a gradient is dropped",
     straggler="all wait for it at every step",
     choose_when="many workers must keep SGD-AR's accuracy, and averaging takes about a step; "
     "`--gradient-rest feedback`: several",
