@@ -1,0 +1,29 @@
+num_hosts: 8
+link_bits_per_second: 24000958.68284072
+latency_seconds: 0.00015896093985542852
+step_seconds: 0.122
+ranks_per_host: 1
+ring_from_bytes: 262144
+segment_bytes: 16777216
+average_overhead_seconds: 0.0040724138411373295
+average_overhead_seconds_per_doubling: 0.0002456945688386854
+average_seconds_per_byte: 1.1244051159842702e-08
+put_overhead_seconds: 0.006257957825321544
+put_seconds_per_byte: 2.3314515294433602e-09
+in_host_latency_seconds: 0.0
+in_host_seconds_per_byte: 0.0
+averages_hosts_first: true
+step_jitter: 0.1
+rank_slowness: null
+relative_uncertainty:
+  link_bits_per_second: 0.04047532249144522
+  latency_seconds: 0.29713187603918456
+  average_overhead_seconds: 0.1476390000289554
+  average_overhead_seconds_per_doubling: 0.2296685318264112
+  average_seconds_per_byte: 2.9711818991019907
+  put_overhead_seconds: 0.6525863038492817
+  put_seconds_per_byte: 7.321001464477529
+  in_host_latency_seconds: 0.0
+  in_host_seconds_per_byte: 0.0
+  step_seconds: 0.0
+  step_jitter: 0.0
