@@ -20,6 +20,7 @@ sys.path[:0] = [str(ROOT / "tests" / "end_to_end"), str(ROOT / "tests" / "multi_
 from emulated import Emulated  # noqa: E402
 from launch import TRAIN, Job, is_open_mpi, python  # noqa: E402
 
+from pushreduce.programs.emulated_cluster.plan import MARK  # noqa: E402
 from pushreduce.programs.supervise import checkpoints  # noqa: E402
 from pushreduce.training.checkpoint import damage_of_state  # noqa: E402
 from pushreduce.training.verified_files import load_state, read_sealed_json  # noqa: E402
@@ -107,6 +108,7 @@ def on_two_hosts(options: list[str], folder: Path) -> Iterator[tuple[Emulated, J
             "--name",
             cluster.name,
             "--",
+            *("env", "-u", MARK),  # else the cluster would clear away what a job leaves behind
             "mpirun",
             "-np",
             "2",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -125,6 +126,21 @@ def test_a_process_that_has_got_the_id_of_an_ended_one_is_left_alone() -> None:
         assert process.poll() is None
         assert watchdog._signal({process.pid: started}, signal.SIGTERM)
         assert process.wait(60) == -signal.SIGTERM
+
+
+def test_a_launcher_is_ended_with_its_ssh_and_no_other_child(tmp_path) -> None:
+    (tmp_path / "mpirun").symlink_to(shutil.which("sh"))
+    (tmp_path / "ssh").symlink_to(shutil.which("sleep"))
+    rank = f'{sys.executable} -c "import {heartbeat.__name__} as h; print(*h._launchers())"'
+    script = f"""
+        sleep 60 & other=$!
+        ./ssh 60 &
+        until grep -qx ssh /proc/$!/comm; do :; done
+        echo $$ $!; {rank}; kill $! $other
+    """
+    said = subprocess.check_output(["./mpirun", "-c", script], cwd=tmp_path, text=True, timeout=60)
+    expected, found = said.splitlines()
+    assert found == expected
 
 
 def test_hosts_meet_in_the_network_that_all_are_in() -> None:

@@ -214,7 +214,10 @@ def _start_watchdog(watched: Mapping[socket.socket, Watched]) -> None:
 
 
 def _launchers() -> list[int]:
-    """The processes on this host that have started this job: the next of that name above this one, and no other's."""
+    """The processes on this host that have started this job: the next of that name above this one, and no other's.
+
+    With their ssh, which outlives them by hours where its host is lost.
+    """
     import psutil
 
     found: list[int] = []
@@ -225,6 +228,7 @@ def _launchers() -> list[int]:
             process = parent
             if process.name() in _LAUNCHERS:
                 found.append(process.pid)
+                found += [child.pid for child in process.children() if child.name() == "ssh"]
             elif found:
                 break
     return found

@@ -204,8 +204,9 @@ def _remove_root_directory() -> None:
 
 
 def pids_in(namespaces: Iterable[str]) -> set[int]:
-    """Processes whose network is one of these namespaces."""
-    return {int(pid) for namespace in namespaces for pid in call(["ip", "netns", "pids", namespace]).split()}
+    """Processes whose network is one of these namespaces; one that has been deleted has none."""
+    existing = set(namespaces) & set(_network_namespaces())
+    return {int(pid) for namespace in existing for pid in call(["ip", "netns", "pids", namespace]).split()}
 
 
 def kill(find_pids: Callable[[], set[int]]) -> None:
