@@ -91,29 +91,27 @@ def test_a_late_watchdog_tells_who_was_lost_first() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ended_by", "lost"),
+    ("ended_by", "of_rank_0", "lost"),
     [
-        pytest.param({1: signal.SIGKILL}, 1, id="rank 0 tells an error that comes of it"),
-        pytest.param({1: signal.SIGKILL, 0: signal.SIGTERM}, 1, id="rank 0 dies of it"),
-        pytest.param({0: signal.SIGKILL, 1: signal.SIGKILL}, 0, id="the launcher has begun to clean up"),
-        pytest.param({0: signal.SIGTERM, 1: signal.SIGKILL, 2: signal.SIGKILL}, 0, id="it has cleaned up"),
+        pytest.param({1: signal.SIGKILL}, "nothing", 1, id="before anybody fails for want of it"),
+        pytest.param({1: signal.SIGKILL}, "farewell", 1, id="rank 0 tells an error that comes of it"),
+        pytest.param({0: signal.SIGTERM, 1: signal.SIGKILL}, "end", 0, id="the launcher cleans up"),
     ],
 )
-def test_a_killed_rank_is_known_before_its_connection_closes(ended_by, lost) -> None:
-    """Rank 0 is heard of first."""
+def test_a_killed_rank_is_known_before_its_connection_closes(ended_by, of_rank_0, lost) -> None:
     with ExitStack() as stack:
-        ends = [tuple(map(stack.enter_context, socket.socketpair())) for _ in range(3)]
+        ends = [tuple(map(stack.enter_context, socket.socketpair())) for _ in range(2)]
         sleeps = [*PYTHON, "-c", "import signal; signal.pause()"]
         ranks = [stack.enter_context(subprocess.Popen(sleeps)) for _ in ends]
         for process in ranks:
             stack.callback(process.kill)
-        dog = Watchdog({ends[rank][0]: Watched("here", [rank], ranks[rank].pid) for rank in range(3)}, 20, [])
+        dog = Watchdog({ends[rank][0]: Watched("here", [rank], ranks[rank].pid) for rank in range(2)}, 20, [])
         for rank, number in ended_by.items():
             ranks[rank].send_signal(number)
             os.waitid(os.P_PID, ranks[rank].pid, os.WEXITED | os.WNOWAIT)
-        if 0 in ended_by:
+        if of_rank_0 == "end":
             ends[0][1].close()
-        else:
+        elif of_rank_0 == "farewell":
             ends[0][1].send(OVER)
         message, named, _ = dog.wait()
         assert (message, named.ranks) == (b"", [lost])

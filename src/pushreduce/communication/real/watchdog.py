@@ -2,7 +2,7 @@
 
 MPI alone may wait for ever for a host that has vanished, and a launcher that ends the other ranks names none. A lost
 process closes its connection; how a lost host is found is `heartbeat.py`'s, which makes the connections and starts this
-program. It needs the standard library only, and sleeps until something happens.
+program. It needs the standard library only, and sleeps nearly all the time.
 
 A process and no thread, since a rank inside a collective may hold its interpreter's lock for ever. It has a session of
 its own, so that it outlives what launchers kill, and its ranks' standard error, whose end they wait for: so what it
@@ -21,7 +21,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 OVER, LOST = b"o", b"l"
 """Said over a connection: the job ends in order, or has told why it does not; a rank is lost, which has been told."""
@@ -29,6 +29,9 @@ _SECONDS_TO_END = 3
 """Of a launcher whose ranks have gone."""
 _SECONDS_TO_FORWARD = 0.5
 """Launchers drop what they have not yet read when the first ranks are gone."""
+_SECONDS_BETWEEN_LOOKS = 0.02
+"""At the ranks of a host that has several. A killed one gives its memory back before it closes its connection; a rank
+that reads from that memory fails at once, and on a busy machine its connection may close first."""
 _KILLED = "killed, or crashed: dmesg there tells whether memory ran out"
 
 
@@ -81,28 +84,18 @@ class Watchdog:
 
     def wait(self) -> tuple[bytes, Watched, str]:
         """What happens first: what is said by whom; or nothing, who is lost, and why."""
-        # On a busy machine there may be more by now: others fail for want of the lost one, or the launcher has ended
-        # them. epoll tells first what happened first.
-        key, _ = self._selector.select()[0]
-        assert isinstance(key.fileobj, socket.socket)
-        if killed := self._killed_before(key.fileobj):
-            return b"", self._watched.pop(killed), _KILLED
-        message, why = self._hear(key.fileobj)
-        return message, self._watched.pop(key.fileobj), why
-
-    def _killed_before(self, first: socket.socket) -> socket.socket | None:
-        """The connection of a killed rank for want of which the rank of `first` has failed, if there is one.
-
-        A killed process gives its memory back before it closes its connections. On a busy machine a rank that reads
-        from that memory fails, and is heard of, in between.
-        """
-        statuses = {
-            connection: _wait_status(each.pid) for connection, each in self._watched.items() if each.pid
-        }
-        killed = [connection for connection, status in statuses.items() if status == signal.SIGKILL]
-        has_failed = statuses.get(first) not in (None, signal.SIGKILL)
-        # A launcher that cleans up after a crash kills, too, but leaves nobody alive.
-        return killed[0] if has_failed and len(killed) == 1 and 0 in statuses.values() else None
+        local = {connection: each.pid for connection, each in self._watched.items() if each.pid is not None}
+        while True:
+            # On a busy machine there may be more by now: others fail for want of the lost one, or the launcher has
+            # ended them. epoll tells first what happened first.
+            events = self._selector.select(_SECONDS_BETWEEN_LOOKS if len(local) > 1 else None)
+            first = cast(socket.socket, events[0][0].fileobj) if events else None
+            killed = _killed_alone(local) if first is None or first in local else None
+            if killed is not None and killed is not first:
+                return b"", self._watched.pop(killed), _KILLED
+            if first is not None:
+                message, why = self._hear(first)
+                return message, self._watched.pop(first), why
 
     def _hear(self, connection: socket.socket) -> tuple[bytes, str]:
         """What is said over it; or nothing, and why nothing will be."""
@@ -137,9 +130,11 @@ def _started(pid: int) -> str:
     return _stat(pid, 22)
 
 
-def _wait_status(pid: int) -> int | None:
-    """What `wait` will tell of this process, from the moment that it begins to end; 0 before; None: there is none."""
-    return int(status) if (status := _stat(pid, 52)) else None
+def _killed_alone(pids: Mapping[socket.socket, int]) -> socket.socket | None:
+    """Of the process that SIGKILL is ending while all others are well, so not by a launcher that cleans up."""
+    statuses = {connection: _stat(pid, 52) for connection, pid in pids.items()}  # as `wait` will tell them
+    ending = [connection for connection, status in statuses.items() if status != "0"]
+    return ending[0] if len(ending) == 1 and statuses[ending[0]] == str(signal.SIGKILL.value) else None
 
 
 def _stat(pid: int, field: int) -> str:
