@@ -108,7 +108,7 @@ def kill_the_launcher(run: SupervisedRun) -> str:
 def kill_the_launchers_child(run: SupervisedRun) -> str:
     launcher = run.launcher()
     assert launcher is not None
-    (child,) = launcher.children()
+    child = random.choice(launcher.children())  # MPICH's proxy, or one of Open MPI's
     name = child.name()
     child.kill()
     return f"{name}, beside the ranks, killed"
@@ -136,12 +136,12 @@ def steps(run_dir: Path, rank: int) -> list[int]:
 
 def cause_faults(run: SupervisedRun, minutes: float) -> None:
     end = time.monotonic() + 60 * minutes
-    for cause in in_turn():
+    for number, cause in enumerate(in_turn()):
         known, start = checkpoints(run.run_dir), time.monotonic()
         run.wait_until(lambda known=known: checkpoints(run.run_dir)[-1:] != known[-1:])
         say(f"new checkpoint of step {newest_step(run.run_dir)} after {time.monotonic() - start:.0f} s")
         time.sleep(random.uniform(0, LONGEST_PAUSE_SECONDS))
-        if time.monotonic() > end:
+        if number and time.monotonic() > end:
             return
         launcher = run.launcher()
         what = cause(run)
@@ -169,12 +169,17 @@ def main() -> None:
     run = SupervisedRun(
         disturbed, "--epochs", "1e6", *(["--resume"] if has_begun else [*TRAINING, *EMULATED])
     )
-    cause_faults(run, arguments.minutes)
-    run.process.send_signal(signal.SIGTERM)
+    try:
+        cause_faults(run, arguments.minutes)
+    finally:
+        run.process.send_signal(signal.SIGTERM)
     say(f"SIGTERM: ended with code {run.end()}, newest checkpoint of step {newest_step(disturbed)}")
-    for rank in range(NUM_RANKS):
+    newest = disturbed / "checkpoints" / checkpoints(disturbed)[-1]
+    facts = json.loads((newest / "manifest.json").read_text())["facts"]
+    for rank, num_saved in enumerate(facts["steps_by_rank"]):
         done = steps(disturbed, rank)
         assert done == list(range(1, len(done) + 1)), f"rank {rank} has lost steps, or has some twice"
+        assert len(done) >= num_saved, f"the record of rank {rank} ends early"
     say(f"no step of any rank is missing or twice, of {len(done)} each")
     if arguments.compare:
         compare(disturbed, folder / "undisturbed")
