@@ -66,9 +66,8 @@ def iteration_seconds(steps: Sequence[Step]) -> float:
 def straggler(factor: int, variant: str, folder: Path) -> tuple[float, float]:
     """The same run with and without a slow rank; it is named, and the oracle finds nothing lost."""
     seconds = []
-    epochs = (
-        1.75 if factor > 2 and variant in WAIT_FOR_IT else 6
-    )  # the slow rank must lose some seconds to be named
+    # The slow rank must lose some seconds to be named. After 5 epochs all meet it for a checkpoint.
+    epochs = 6 if factor <= 2 else 1.75 if variant in WAIT_FOR_IT else 4
     others = [rank for rank in range(NUM_RANKS) if rank != SLOW_RANK]
     for slowness in (1, factor):
         factors = " ".join(str(slowness if rank == SLOW_RANK else 1) for rank in range(NUM_RANKS))

@@ -41,8 +41,11 @@ CHOICE_NOTES = (
     "² of ResNet-50 on 8 hosts, by what sending the model takes of a step's computation, "
     f"[emulated, median](experiments/{Path(SPEED).parent})."
 )
-COST_HEADINGS = ("`--algorithm`", "memory¹", "a straggler costs the others", "what is exact")
-COST_NOTES = "¹ beside model, gradients and optimizer, in model sizes, with default settings."
+COST_HEADINGS = ("`--algorithm`", "memory¹", "a straggler costs the others²", "what is exact")
+COST_NOTES = (
+    "¹ beside model, gradients and optimizer, in model sizes, with default settings; "
+    "² in their steps: at an evaluation or checkpoint all wait for it, for several of its own."
+)
 
 Row = Mapping[str, str]
 
