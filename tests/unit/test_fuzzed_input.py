@@ -1,7 +1,7 @@
 """Whatever a file or a command line holds, the answer is a run or one line: no traceback, no hang, no code that runs.
 
 In process, as a rank meets it: `agree` makes one line for all ranks of what is raised. `--hypothesis-profile many`
-tries 3 200 cases.
+tries 2 870 cases.
 """
 
 from __future__ import annotations
