@@ -52,7 +52,7 @@ def every_algorithm(folder: Path) -> Iterator[Row]:
     for name in algorithms.rooms():
         options = f"""
             --settings {FOLDER / "settings.yaml"} --data-dir {folder} --algorithm {name} --device cpu --epochs 1
-            --batch-size-per-rank 2 --num-loader-workers 0 --run-dir {folder / name}
+            --warmup-epochs 0 --batch-size-per-rank 2 --num-loader-workers 0 --run-dir {folder / name}
         """
         subprocess.run(["mpirun", "-np", "2", *TRAIN, *options.split()], check=True, timeout=TIMEOUT_SECONDS)
         yield summary(folder / name, "algorithm", "model", "steps_per_rank", "validation_loss")
