@@ -1,0 +1,222 @@
+"""The program's update rules for all workers at once, as rows of one tensor, where every message takes its usual time.
+
+Owns the arithmetic only: no messages, no clock. `tests/unit/test_screening.py` holds each rule against its page.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor, distributed, nn
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+
+from pushreduce.training.settings.run import Settings
+
+
+class AveragedGradients:
+    """SGD-AR: one row, whose gradient is that of all workers' samples.
+
+    Args:
+        parameters: of the initial model.
+        settings: of a run with SGD, as the program would take them.
+    """
+
+    ARE_IDENTICAL = True
+
+    def __init__(self, parameters: Sequence[Tensor], num_workers: int, settings: Settings) -> None:
+        self.settings, self._own = settings, settings.of_algorithm
+        self._shapes = [each.shape for each in parameters]
+        initial = torch.cat([each.detach().flatten() for each in parameters])
+        self.points = initial.repeat(1 if self.ARE_IDENTICAL else num_workers, 1)
+        """Where gradients are taken, [rows, num_parameters]."""
+        self.gradients = self.points.grad = torch.zeros_like(self.points)
+        """To be filled before each step."""
+        sgd = settings.optimizer
+        self._optimizer = torch.optim.SGD(
+            [self.points],
+            momentum=sgd.momentum,
+            nesterov=sgd.nesterov,
+            weight_decay=sgd.weight_decay,
+            fused=True,
+        )
+        self._num_steps = 0
+        self._begin()
+
+    def by_parameter(self, rows: Tensor) -> list[Tensor]:
+        """Views [rows, *shape] of a tensor [rows, num_parameters]."""
+        parts = rows.split([shape.numel() for shape in self._shapes], dim=1)
+        return [part.view(-1, *shape) for part, shape in zip(parts, self._shapes, strict=True)]
+
+    def step(self, learning_rate: float) -> None:
+        """Of all workers."""
+        self._optimizer.param_groups[0]["lr"] = learning_rate
+        self._take_step()
+        self._num_steps += 1
+
+    def consensus(self) -> Tensor:
+        """The mean model, [num_parameters]."""
+        return self.points.mean(dim=0)
+
+    def _begin(self) -> None:
+        """Makes the rule's state."""
+
+    def _take_step(self) -> None:
+        self._optimizer.step()
+
+
+class PowerSGD(AveragedGradients):
+    """All that a worker does to its gradient is linear: the mean of the rests is the rest of the mean."""
+
+    def _begin(self) -> None:
+        rank = self._own.matrix_rank
+        self._matrices = {
+            index: each[0]
+            for index, each in enumerate(self.by_parameter(self.gradients))
+            if each[0].dim() == 2 and rank * sum(each[0].shape) < each.numel()
+        }
+        self._rests = {index: torch.zeros_like(each) for index, each in self._matrices.items()}
+        self._factors = {
+            index: each.new_tensor(
+                np.random.default_rng([self.settings.seed, index]).standard_normal((each.shape[1], rank))
+            )
+            for index, each in self._matrices.items()
+        }
+
+    def _take_step(self) -> None:
+        is_late = self._own.gradient_rest == "late"
+        for index, gradient in self._matrices.items():
+            rest = self._rests[index]
+            matrix = gradient if is_late else gradient + rest
+            at_once = self._low_rank_part(index, matrix)
+            self._rests[index] = matrix - at_once
+            gradient.copy_(at_once + rest if is_late else at_once)
+        self._optimizer.step()
+
+    def _low_rank_part(self, index: int, matrix: Tensor) -> Tensor:
+        left = torch.linalg.qr(matrix @ self._factors[index]).Q
+        self._factors[index] = matrix.T @ left
+        return left @ self._factors[index].T
+
+
+class AlternatingPowerSGD(PowerSGD):
+    """One all-reduce a step, of P and of Q in turn (ACP-SGD, Zhang et al. 2023). The program does not have it."""
+
+    def _low_rank_part(self, index: int, matrix: Tensor) -> Tensor:
+        basis, is_turned = torch.linalg.qr(self._factors[index]).Q, self._num_steps % 2
+        factor = self._factors[index] = (matrix.T if is_turned else matrix) @ basis
+        return basis @ factor.T if is_turned else factor @ basis.T
+
+
+class TorchPowerSGD(AveragedGradients):
+    """PyTorch's own hook, in a process group of one: it is linear, too.
+
+    Args:
+        warmup_steps: with gradients that are averaged in full; 2 at least.
+    """
+
+    def __init__(
+        self, parameters: Sequence[Tensor], num_workers: int, settings: Settings, warmup_steps: int = 2
+    ) -> None:
+        super().__init__(parameters, num_workers, settings)
+        if not distributed.is_initialized():
+            distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
+        self._net = nn.parallel.DistributedDataParallel(_GivenGradients(self._shapes))
+        state = PowerSGDState(None, self._own.matrix_rank, warmup_steps, random_seed=settings.seed)
+        self._net.register_comm_hook(state, powerSGD_hook)
+
+    def _take_step(self) -> None:
+        self._net.zero_grad()
+        self._net(self.gradients[0]).backward()
+        torch.cat([each.grad.flatten() for each in self._net.parameters()], out=self.gradients[0])
+        self._optimizer.step()
+
+
+class _GivenGradients(nn.Module):
+    """A loss whose gradient is its input."""
+
+    def __init__(self, shapes: Sequence[torch.Size]) -> None:
+        super().__init__()
+        self.weights = nn.ParameterList(torch.zeros(shape) for shape in shapes)
+
+    def forward(self, gradient: Tensor) -> Tensor:
+        return nn.utils.parameters_to_vector(self.weights) @ gradient
+
+
+class LASGD(AveragedGradients):
+    """Every all-reduce takes `tau_max` steps. x - s is what the points have moved since it began."""
+
+    ARE_IDENTICAL = False
+
+    def _begin(self) -> None:
+        self._at_sending, self._mean_under_way = self.points.clone(), self.points[0].clone()
+
+    def _take_step(self) -> None:
+        self._optimizer.step()
+        if self._num_steps % self._own.tau_max == 0:
+            moved = torch.sub(self.points, self._at_sending, out=self._at_sending)
+            if self._num_steps > 0:
+                torch.add(self._mean_under_way, moved, alpha=self._own.gradient_point, out=self.points)
+            self._mean_under_way += moved.mean(dim=0)
+            self._at_sending.copy_(self.points)
+
+    def consensus(self) -> Tensor:
+        return self._mean_under_way + (self.points - self._at_sending).mean(dim=0)
+
+
+class SGP(AveragedGradients):
+    """One peer of the exponential graph; with `tau` 1 every message comes in the next round. All have the same w."""
+
+    ARE_IDENTICAL = False
+
+    def _begin(self) -> None:
+        self._weight, self._under_way = 1.0, (torch.zeros_like(self.points), 0.0)
+
+    def _take_step(self) -> None:
+        own, points = self._own, self.points
+        numerators = (self._weight - 1.0) * points
+        self._optimizer.step()
+        kept, kept_weight = numerators.add_(points).mul_(0.5), 0.5 * self._weight
+        hop = 2 ** (self._num_steps % (len(points) - 1).bit_length())
+        message = kept.roll(hop, dims=0), kept_weight
+        if own.tau:
+            message, self._under_way = self._under_way, message
+        self._weight = kept_weight + message[1]
+        mixed = kept.add_(message[0]).div_(self._weight)
+        if own.momentum_correction:
+            share = own.momentum_correction / self._optimizer.param_groups[0]["lr"]
+            self._optimizer.state[points]["momentum_buffer"].add_(points.sub_(mixed), alpha=share)
+        points.copy_(mixed)
+
+    def consensus(self) -> Tensor:
+        return self._weight * self.points.mean(dim=0) + self._under_way[0].mean(dim=0)
+
+
+class DiLoCo(AveragedGradients):
+    """Local SGD with an outer step of Nesterov's form."""
+
+    ARE_IDENTICAL = False
+
+    def _begin(self) -> None:
+        own, self._common = self._own, self.points[0].clone()
+        self._outer = torch.optim.SGD([self._common], own.outer_lr, own.outer_momentum, nesterov=True)
+
+    def _take_step(self) -> None:
+        self._optimizer.step()
+        if (self._num_steps + 1) % self._own.local_steps == 0:
+            self._common.grad = self._common - self.consensus()
+            self._outer.step()
+            self.points.copy_(self._common)
+
+
+RULES: dict[str, type[AveragedGradients]] = {
+    "allreduce": AveragedGradients,
+    "powersgd": PowerSGD,
+    "lasgd": LASGD,
+    "sgp": SGP,
+    "localsgd": DiLoCo,
+    "alternating powersgd": AlternatingPowerSGD,
+    "pytorch's powersgd": TorchPowerSGD,
+}
+"""By `--algorithm`; then those that the program does not have."""

@@ -1,0 +1,97 @@
+"""Trains every variant of trials.yaml in its groups, with every seed; writes results.csv and the table.
+
+    OMP_NUM_THREADS=1 python experiments/screening/screen.py
+
+Runs that results.csv has are not repeated: the command can be stopped and given again.
+"""
+
+from __future__ import annotations
+
+import csv
+import shlex
+import statistics
+from pathlib import Path
+from typing import Any
+
+import torch
+import yaml
+from batched_rules import RULES
+from batched_training import fashion_mnist, perceptron, train
+from tqdm import tqdm
+
+from pushreduce.programs.benchmark.machine import describe_machine
+from pushreduce.programs.experiment import read_rows
+from pushreduce.programs.readme_tables import insert_table
+from pushreduce.training.intervals import show_interval
+from pushreduce.training.settings.command_line import parse
+
+FOLDER = Path(__file__).resolve().parent
+SETTINGS = FOLDER.parent / "many_workers" / "settings.yaml"
+RESULTS = FOLDER / "results.csv"
+BASELINE = "SGD-AR"
+
+Curves = dict[tuple[str, str], dict[int, list[float]]]
+"""Top-1 % at the end of equal parts of a run, by group and variant, then by seed."""
+
+
+def main() -> None:
+    torch.set_flush_denormal(True)  # momenta of units that are never active become so small, and slow
+    trials, commit = yaml.safe_load((FOLDER / "trials.yaml").read_text()), describe_machine()["commit"]
+    if not RESULTS.exists():
+        RESULTS.write_text("group,variant,seed,commit,top1_percent\n")
+    planned = [
+        (group, variant)
+        for group, content in trials["groups"].items()
+        for variant in (BASELINE, *content["variants"])
+    ]
+    known = read_curves(RESULTS)
+    missing = [(*key, seed) for key in planned for seed in trials["seeds"] if seed not in known.get(key, ())]
+    for group, variant, seed in tqdm(missing, unit="run"):
+        curve = run(trials["groups"][group], trials["variants"][variant], seed)
+        with RESULTS.open("a", newline="") as file:
+            row = [group, variant, seed, commit, " ".join(f"{top1:.2f}" for top1 in curve)]
+            csv.writer(file, lineterminator="\n").writerow(row)
+    curves = read_curves(RESULTS)
+    text = table({key: curves[key] for key in planned})
+    (FOLDER / "results.md").write_text(text)
+    insert_table(FOLDER / "README.md", FOLDER / "results.md")
+    print(text)
+
+
+def run(group: dict[str, Any], variant: str | dict[str, Any], seed: int) -> list[float]:
+    """The curve of one training; `group` and `variant` as trials.yaml has them."""
+    variant = {"options": variant} if isinstance(variant, str) else dict(variant)
+    options = shlex.split(f"{group.get('options', '')} {variant.pop('options')}")
+    settings = parse(["--settings", str(SETTINGS), "--seed", str(seed), *options])
+    training, test = fashion_mnist()
+    model = perceptron(training.inputs.shape[1], group.get("width", 64), seed)
+    build = RULES[variant.pop("rule", settings.algorithm)]
+    rule = build(list(model.parameters()), group["num_workers"], settings, **variant)
+    return train(rule, model, group["num_workers"], training, test)
+
+
+def read_curves(path: Path) -> Curves:
+    """Of a results.csv."""
+    curves: Curves = {}
+    for row in read_rows(path):
+        curve = [float(each) for each in row["top1_percent"].split()]
+        curves.setdefault((row["group"], row["variant"]), {})[int(row["seed"])] = curve
+    return curves
+
+
+def table(curves: Curves) -> str:
+    """Final accuracies and their differences to the group's baseline, as Markdown."""
+    lines = [
+        f"| | variant | seeds | top-1 % | less {BASELINE}, paired by seed: mean [95 % interval] |",
+        "|---" * 5 + "|",
+    ]
+    for (group, variant), by_seed in curves.items():
+        mean = statistics.mean(curve[-1] for curve in by_seed.values())
+        differences = [curve[-1] - curves[group, BASELINE][seed][-1] for seed, curve in by_seed.items()]
+        title, interval = (f"**{group}**", "") if variant == BASELINE else ("", show_interval(differences))
+        lines.append(f"| {title} | {variant} | {len(by_seed)} | {mean:.2f} | {interval} |")
+    return "\n".join(lines) + "\n"
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,76 @@
+# What screen.py trains. Options are the program's, added to ../many_workers/settings.yaml. Every group has SGD-AR, too.
+seeds: [0, 1, 2, 3, 4]
+variants:
+  SGD-AR: --algorithm allreduce
+  SGD-AR, half the rate: --algorithm allreduce --base-lr 0.003125
+  LASGD, point 1: --gradient-point 1
+  LASGD, point 1, half the rate: --gradient-point 1 --base-lr 0.003125
+  LASGD, point 0.65: --gradient-point 0.65
+  LASGD, point 0.65, half the rate: --gradient-point 0.65 --base-lr 0.003125
+  LASGD, point 0.5, half the rate: --gradient-point 0.5 --base-lr 0.003125
+  LASGD(5), point 0.65, a quarter of the rate: --tau-max 5 --gradient-point 0.65 --base-lr 0.0015625
+  OSGP, corrected, half the rate: --algorithm sgp --tau 1 --momentum 0.95 --base-lr 0.0015625 --momentum-correction 0.1
+  PowerSGD(4): --algorithm powersgd
+  PowerSGD(2), feedback: &rank2 --algorithm powersgd --gradient-rest feedback --matrix-rank 2
+  PowerSGD(4), feedback: &rank4 --algorithm powersgd --gradient-rest feedback
+  PowerSGD(4), feedback, half the rate: --algorithm powersgd --gradient-rest feedback --base-lr 0.003125
+  PowerSGD(4), alternating: {options: *rank4, rule: alternating powersgd}
+  DDP, PowerSGD(2): {options: *rank2, rule: pytorch's powersgd}
+  DDP, PowerSGD(4): {options: *rank4, rule: pytorch's powersgd}
+  DDP, PowerSGD(4), 100 steps in full: {options: *rank4, rule: pytorch's powersgd, warmup_steps: 100}
+  DiLoCo(4), outer rate 0.7: --algorithm localsgd --outer nesterov --local-steps 4 --outer-lr 0.7 --base-lr 0.0015625
+  DiLoCo(8), outer rate 0.7: --algorithm localsgd --outer nesterov --outer-lr 0.7 --base-lr 0.0015625
+  DiLoCo(8), outer rate 1.4: --algorithm localsgd --outer nesterov --outer-lr 1.4 --base-lr 0.0015625
+groups:
+  16 workers:
+    num_workers: 16
+    options: --evaluate-every-epochs 0.25
+    variants:
+      - LASGD, point 1
+      - LASGD, point 0.65
+      - LASGD, point 0.5, half the rate
+      - PowerSGD(2), feedback
+      - PowerSGD(4), feedback
+      - DDP, PowerSGD(2)
+      - DDP, PowerSGD(4)
+  8 workers:
+    num_workers: 8
+    options: --evaluate-every-epochs 0.25
+    variants:
+      - LASGD, point 1
+      - LASGD, point 0.5, half the rate
+      - PowerSGD(2), feedback
+      - PowerSGD(4), feedback
+      - DDP, PowerSGD(2)
+      - DDP, PowerSGD(4)
+  32 workers:
+    num_workers: 32
+    variants:
+      - SGD-AR, half the rate
+      - LASGD, point 1
+      - LASGD, point 1, half the rate
+      - LASGD, point 0.65
+      - LASGD, point 0.65, half the rate
+      - LASGD, point 0.5, half the rate
+      - LASGD(5), point 0.65, a quarter of the rate
+      - OSGP, corrected, half the rate
+      - PowerSGD(4)
+      - PowerSGD(4), feedback
+      - PowerSGD(4), feedback, half the rate
+      - PowerSGD(4), alternating
+      - DDP, PowerSGD(2)
+      - DDP, PowerSGD(4)
+      - DDP, PowerSGD(4), 100 steps in full
+      - DiLoCo(4), outer rate 0.7
+      - DiLoCo(8), outer rate 0.7
+      - DiLoCo(8), outer rate 1.4
+  32 workers, 27 epochs:
+    num_workers: 32
+    options: --epochs 27 --warmup-epochs 1.5 --decay-epochs 9 18 24 --evaluate-every-epochs 3
+    variants: &survivors
+      - LASGD, point 0.5, half the rate
+      - PowerSGD(4), feedback
+  32 workers, width 128: {num_workers: 32, width: 128, variants: *survivors}
+  32 workers, 64 images:  # at the rate of 16 images
+    {num_workers: 32, options: --batch-size-per-rank 64 --reference-batch-size 64, variants: *survivors}
+  128 workers, 4 images: {num_workers: 128, options: --batch-size-per-rank 4, variants: *survivors}
