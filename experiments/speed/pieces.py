@@ -94,6 +94,12 @@ class Piece:
     """The one on which ResNet-50 would take as much of its computation's time to send; None: sizes are compared."""
     has_fair_links: bool = False
     """As `scripts/emulated_cluster up --fair-links` makes them."""
+    jitters: tuple[float, ...] = (JITTER,)
+    """Of a step's computation: each for an equal part of the rounds, one after the other."""
+
+    def jitter_of(self, round_number: int) -> float:
+        """Which of `jitters` a round has."""
+        return self.jitters[round_number * len(self.jitters) // self.rounds]
 
     def lead_in_of(self, system: str) -> int:
         """Longer where averages have a period: a block ends with one."""
@@ -104,10 +110,10 @@ class Piece:
         end = (round_number + 1) * (self.lead_in + self.steps)
         return range(end - self.steps - self.lead_in_of(system), end)
 
-    def computation_of(self, system: str) -> tuple[float, float]:
+    def computation_of(self, system: str, round_number: int) -> tuple[float, float]:
         """Seconds of a step's computation, and their jitter."""
         seconds = INTENSIVE_COMPUTE_SECONDS if system == INTENSIVE else self.compute_seconds
-        return seconds / self.speed_up, 0.0 if system == NO_JITTER else JITTER
+        return seconds / self.speed_up, 0.0 if system == NO_JITTER else self.jitter_of(round_number)
 
     def seconds(self, num_rounds: int) -> float:
         """About what so many rounds take, where a step waits for half of the time of an average."""

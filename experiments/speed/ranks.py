@@ -18,6 +18,7 @@ import time
 import warnings
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -43,23 +44,30 @@ def main() -> None:
     gc.disable()  # a collection stops one rank, and with it those that wait for it
     of_pytorch = [system for system in piece.systems if system in PYTORCH]
     others = [system for system in piece.systems if system not in PYTORCH]
-    take_rounds(others, communicator, piece, arguments.first_round)
+    by_jitter = [
+        list(rounds) for _, rounds in groupby(range(arguments.first_round, piece.rounds), piece.jitter_of)
+    ]
+    for rounds in by_jitter:
+        take_rounds(others, communicator, piece, rounds)
     # In each of its cycles Horovod's thread asks all other ranks what there is to do, for which PyTorch has no use.
     ending.shut_down()
     if of_pytorch:
         start_gloo(communicator, arguments.piece.parent)
-        take_rounds(of_pytorch, communicator, piece, arguments.first_round)
+        for rounds in by_jitter:
+            take_rounds(of_pytorch, communicator, piece, rounds)
         torch.distributed.destroy_process_group()
 
 
-def take_rounds(systems: Sequence[str], communicator: Communicator, piece: Piece, first_round: int) -> None:
-    """A block of each system in every round, every other time in reverse order."""
+def take_rounds(
+    systems: Sequence[str], communicator: Communicator, piece: Piece, rounds: Sequence[int]
+) -> None:
+    """A block of each system in every round, every other time in reverse order; all rounds have one jitter."""
     workers = {
-        system: SYSTEMS[system](communicator, EmulationSettings(*piece.computation_of(system)))
+        system: SYSTEMS[system](communicator, EmulationSettings(*piece.computation_of(system, rounds[0])))
         for system in systems
         if system != ALL_REDUCE
     }
-    for number in range(first_round, piece.rounds):
+    for number in rounds:
         for system in systems if number % 2 == 0 else systems[::-1]:
             gc.collect()
             if system == ALL_REDUCE:
@@ -70,7 +78,7 @@ def take_rounds(systems: Sequence[str], communicator: Communicator, piece: Piece
             if communicator.rank == 0:
                 block = {"system": system, "round": number, "lead_in": piece.lead_in_of(system)}
                 print(json.dumps({**block, **measured}), flush=True)
-        if number == first_round:  # later, rounding errors have grown
+        if number == rounds[0]:  # later, rounding errors have grown
             check_models(workers, communicator, piece, number)
     for worker in workers.values():
         worker.close()

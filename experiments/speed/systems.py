@@ -168,7 +168,7 @@ class TorchftDiLoCo(Worker):
             self._lighthouse.shutdown()
 
 
-def _power_sgd(rank: int) -> partial[DDP]:
+def _power_sgd(communicator: Communicator, compute: EmulationSettings, rank: int) -> DDP:
     """From the third step on, the first that it may be.
 
     In one bucket, since with several it hangs: a thread of gloo waits in it for an all-reduce that needs another one,
@@ -177,7 +177,7 @@ def _power_sgd(rank: int) -> partial[DDP]:
     state = PowerSGDState(
         None, matrix_approximation_rank=rank, start_powerSGD_iter=2, batch_tensors_with_same_shape=True
     )
-    return partial(DDP, bucket_mb=None, hook=(state, powerSGD_hook))
+    return DDP(communicator, compute, bucket_mb=None, hook=(state, powerSGD_hook))
 
 
 SYSTEMS: dict[str, Callable[[Communicator, EmulationSettings], Worker]] = {
@@ -200,6 +200,7 @@ SYSTEMS: dict[str, Callable[[Communicator, EmulationSettings], Worker]] = {
     "Pipe-SGD(1)": partial(Ours, algorithm="pipesgd", pipeline_steps=1),
     "PowerSGD(4)": partial(Ours, algorithm="powersgd"),
     "PowerSGD(4), feedback": partial(Ours, algorithm="powersgd", gradient_rest="feedback"),
+    "PowerSGD(2), feedback": partial(Ours, algorithm="powersgd", gradient_rest="feedback", matrix_rank=2),
     "EASGD(4), synchronous": partial(Ours, algorithm="easgd", centre_update="synchronous"),
     "EASGD(4), 4 shards": partial(Ours, algorithm="easgd", communication_period=4, centre_shards=4),
     "Parameter server, 4 ranks": partial(Ours, algorithm="parameter-server", servers=4),
@@ -208,7 +209,7 @@ SYSTEMS: dict[str, Callable[[Communicator, EmulationSettings], Worker]] = {
     pieces.ONE_BUCKET: partial(DDP, bucket_mb=None),
     pieces.BFLOAT16: partial(DDP, hook=(None, bf16_compress_hook)),
     pieces.FLOAT16: partial(DDP, hook=(None, fp16_compress_hook)),
-    **{name: _power_sgd(rank) for name, rank in pieces.TORCH_POWER_SGD.items()},
+    **{name: partial(_power_sgd, rank=rank) for name, rank in pieces.TORCH_POWER_SGD.items()},
     pieces.TORCH_LOCAL_SGD: partial(TorchLocalSGD, period=8),
     pieces.DILOCO: partial(TorchftDiLoCo, period=8),
 }
