@@ -8,7 +8,7 @@ variants:
   SGD-AR: --algorithm allreduce
   PowerSGD(4): --algorithm powersgd
   PowerSGD(4), feedback: --algorithm powersgd --gradient-rest feedback
-  LASGD: --algorithm lasgd
+  LASGD: --algorithm lasgd --gradient-point 1
   LASGD, gradient point 0.65: --algorithm lasgd --gradient-point 0.65
   "LASGD, gradient point 0.5, half the rate": --algorithm lasgd --gradient-point 0.5 --base-lr 0.003125
   "SGP, momentum 0.95 corrected": --algorithm sgp --momentum 0.95 --base-lr 0.003125 --momentum-correction 0.2

@@ -26,7 +26,7 @@ class AveragedGradients:
     ARE_IDENTICAL = True
 
     def __init__(self, parameters: Sequence[Tensor], num_workers: int, settings: Settings) -> None:
-        self.settings, self._own = settings, settings.of_algorithm
+        self.settings, self._own = settings, settings.of_algorithm_with(num_workers)
         self._shapes = [each.shape for each in parameters]
         initial = torch.cat([each.detach().flatten() for each in parameters])
         self.points = initial.repeat(1 if self.ARE_IDENTICAL else num_workers, 1)

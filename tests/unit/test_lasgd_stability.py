@@ -12,24 +12,24 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.lasgd.page import LASGD
-from pushreduce.algorithms.lasgd.settings import LASGDSettings
+from pushreduce.algorithms.lasgd.settings import POINT_OF_MANY, LASGDSettings
 from pushreduce.communication.virtual.communicator import SimulatedCluster
 
 MOMENTUM = 0.9
 
 
-def step(state: np.ndarray, a: float, c: float, *, of_mean: bool) -> np.ndarray:
-    """A local step at curvature x rate `a`, and the synchronisation after it, of [x, y, Nesterov's momentum, s]."""
+def step(state: np.ndarray, a: float, c: float, *, of_mean: bool, nesterov: bool = True) -> np.ndarray:
+    """A local step at curvature x rate `a`, and the synchronisation after it, of [x, y, momentum, s]."""
     x, y, velocity, s = state
     velocity = MOMENTUM * velocity + a * y
-    moved = -(a * y + MOMENTUM * velocity)
+    moved = -(a * y + MOMENTUM * velocity if nesterov else velocity)
     z = s if of_mean else 0.0  # distances from the mean add up to nothing
     x = z + (x + moved - s)
     return np.array([x, z + c * (x - z), velocity, x])
 
 
-def spectral_radius(a: float, c: float, *, of_mean: bool) -> float:
-    columns = [step(unit, a, c, of_mean=of_mean) for unit in np.eye(4)]
+def spectral_radius(a: float, c: float, *, of_mean: bool, nesterov: bool = True) -> float:
+    columns = [step(unit, a, c, of_mean=of_mean, nesterov=nesterov) for unit in np.eye(4)]
     return float(np.abs(np.linalg.eigvals(np.stack(columns, axis=1))).max())
 
 
@@ -41,6 +41,18 @@ def test_workers_stay_together_at_larger_rates_where_gradients_are_taken_nearer_
 ) -> None:
     below, above = (spectral_radius(limit * share, c, of_mean=of_mean) for share in (0.98, 1.02))
     assert below < 1.0 < above
+
+
+@pytest.mark.parametrize(("nesterov", "of_paper", "of_many"), [(True, 0.68, 1.04), (False, 1.9, 0.29)])
+def test_the_point_of_many_workers_helps_with_nesterovs_momentum_only(
+    nesterov: bool, of_paper: float, of_many: float
+) -> None:
+    def is_stable(a: float, c: float) -> bool:
+        return all(spectral_radius(a, c, of_mean=each, nesterov=nesterov) < 1.0 for each in (True, False))
+
+    for c, limit in ((1.0, of_paper), (POINT_OF_MANY, of_many)):
+        first_unstable = next(a for a in np.arange(0.01, 4.0, 0.01) if not is_stable(a, c))
+        assert first_unstable == pytest.approx(limit, abs=0.015)
 
 
 @pytest.mark.parametrize("c", [1.0, 0.7])

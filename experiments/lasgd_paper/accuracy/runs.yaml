@@ -9,5 +9,5 @@ known_to_plan: true
 variants:
   SGD-AR: --algorithm allreduce --batch-size-per-rank 16
   SGP: --algorithm sgp --tau 1 --batch-size-per-rank 16
-  LASGD: --algorithm lasgd --tau-max 1 --batch-size-per-rank 16
-  WLASGD: {options: --algorithm lasgd --tau-max 1 --batch-size-per-rank 4, ranks_per_host: 4}
+  LASGD: --algorithm lasgd --tau-max 1 --gradient-point 1 --batch-size-per-rank 16
+  WLASGD: {options: --algorithm lasgd --tau-max 1 --gradient-point 1 --batch-size-per-rank 4, ranks_per_host: 4}

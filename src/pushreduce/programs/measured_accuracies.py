@@ -20,6 +20,7 @@ from pushreduce.programs.experiment import read_plan, read_results
 from pushreduce.simulation.planning import variants
 from pushreduce.training.intervals import half_width_95
 from pushreduce.training.settings.command_line import parse
+from pushreduce.training.settings.run import Settings
 
 COLUMNS = ("options", "num_workers", "data", "points", "half_width", "seeds", "experiment")
 
@@ -46,9 +47,7 @@ def _rows(experiment: Path) -> Iterator[tuple[Any, ...]]:
     plan, results = read_plan(experiment), read_results(experiment)
     if not plan.get("known_to_plan"):
         return
-    planned = {
-        _rule(each.options): each.options for each in variants() if each.options and not each.worker_is_host
-    }
+    planned = [each.options for each in variants() if each.options and not each.worker_is_host]
     for group, content in plan["groups"].items():
         options = {variant: _options(each) for variant, each in plan["variants"].items()}
         top1: dict[str, dict[int, float]] = {variant: {} for variant in options}
@@ -58,17 +57,20 @@ def _rows(experiment: Path) -> Iterator[tuple[Any, ...]]:
                 top1[variant][seed] = float(row["top1_percent"])
                 num_workers[variant] = int(row["num_workers"])
         (baseline,) = (
-            variant for variant, own in options.items() if algorithms.room(_rule(own)[0]).is_baseline
+            variant for variant, own in options.items() if algorithms.room(_parsed(own).algorithm).is_baseline
         )
         data = "skewed" if "--shards dirichlet" in content.get("options", "") else "alike"
         for variant, own in options.items():
             seeds = top1[variant].keys() & top1[baseline].keys()
             differences = [top1[variant][seed] - top1[baseline][seed] for seed in sorted(seeds)]
-            if variant == baseline or len(differences) < 2 or _rule(own) not in planned:
+            if variant == baseline or len(differences) < 2:
                 continue
             mean, half_width = statistics.mean(differences), half_width_95(differences)
             numbers = (f"{mean:.2f}", f"{half_width:.2f}", len(differences))
-            yield planned[_rule(own)], num_workers[variant], data, *numbers
+            count = num_workers[variant]
+            for each in planned:
+                if _rule(each, count) == _rule(own, count):
+                    yield each, count, data, *numbers
 
 
 def _options(variant: str | Mapping[str, Any]) -> str:
@@ -76,7 +78,12 @@ def _options(variant: str | Mapping[str, Any]) -> str:
 
 
 @cache
-def _rule(options: str) -> tuple[str, Any]:
+def _parsed(options: str) -> Settings:
+    return parse(shlex.split(options))
+
+
+@cache
+def _rule(options: str, num_workers: int) -> tuple[str, Any]:
     """The algorithm and its settings: names differ by experiment, and defaults may be given or left out."""
-    settings = parse(shlex.split(options))
-    return settings.algorithm, settings.of_algorithm
+    settings = _parsed(options)
+    return settings.algorithm, settings.of_algorithm_with(num_workers)

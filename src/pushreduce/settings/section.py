@@ -39,6 +39,8 @@ class Section:
     INTERVALS: ClassVar[Mapping[str, str]] = {}
     """Where each of its numbers has to lie, as "[0, inf)"; of a tuple, each of its numbers."""
     ONLY_WITH: ClassVar[tuple[OnlyWith, ...]] = ()
+    FORMER_DEFAULTS: ClassVar[Mapping[str, Any]] = {}
+    """What earlier versions saved of a setting that had no effect: it passes for the default in `OnlyWith`."""
 
     def check(self) -> None:
         """Refuses what contradicts itself inside the section, all intervals being kept.
@@ -97,6 +99,8 @@ def check(settings: Section, only_with: Iterable[OnlyWith] = ()) -> None:
     for section in every:
         for name, value in leaves(section):
             _check_value(name, value, section.INTERVALS.get(name))
+            if (name, value) in section.FORMER_DEFAULTS.items():
+                defaults[name] = value
     for rule in (*only_with, *(rule for section in every for rule in section.ONLY_WITH)):
         _check_only_with(rule, values, defaults)
     for section in reversed(every):

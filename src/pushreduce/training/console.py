@@ -17,6 +17,7 @@ from tqdm import tqdm
 from pushreduce import algorithms
 from pushreduce.communication.contract.communicator import Communicator
 from pushreduce.settings.atomic_file import write_atomically
+from pushreduce.settings.section import leaves, option
 from pushreduce.training.curves import draw_curves
 from pushreduce.training.growing_file import GrowingFile, OnFailure
 from pushreduce.training.metrics import read_records
@@ -98,8 +99,10 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         workload.sample_noun,
         settings.training.epochs,
     )
-    payload, memory = model_sizes(settings)
+    payload, memory = model_sizes(settings, run.algorithm.progress.size)
     if run.algorithm.progress.size > 1:
+        for words in options_by_default(settings, run.algorithm.progress.size):
+            logger.info("the default for these workers and their optimizer is %s", words)
         megabytes = num_parameters * run.algorithm.parameters.payload_dtype.itemsize / 1e6
         logger.info(
             "a worker sends %.3g MB at a time; beside model, gradients and optimizer it needs %.3g MB",
@@ -123,9 +126,17 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
     logger.info("watch it:     tensorboard --logdir %s", shlex.quote(str(run_directory.path)))
 
 
-def model_sizes(settings: Settings) -> tuple[float, float]:
+def options_by_default(settings: Settings, num_workers: int) -> list[str]:
+    """Those of the algorithm that so many workers have otherwise than one, each with its value."""
+    of_one, of_all = (settings.of_algorithm_with(count) for count in (1, num_workers))
+    if of_one == of_all:
+        return []
+    return [f"{option(name)} {value}" for name, value in leaves(of_all) if value != getattr(of_one, name)]
+
+
+def model_sizes(settings: Settings, num_workers: int) -> tuple[float, float]:
     """What a worker sends at a time, and its memory beside model, gradients and optimizer, as its room declares."""
-    room, own = algorithms.room(settings.algorithm), settings.of_algorithm
+    room, own = algorithms.room(settings.algorithm), settings.of_algorithm_with(num_workers)
     has_average = settings.optimizer.ema_decay is not None
     return room.payload_model_sizes(own), room.memory_model_sizes(own) + has_average
 
@@ -175,7 +186,7 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     """
     num_ranks = run.communicator.size
     directory = run.run_directory
-    payload, memory = model_sizes(settings)
+    payload, memory = model_sizes(settings, run.algorithm.progress.size)
     # Of many ranks and steps it takes minutes, which who was asked to stop may not have.
     others = [rank for rank in run.recorded_ranks if rank > 0] if ended else []
     summary = summarise(

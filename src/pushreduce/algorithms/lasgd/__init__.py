@@ -9,6 +9,7 @@ ROOM = AlgorithmRoom(
     summary="local steps go on while an all-reduce of the weights is under way",
     page="pushreduce.algorithms.lasgd.page:LASGD",
     settings=LASGDSettings,
+    settings_for_run=LASGDSettings.for_run,
     oracle="pushreduce.algorithms.lasgd.oracle:replay",
     timing="pushreduce.algorithms.lasgd.timing:VARIANTS",
     shows=(
@@ -22,7 +23,7 @@ ROOM = AlgorithmRoom(
     memory_model_sizes=lambda settings: (
         2.0
         + (settings.elastic_beta < 1.0)
-        + (settings.gradient_point < 1.0)
+        + (settings.gradient_point not in (None, 1.0))
         + 2.0 * (settings.wire_dtype != "full")
     ),
     exact="averaging leaves the mean of all weights as it is",

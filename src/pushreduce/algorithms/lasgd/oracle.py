@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from pushreduce.algorithms.global_view import Event, Gradient, Rule, Vector, follow, reject, rounded_mean
+from pushreduce.algorithms.global_view import SGD, Event, Gradient, Rule, Vector, follow, reject, rounded_mean
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 
 
@@ -36,7 +36,7 @@ def replay(
         rule,
         alpha=settings.elastic_alpha,
         beta=settings.elastic_beta,
-        gradient_point=settings.gradient_point,
+        gradient_point=settings.point_for(len(events), isinstance(rule, SGD) and rule.nesterov),
         wire_dtype=settings.wire_dtype,
     )
 

@@ -36,7 +36,7 @@ class LASGD(WeightAveraging):
     """Locally Asynchronous SGD; memory beside the model: two payloads (three with elastic_beta or gradient_point < 1).
 
     Args: those of `WeightAveraging`, and
-        settings: tau_max, the elastic form's alpha and beta, and c; defaults are the paper's.
+        settings: tau_max, the elastic form's alpha and beta, and c; defaults are the paper's, but c of many workers.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class LASGD(WeightAveraging):
         **shared: Unpack[Shared],
     ) -> None:
         self.settings = settings or LASGDSettings()
-        plain = self.settings.elastic_alpha == self.settings.elastic_beta == 1.0
+        plain = not self.settings.is_elastic
         super().__init__(
             model, optimizer, communicator, wire_dtype=self.settings.wire_dtype, alone_is_mean=plain, **shared
         )
@@ -58,8 +58,12 @@ class LASGD(WeightAveraging):
         if self.settings.elastic_beta < 1.0:
             self._centre = self.parameters.new_payload()
             self.parameters.copy_to(self._centre)
+        is_nesterov = isinstance(optimizer, torch.optim.SGD) and all(
+            group["nesterov"] for group in optimizer.param_groups
+        )
+        self._point = self.settings.point_for(communicator.size, is_nesterov)  # c
         self._beyond: torch.Tensor | None = None  # x - y, kept where c < 1 only
-        if self.settings.gradient_point < 1.0 and communicator.size > 1:  # one alone is the mean at any time
+        if self._point < 1.0 and communicator.size > 1:  # one alone is the mean at any time
             self._beyond = self.parameters.new_payload().zero_()
         self._tau = 0  # local steps since the last synchronisation
 
@@ -97,7 +101,7 @@ class LASGD(WeightAveraging):
 
     def _set_gradient_point(self, beyond: torch.Tensor, mean: torch.Tensor, sent: torch.Tensor) -> None:
         """Line 4.1, and y <- z + c (x - z)."""
-        c = self.settings.gradient_point
+        c = self._point
         self.parameters.add_to(beyond)  # x; where no step was taken since it was sent it is s, bit for bit
         beyond.sub_(sent)  # x - s, which is x - z from now on
         self.parameters.copy_from(mean.add_(beyond, alpha=c))

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 from pushreduce.algorithms.shared_settings import WireSettings
 from pushreduce.settings.section import SettingsError
+
+MANY_WORKERS, POINT_OF_MANY = 16, 0.65
+"""From so many workers on that point was more accurate than the paper's (experiments/screening). Only with Nesterov's
+momentum, which looks ahead by about as much as the point is behind: Adam lost by it."""
 
 
 @dataclass(frozen=True)
@@ -19,8 +23,9 @@ class LASGDSettings(WireSettings):
     """Share of the distance to the centre z that a worker moves at a synchronisation (equation 6)."""
     elastic_beta: float = 1.0
     """Share of the new mean in the centre z (equation 4); below 1 the centre remembers."""
-    gradient_point: float = 1.0
-    """Where gradients are taken, between the newest mean (0) and the worker's own weights (1, as in the paper)."""
+    gradient_point: float | None = None
+    """Where gradients are taken, between the newest mean (0) and the worker's own weights (1, as in the paper);
+    default: 0.65 for 16 workers or more with Nesterov momentum, tau_max 1 and no elastic form, else 1."""
 
     INTERVALS: ClassVar = {
         "tau_max": "[0, inf)",
@@ -28,14 +33,30 @@ class LASGDSettings(WireSettings):
         "elastic_beta": "(0, 1]",
         "gradient_point": "(0, 1]",
     }
+    FORMER_DEFAULTS: ClassVar = {"gradient_point": 1.0}
+
+    @property
+    def is_elastic(self) -> bool:
+        return (self.elastic_alpha, self.elastic_beta) != (1.0, 1.0)
+
+    def point_for(self, num_workers: int, is_nesterov: bool) -> float:
+        """`gradient_point`, or its default in such a run."""
+        if self.gradient_point is not None:
+            return self.gradient_point
+        helps = num_workers >= MANY_WORKERS and is_nesterov and self.tau_max == 1 and not self.is_elastic
+        return POINT_OF_MANY if helps else 1.0
+
+    def for_run(self, num_workers: int, is_nesterov: bool) -> LASGDSettings:
+        """With that point given."""
+        return replace(self, gradient_point=self.point_for(num_workers, is_nesterov))
 
     def check(self) -> None:
-        if self.gradient_point < 1.0 and (self.elastic_alpha, self.elastic_beta) != (1.0, 1.0):
+        if self.gradient_point not in (None, 1.0) and self.is_elastic:
             raise SettingsError(
                 f"--gradient-point {self.gradient_point} is measured from the mean, to which the elastic form returns "
                 "in part only: leave --elastic-alpha and --elastic-beta at 1"
             )
-        if self.wire_dtype != "full" and (self.elastic_alpha, self.elastic_beta) != (1.0, 1.0):
+        if self.wire_dtype != "full" and self.is_elastic:
             raise SettingsError(
                 f"--wire-dtype {self.wire_dtype} rounds the distance to the last mean, which the elastic form does not "
                 "return to: leave --elastic-alpha and --elastic-beta at 1"

@@ -59,6 +59,12 @@ class Settings(Section):
         own = _names_of(settings)
         return settings(**{name: value for name, value in leaves(self) if name in own})
 
+    def of_algorithm_with(self, num_workers: int) -> Any:
+        """`of_algorithm`, with the defaults given that depend on the run."""
+        for_run = algorithms.room(self.algorithm).settings_for_run
+        is_nesterov = self.optimizer.optimizer == "sgd" and self.optimizer.nesterov
+        return for_run(self.of_algorithm, num_workers, is_nesterov) if for_run else self.of_algorithm
+
     @property
     def of_workload(self) -> Any:
         """The section of the workload that the data set belongs to; None: it has none."""

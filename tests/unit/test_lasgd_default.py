@@ -1,0 +1,64 @@
+"""Where LASGD takes gradients unless it is told: page, oracle and what a run says of itself agree."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from pushreduce import algorithms
+from pushreduce.algorithms.global_view import SGD, Adam
+from pushreduce.algorithms.lasgd.oracle import replay
+from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.training.console import options_by_default
+from pushreduce.training.schedule import build_optimizer
+from pushreduce.training.settings.command_line import parse
+
+
+@pytest.mark.parametrize(
+    ("num_workers", "options", "rule", "point"),
+    [
+        (16, "", SGD(0.9, nesterov=True), 0.65),
+        (15, "", SGD(0.9, nesterov=True), 1.0),
+        (16, "--gradient-point 1", SGD(0.9, nesterov=True), 1.0),
+        (16, "--tau-max 2", SGD(0.9, nesterov=True), 1.0),
+        (16, "--elastic-alpha 0.5", SGD(0.9, nesterov=True), 1.0),
+        (16, "--no-nesterov", SGD(0.9), 1.0),
+        (16, "--optimizer adam", Adam(), 1.0),
+    ],
+)
+def test_only_many_workers_with_nesterov_momentum_leave_the_papers_point(num_workers, options, rule, point):
+    settings = parse(f"--algorithm lasgd --weight-decay 0 {options}".split())
+
+    def body(communicator):
+        model, events = nn.Linear(1, 1, bias=False, dtype=torch.float64), []
+        nn.init.zeros_(model.weight)
+        optimizer = build_optimizer(settings.optimizer, model)
+        page = algorithms.build(
+            "lasgd", model, optimizer, communicator, settings.of_algorithm, recorder=events.append
+        )
+        for _ in range(6):
+            model.weight.grad = model.weight.detach() - communicator.rank
+            page.step(1)
+        page.finish()
+        return [model.weight.item()], events
+
+    weights, events = zip(*SimulatedCluster(num_workers).run(body), strict=True)
+    given = replace(settings.of_algorithm, gradient_point=point)
+    for own in (given, settings.of_algorithm):
+        expected = replay(np.zeros(1), events, lambda rank, _, x: x - rank, rule, own, seed=0)
+        np.testing.assert_allclose(weights, expected, rtol=1e-9)
+    assert settings.of_algorithm_with(num_workers) == given
+    assert options_by_default(settings, num_workers) == ([f"--gradient-point {point}"] if point < 1 else [])
+
+
+@pytest.mark.parametrize("algorithm", ["lasgd", "sgp"])
+def test_settings_that_were_saved_with_the_former_default_load_as_they_were(algorithm: str, tmp_path: Path):
+    (saved := tmp_path / "settings.yaml").write_text(
+        f"algorithm: {algorithm}\nlasgd: {{gradient_point: 1.0}}\n"
+    )
+    assert parse(["--settings", str(saved)]).lasgd.point_for(32, is_nesterov=True) == 1.0
