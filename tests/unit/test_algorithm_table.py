@@ -49,7 +49,7 @@ def test_every_room_says_what_a_user_chooses_by() -> None:
         assert room.choose_when
         settings = room.settings() if room.settings else None
         assert room.memory_model_sizes(settings) > 0
-        assert room.payload_model_sizes(settings) > 0
+        assert room.payload_model_sizes(settings, [(8, 8)]) > 0
 
 
 @pytest.mark.parametrize("name", algorithms.rooms())
@@ -85,6 +85,24 @@ def test_the_traffic_that_a_room_declares_is_that_of_its_page(name: str, monkeyp
     model_sizes = min(SimulatedCluster(num_hosts).run(body)) / (num_hosts * num_steps * 4 * width**2)
     # An eighth of what lies in shards is a host's own, and the last exchange has only begun.
     assert model_sizes == pytest.approx(algorithms.room(name).traffic_model_sizes, rel=0.3)
+
+
+@pytest.mark.parametrize("rest", ["late", "feedback"])
+def test_powersgd_sends_what_it_says_for_the_model_at_hand(rest: str) -> None:
+    room, shapes = algorithms.room("powersgd"), [(64, 16, 3, 3), (3, 200), (300,), ()]
+    settings = room.settings(gradient_rest=rest)
+
+    def body(communicator) -> float:
+        model = torch.nn.ParameterList(torch.randn(shape) for shape in shapes)
+        algorithm = algorithms.build("powersgd", model, torch.optim.SGD(model), communicator, settings)
+        sum(each.square().sum() for each in model).backward()
+        algorithm.step(1)
+        model_sizes = algorithm.stats.bytes_sent / sum(each.nbytes for each in model)
+        algorithm.finish()
+        return model_sizes
+
+    sent, _ = SimulatedCluster(2).run(body)
+    assert sent == pytest.approx(room.payload_model_sizes(settings, shapes), abs=0.003)  # and some counters
 
 
 def test_every_room_has_a_page_an_oracle_and_a_time_line() -> None:

@@ -5,7 +5,7 @@ Whoever draws, records, checks, replays, plans or documents algorithms knows thi
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pkgutil import resolve_name
 from typing import Any, Literal
@@ -42,10 +42,10 @@ class AlgorithmRoom:
     """What a worker sends, for people."""
     traffic_model_sizes: float
     """What leaves a host in a step, in model sizes: the mean of many hosts of one worker, with default settings."""
-    payload_model_sizes: Callable[[Any], float]
-    """What a worker sends at a time, in model sizes, by the algorithm's settings."""
+    payload_model_sizes: Callable[[Any, Sequence[Sequence[int]]], float]
+    """What a worker sends at a time, in model sizes, by the algorithm's settings and the parameters' shapes."""
     memory_model_sizes: Callable[[Any], float]
-    """Memory beside model, gradients and optimizer, likewise."""
+    """Memory beside model, gradients and optimizer, in model sizes, by its settings."""
     exact: str
     """What holds up to rounding whatever the timing, with default settings, for people."""
     straggler: str

@@ -15,6 +15,7 @@ from typing import Any
 from tqdm import tqdm
 
 from pushreduce import algorithms
+from pushreduce.algorithms.contract import Algorithm
 from pushreduce.communication.contract.communicator import Communicator
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.section import leaves, option
@@ -99,7 +100,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         workload.sample_noun,
         settings.training.epochs,
     )
-    payload, memory = model_sizes(settings, run.algorithm.progress.size)
+    payload, memory = model_sizes(settings, run.algorithm)
     if run.algorithm.progress.size > 1:
         for words in options_by_default(settings, run.algorithm.progress.size):
             logger.info("the default for these workers and their optimizer is %s", words)
@@ -134,11 +135,12 @@ def options_by_default(settings: Settings, num_workers: int) -> list[str]:
     return [f"{option(name)} {value}" for name, value in leaves(of_all) if value != getattr(of_one, name)]
 
 
-def model_sizes(settings: Settings, num_workers: int) -> tuple[float, float]:
+def model_sizes(settings: Settings, algorithm: Algorithm) -> tuple[float, float]:
     """What a worker sends at a time, and its memory beside model, gradients and optimizer, as its room declares."""
-    room, own = algorithms.room(settings.algorithm), settings.of_algorithm_with(num_workers)
+    room, own = algorithms.room(settings.algorithm), settings.of_algorithm_with(algorithm.progress.size)
+    shapes = [each.shape for each in algorithm.parameters.parameters]
     has_average = settings.optimizer.ema_decay is not None
-    return room.payload_model_sizes(own), room.memory_model_sizes(own) + has_average
+    return room.payload_model_sizes(own, shapes), room.memory_model_sizes(own) + has_average
 
 
 def about_emulated_hosts(settings: Settings, by_rank: list[dict[str, Any]]) -> list[str]:
@@ -186,7 +188,7 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     """
     num_ranks = run.communicator.size
     directory = run.run_directory
-    payload, memory = model_sizes(settings, run.algorithm.progress.size)
+    payload, memory = model_sizes(settings, run.algorithm)
     # Of many ranks and steps it takes minutes, which who was asked to stop may not have.
     others = [rank for rank in run.recorded_ranks if rank > 0] if ended else []
     summary = summarise(

@@ -184,7 +184,7 @@ _ROWS = (
     ("model", "model", "{}"),
     ("num_ranks", "ranks", "{}"),
     ("num_workers", "workers", "{}"),
-    ("payload_model_sizes", "sent at a time", "{:g} x the model"),
+    ("payload_model_sizes", "sent at a time", "{:.3g} x the model"),
     ("memory_model_sizes", "extra memory", "{:g} x the model"),
     ("validation_loss", "validation loss", "{:.4f}"),
     ("consensus_distance_updates", "workers apart", "{:.3g} updates"),

@@ -15,7 +15,7 @@ ROOM = AlgorithmRoom(
     is_baseline=True,
     travels="the gradients, by an all-reduce at every step",
     traffic_model_sizes=2.0,
-    payload_model_sizes=lambda settings: settings.wire_share,
+    payload_model_sizes=lambda settings, shapes: settings.wire_share,
     # What rounding leaves is kept, and as much again is under way.
     memory_model_sizes=lambda settings: 1.0 + 2.0 * (settings.wire_dtype != "full"),
     exact="the steps of one machine with the global batch",

@@ -18,7 +18,7 @@ ROOM = AlgorithmRoom(
     ),
     travels="the weights, by an all-reduce that nobody waits for",
     traffic_model_sizes=2.0,
-    payload_model_sizes=lambda settings: settings.wire_share,
+    payload_model_sizes=lambda settings, shapes: settings.wire_share,
     # A rounded message has the last mean beside it, and as much again while it is under way.
     memory_model_sizes=lambda settings: (
         2.0

@@ -1,12 +1,21 @@
 """PowerSGD: a part of low rank of the mean gradient at once, by two small all-reduces; the rest late, or kept."""
 
+from collections.abc import Sequence
+from math import prod
+
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
 from pushreduce.algorithms.room import AlgorithmRoom, Quantity
 
 
-def _payload_model_sizes(settings: PowerSGDSettings) -> float:
-    """The rest; or P and Q, which take that much of ResNet-50."""
-    return 1.0 if settings.gradient_rest == "late" else 0.0032 * settings.matrix_rank
+def _payload_model_sizes(settings: PowerSGDSettings, shapes: Sequence[Sequence[int]]) -> float:
+    """P and Q, or the gradient itself where they are no smaller; and the rest, if that travels."""
+    num_sent = 0
+    for shape in shapes:
+        in_full, of_factors = prod(shape), settings.matrix_rank * (prod(shape[:1]) + prod(shape[1:]))
+        num_sent += min(in_full, of_factors)
+        if of_factors < in_full and settings.gradient_rest == "late":
+            num_sent += in_full
+    return num_sent / sum(map(prod, shapes))
 
 
 ROOM = AlgorithmRoom(

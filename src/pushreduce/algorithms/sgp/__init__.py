@@ -27,7 +27,7 @@ ROOM = AlgorithmRoom(
     ),
     travels="a share of the weights, by one-sided puts to one or two others a round",
     traffic_model_sizes=1.0,
-    payload_model_sizes=lambda settings: settings.num_peers * settings.wire_share,
+    payload_model_sizes=lambda settings, shapes: settings.num_peers * settings.wire_share,
     memory_model_sizes=_memory_model_sizes,
     exact="pushes leave the sum of all weights as it is, with those under way",
     straggler="its receivers at once, others rounds later; `--tau` hides that many",
