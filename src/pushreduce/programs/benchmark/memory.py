@@ -20,12 +20,12 @@ from torch import nn
 
 from pushreduce import algorithms
 from pushreduce.algorithms.contract import Algorithm
-from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.communication.real import ending
 from pushreduce.programs.benchmark import workbench
 from pushreduce.programs.benchmark.piece import parse_arguments
 from pushreduce.training.evaluate import evaluate
 from pushreduce.training.schedule import build_optimizer
+from pushreduce.training.settings.command_line import parse
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.contract import Workload
 from pushreduce.workloads.settings import DataSettings
@@ -44,6 +44,10 @@ def wide_model(num_layers: int) -> nn.Module:
 def main() -> None:
     """Measures and prints a line of JSON."""
     arguments = parse_arguments(__doc__)
+    settings = None
+    if arguments.algorithm in algorithms.rooms():
+        options = arguments.options or ("--tau 1" if arguments.algorithm == "sgp" else "")
+        settings = parse(["--algorithm", arguments.algorithm, *options.split()]).of_algorithm
     communicator = workbench.start()
     workload = build_workload(
         DataSettings(batch_size_per_rank=8), seed=0, rank=communicator.rank, size=communicator.size
@@ -56,7 +60,6 @@ def main() -> None:
     optimizer = build_optimizer(workbench.OPTIMIZER, model)
     algorithm: Algorithm | None = None
     if arguments.algorithm in algorithms.rooms():
-        settings = SGPSettings(tau=1) if arguments.algorithm == "sgp" else None
         algorithm = algorithms.build(arguments.algorithm, model, optimizer, communicator, settings)
     elif arguments.algorithm == "horovod":
         import horovod.torch as hvd
@@ -77,6 +80,7 @@ def main() -> None:
         else:
             algorithm.step(batch.num_samples)
     communicator.barrier()
+    bytes_per_step = 0 if algorithm is None else algorithm.stats.bytes_sent / arguments.steps
     after_steps = {name: value - parts_before[name] for name, value in mapped_bytes().items()}
     if algorithm is not None:
         algorithm.finish()
@@ -93,7 +97,8 @@ def main() -> None:
     model_bytes = sum(p.nbytes for p in model.parameters())
     all_peaks = communicator.allgather(peaks)
     if communicator.rank == 0:
-        print(json.dumps({"model_bytes": model_bytes, "peaks_by_rank": all_peaks}), flush=True)
+        line = {"model_bytes": model_bytes, "sent_bytes_per_step": bytes_per_step, "peaks_by_rank": all_peaks}
+        print(json.dumps(line), flush=True)
     communicator.barrier()
     ending.shut_down()
 

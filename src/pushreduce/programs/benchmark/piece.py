@@ -15,6 +15,7 @@ def parse_arguments(description: str | None) -> argparse.Namespace:
         "--directory", type=Path, required=True, help="where the data is, for temporary files"
     )
     parser.add_argument("--algorithm", default="lasgd")
+    parser.add_argument("--options", default="", help="memory: the algorithm's own, as train.py takes them")
     parser.add_argument("--model", default="cnn")
     parser.add_argument("--layers", type=int, default=5, help="memory: layers of 20 MB")
     parser.add_argument("--batch-size", type=int, default=32, help="samples a rank")

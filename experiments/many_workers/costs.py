@@ -1,0 +1,83 @@
+"""Memory and bytes a step of the rules, as their rooms state them and as two real ranks have them; writes costs.md.
+
+python experiments/many_workers/costs.py        two minutes
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from tqdm import tqdm
+
+from pushreduce import algorithms
+from pushreduce.programs.benchmark import memory
+from pushreduce.programs.benchmark.machine import describe_machine
+from pushreduce.programs.benchmark.main import RETURN_FREED_MEMORY
+from pushreduce.programs.readme_tables import insert_table
+from pushreduce.training.settings.command_line import parse
+
+FOLDER = Path(__file__).resolve().parent
+NUM_LAYERS = 5
+RULES = (
+    "lasgd --gradient-point 1",
+    "lasgd --gradient-point 0.65",
+    "powersgd --gradient-rest late",
+    "powersgd --gradient-rest feedback",
+    "sgp --tau 1 --momentum-correction 0.1",
+)
+
+
+def measure(rule: str) -> dict[str, Any]:
+    """What the benchmark of memory prints of an algorithm with its options."""
+    name, _, options = rule.partition(" ")
+    command = [
+        "mpirun",
+        "-np",
+        "2",
+        sys.executable,
+        "-m",
+        memory.__name__,
+        "--directory",
+        tempfile.gettempdir(),
+    ]
+    command += [f"--algorithm={name}", f"--options={options}", f"--layers={NUM_LAYERS}", "--steps=6"]
+    printed = subprocess.check_output(command, env=os.environ | RETURN_FREED_MEMORY, timeout=300)
+    return json.loads(printed.splitlines()[-1])
+
+
+def model_sizes(measured: dict[str, Any], kind: str) -> float:
+    """Of memory, the ranks' mean."""
+    return statistics.mean(each[kind] for each in measured["peaks_by_rank"]) / measured["model_bytes"]
+
+
+def main() -> None:
+    shapes, bare = [each.shape for each in memory.wide_model(NUM_LAYERS).parameters()], measure("bare")
+    lines = [
+        "| `--algorithm` | memory, stated | after the steps | at its peak | sent a step, stated | counted |",
+        "|---" * 6 + "|",
+    ]
+    for rule in tqdm(RULES, unit="rule"):
+        settings, measured = parse(["--algorithm", *rule.split()]), measure(rule)
+        room = algorithms.room(settings.algorithm)
+        cells = [
+            f"{room.memory_model_sizes(settings.of_algorithm):g}",
+            *(f"{model_sizes(measured, kind) - model_sizes(bare, kind):.2f}" for kind in ("pss", "training")),
+            f"{room.payload_model_sizes(settings.of_algorithm, shapes):.4f}",
+            f"{measured['sent_bytes_per_step'] / measured['model_bytes']:.4f}",
+        ]
+        lines.append(f"| `{rule}` | {' | '.join(cells)} |")
+    text = "\n".join([*lines, "", f"(Commit {describe_machine()['commit']}.)", ""])
+    (FOLDER / "costs.md").write_text(text)
+    insert_table(FOLDER / "README.md", FOLDER / "costs.md")
+    print(text)
+
+
+if __name__ == "__main__":
+    main()
