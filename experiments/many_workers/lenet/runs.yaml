@@ -1,0 +1,13 @@
+# Seeds, for every group its workers, and for every variant the options that it adds to settings.yaml.
+cluster: ../../lasgd_paper/accuracy/cluster.yaml
+seeds: [0, 1, 2, 3, 4]
+baseline: SGD-AR
+groups:
+  32 workers: {num_hosts: 32}
+  8 workers: {num_hosts: 8}
+  128 workers: {num_hosts: 128, options: --batch-size-per-rank 8 --reference-batch-size 32}  # at the rate of 32
+variants:
+  SGD-AR: --algorithm allreduce
+  LASGD, point 1: --algorithm lasgd --gradient-point 1
+  LASGD, point 0.65: --algorithm lasgd --gradient-point 0.65
+  PowerSGD(4), feedback: --algorithm powersgd --gradient-rest feedback
