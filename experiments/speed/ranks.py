@@ -77,6 +77,7 @@ def take_rounds(
                 measured = time_block(workers[system], communicator, steps, piece.steps)
             if communicator.rank == 0:
                 block = {"system": system, "round": number, "lead_in": piece.lead_in_of(system)}
+                block["jitter"] = piece.computation_of(system, number)[1]
                 print(json.dumps({**block, **measured}), flush=True)
         if number == rounds[0]:  # later, rounding errors have grown
             check_models(workers, communicator, piece, number)
