@@ -21,3 +21,5 @@ training:
   epochs: 90.0
   checkpoint_every_epochs: 5.0
   device: cuda
+lasgd:
+  gradient_point: 1.0           # the paper's form; the default of many workers is 0.65

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, distributed, nn
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
+from pushreduce.settings.section import leaves, option
 from pushreduce.training.settings.run import Settings
 
 
@@ -26,7 +27,8 @@ class AveragedGradients:
     ARE_IDENTICAL = True
 
     def __init__(self, parameters: Sequence[Tensor], num_workers: int, settings: Settings) -> None:
-        self.settings, self._own = settings, settings.of_algorithm_with(num_workers)
+        self.settings, self._own = settings, settings.for_workers(num_workers).of_algorithm
+        _refuse_what_is_left_out(settings)
         self._shapes = [each.shape for each in parameters]
         initial = torch.cat([each.detach().flatten() for each in parameters])
         self.points = initial.repeat(1 if self.ARE_IDENTICAL else num_workers, 1)
@@ -208,6 +210,20 @@ class DiLoCo(AveragedGradients):
             self._common.grad = self._common - self.consensus()
             self._outer.step()
             self.points.copy_(self._common)
+
+
+def _refuse_what_is_left_out(settings: Settings) -> None:
+    """ValueError where the program would train by something that the rules here do not know."""
+    known = {"matrix_rank", "gradient_rest", "gradient_point", "momentum_correction"}
+    known |= {"local_steps", "outer_lr", "outer_momentum"}
+    own = settings.of_algorithm
+    allowed = {name: [default] for name, default in leaves(type(own)()) if name not in known}
+    allowed |= {"tau": [0, 1], "tau_max": range(1, 1000), "outer": ["nesterov"], "optimizer": ["sgd"]}
+    allowed |= {"max_grad_norm": [None], "ema_decay": [None], "accumulation_steps": [1]}
+    allowed |= {"decay_norms_and_biases": [True]}
+    for name, value in (*leaves(own), *leaves(settings.optimizer)):
+        if name in allowed and value not in allowed[name]:
+            raise ValueError(f"the screening has no {option(name)} {value}: take scripts/simulate")
 
 
 RULES: dict[str, type[AveragedGradients]] = {

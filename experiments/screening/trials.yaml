@@ -1,4 +1,5 @@
 # What screen.py trains. Options are the program's, added to ../many_workers/settings.yaml. Every group has SGD-AR, too.
+# Results go by name: other options need another one.
 seeds: [0, 1, 2, 3, 4]
 variants:
   SGD-AR: --algorithm allreduce
@@ -13,10 +14,12 @@ variants:
   PowerSGD(4): --algorithm powersgd
   PowerSGD(2), feedback: &rank2 --algorithm powersgd --gradient-rest feedback --matrix-rank 2
   PowerSGD(4), feedback: &rank4 --algorithm powersgd --gradient-rest feedback
+  PowerSGD(8), feedback: &rank8 --algorithm powersgd --gradient-rest feedback --matrix-rank 8
   PowerSGD(4), feedback, half the rate: --algorithm powersgd --gradient-rest feedback --base-lr 0.003125
   PowerSGD(4), alternating: {options: *rank4, rule: alternating powersgd}
   DDP, PowerSGD(2): {options: *rank2, rule: pytorch's powersgd}
   DDP, PowerSGD(4): {options: *rank4, rule: pytorch's powersgd}
+  DDP, PowerSGD(8): {options: *rank8, rule: pytorch's powersgd}
   DDP, PowerSGD(4), 100 steps in full: {options: *rank4, rule: pytorch's powersgd, warmup_steps: 100}
   DiLoCo(4), outer rate 0.7: --algorithm localsgd --outer nesterov --local-steps 4 --outer-lr 0.7 --base-lr 0.0015625
   DiLoCo(8), outer rate 0.7: --algorithm localsgd --outer nesterov --outer-lr 0.7 --base-lr 0.0015625
@@ -41,8 +44,10 @@ groups:
       - LASGD, point 0.5, half the rate
       - PowerSGD(2), feedback
       - PowerSGD(4), feedback
+      - PowerSGD(8), feedback
       - DDP, PowerSGD(2)
       - DDP, PowerSGD(4)
+      - DDP, PowerSGD(8)
   32 workers:
     num_workers: 32
     variants:

@@ -27,6 +27,7 @@ from pushreduce.training.settings.command_line import parse
         (16, "--gradient-point 1", SGD(0.9, nesterov=True), 1.0),
         (16, "--tau-max 2", SGD(0.9, nesterov=True), 1.0),
         (16, "--elastic-alpha 0.5", SGD(0.9, nesterov=True), 1.0),
+        (16, "--momentum 0.99", SGD(0.99, nesterov=True), 1.0),
         (16, "--no-nesterov", SGD(0.9), 1.0),
         (16, "--optimizer adam", Adam(), 1.0),
     ],
@@ -52,7 +53,7 @@ def test_only_many_workers_with_nesterov_momentum_leave_the_papers_point(num_wor
     for own in (given, settings.of_algorithm):
         expected = replay(np.zeros(1), events, lambda rank, _, x: x - rank, rule, own, seed=0)
         np.testing.assert_allclose(weights, expected, rtol=1e-9)
-    assert settings.of_algorithm_with(num_workers) == given
+    assert settings.for_workers(num_workers).of_algorithm == given
     assert options_by_default(settings, num_workers) == ([f"--gradient-point {point}"] if point < 1 else [])
 
 
@@ -61,4 +62,4 @@ def test_settings_that_were_saved_with_the_former_default_load_as_they_were(algo
     (saved := tmp_path / "settings.yaml").write_text(
         f"algorithm: {algorithm}\nlasgd: {{gradient_point: 1.0}}\n"
     )
-    assert parse(["--settings", str(saved)]).lasgd.point_for(32, is_nesterov=True) == 1.0
+    assert parse(["--settings", str(saved)]).lasgd.point_for(32, nesterov_momentum=0.9) == 1.0

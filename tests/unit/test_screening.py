@@ -93,6 +93,12 @@ def test_a_rule_is_its_page(options: str, sending_steps: float, jitter: float) -
     torch.testing.assert_close(rule.consensus(), finished.mean(dim=0), rtol=0, atol=1e-10)
 
 
+@pytest.mark.parametrize("options", ["localsgd", "sgp --tau 2", "sgp --graph ring", "lasgd --optimizer adam"])
+def test_options_that_no_rule_knows_are_refused(options: str) -> None:
+    with pytest.raises(ValueError, match="the screening has no --"):
+        screened(parse(f"--algorithm {options}".split()))
+
+
 @pytest.fixture
 def no_process_group_left() -> Iterator[None]:
     yield

@@ -54,9 +54,9 @@ class AlgorithmRoom:
     """For people."""
     settings: type[Section] | None = None
     """Its section; None: it has no settings."""
-    settings_for_run: Callable[[Any, int, bool], Any] | None = None
-    """(its settings, workers, whether their momentum is Nesterov's) -> the settings that its page then works by; None:
-    no default depends on the run."""
+    defaults_of_run: Callable[[Any, int, float], dict[str, Any]] | None = None
+    """(its settings, workers, their Nesterov momentum or 0) -> what its page takes for settings that are left open, by
+    name; None: no default depends on the run."""
     oracle: str | None = None
     """(x0, events by rank, gradient, rule, its settings, seed=) -> final parameters by rank; see `global_view.py`."""
     timing: str | None = None

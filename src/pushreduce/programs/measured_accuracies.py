@@ -69,7 +69,8 @@ def _rows(experiment: Path) -> Iterator[tuple[Any, ...]]:
             numbers = (f"{mean:.2f}", f"{half_width:.2f}", len(differences))
             count = num_workers[variant]
             for each in planned:
-                if _rule(each, count) == _rule(own, count):
+                # A plan knows no optimizer, and with some the options mean for many workers what they mean for one.
+                if _rule(own, count) in (_rule(each, count), _rule(each, 1)):
                     yield each, count, data, *numbers
 
 
@@ -86,4 +87,4 @@ def _parsed(options: str) -> Settings:
 def _rule(options: str, num_workers: int) -> tuple[str, Any]:
     """The algorithm and its settings: names differ by experiment, and defaults may be given or left out."""
     settings = _parsed(options)
-    return settings.algorithm, settings.of_algorithm_with(num_workers)
+    return settings.algorithm, settings.for_workers(num_workers).of_algorithm

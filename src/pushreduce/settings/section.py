@@ -112,9 +112,10 @@ def _check_only_with(rule: OnlyWith, values: Mapping[str, Any], defaults: Mappin
         return
     for name in rule.names:
         if values[name] != defaults[name]:
+            remedy = "out" if defaults[name] is None else f"at {defaults[name]}"
             raise SettingsError(
                 f"{option(name)} has an effect only with {option(rule.condition)} {' or '.join(rule.allowed)}, "
-                f"not with {values[rule.condition]}: leave it at {defaults[name]}"
+                f"not with {values[rule.condition]}: leave it {remedy}"
             )
 
 

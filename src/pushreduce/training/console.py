@@ -84,7 +84,8 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         resumed_from_samples=run.resumed_from_samples,
         on_failure=run.on_disk_failure,
     )
-    run_directory.save_settings(settings)  # of a resumed run, with the options given now
+    # Of a resumed run with the options given now. It keeps its defaults where it goes on with other workers.
+    run_directory.save_settings(settings.for_workers(run.algorithm.progress.size))
     workload = run.workload
     num_parameters = run.algorithm.parameters.num_elements
     logger.info(
@@ -129,7 +130,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
 
 def options_by_default(settings: Settings, num_workers: int) -> list[str]:
     """Those of the algorithm that so many workers have otherwise than one, each with its value."""
-    of_one, of_all = (settings.of_algorithm_with(count) for count in (1, num_workers))
+    of_one, of_all = (settings.for_workers(count).of_algorithm for count in (1, num_workers))
     if of_one == of_all:
         return []
     return [f"{option(name)} {value}" for name, value in leaves(of_all) if value != getattr(of_one, name)]
@@ -137,7 +138,10 @@ def options_by_default(settings: Settings, num_workers: int) -> list[str]:
 
 def model_sizes(settings: Settings, algorithm: Algorithm) -> tuple[float, float]:
     """What a worker sends at a time, and its memory beside model, gradients and optimizer, as its room declares."""
-    room, own = algorithms.room(settings.algorithm), settings.of_algorithm_with(algorithm.progress.size)
+    room, own = (
+        algorithms.room(settings.algorithm),
+        settings.for_workers(algorithm.progress.size).of_algorithm,
+    )
     shapes = [each.shape for each in algorithm.parameters.parameters]
     has_average = settings.optimizer.ema_decay is not None
     return room.payload_model_sizes(own, shapes), room.memory_model_sizes(own) + has_average

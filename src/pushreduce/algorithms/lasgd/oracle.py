@@ -29,6 +29,7 @@ def replay(
     seed: int,
 ) -> Vector:
     """A run's trace; see `replay_lasgd`, and `room.AlgorithmRoom.oracle`."""
+    nesterov_momentum = rule.momentum if isinstance(rule, SGD) and rule.nesterov else 0.0
     return replay_lasgd(
         x0,
         events,
@@ -36,7 +37,7 @@ def replay(
         rule,
         alpha=settings.elastic_alpha,
         beta=settings.elastic_beta,
-        gradient_point=settings.point_for(len(events), isinstance(rule, SGD) and rule.nesterov),
+        gradient_point=settings.point_for(len(events), nesterov_momentum),
         wire_dtype=settings.wire_dtype,
     )
 

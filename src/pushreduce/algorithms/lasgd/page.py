@@ -61,7 +61,8 @@ class LASGD(WeightAveraging):
         is_nesterov = isinstance(optimizer, torch.optim.SGD) and all(
             group["nesterov"] for group in optimizer.param_groups
         )
-        self._point = self.settings.point_for(communicator.size, is_nesterov)  # c
+        momentum = max(group["momentum"] for group in optimizer.param_groups) if is_nesterov else 0.0
+        self._point = self.settings.point_for(communicator.size, momentum)  # c
         self._beyond: torch.Tensor | None = None  # x - y, kept where c < 1 only
         if self._point < 1.0 and communicator.size > 1:  # one alone is the mean at any time
             self._beyond = self.parameters.new_payload().zero_()

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import ClassVar
 
 from pushreduce.algorithms.shared_settings import WireSettings
 from pushreduce.settings.section import SettingsError
 
-MANY_WORKERS, POINT_OF_MANY = 16, 0.65
-"""From so many workers on that point was more accurate than the paper's (experiments/screening). Only with Nesterov's
-momentum, which looks ahead by about as much as the point is behind: Adam lost by it."""
+MANY_WORKERS, POINT_OF_MANY, MAX_MOMENTUM = 16, 0.65, 0.9
+"""From so many workers on that point was more accurate than the paper's (experiments/screening), with that much
+Nesterov momentum. Plain momentum and Adam, which do not look ahead, lose by it."""
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class LASGDSettings(WireSettings):
     """Share of the new mean in the centre z (equation 4); below 1 the centre remembers."""
     gradient_point: float | None = None
     """Where gradients are taken, between the newest mean (0) and the worker's own weights (1, as in the paper);
-    default: 0.65 for 16 workers or more with Nesterov momentum, tau_max 1 and no elastic form, else 1."""
+    default: 0.65 for 16 workers or more with Nesterov momentum up to 0.9, tau_max 1 and no elastic form, else 1."""
 
     INTERVALS: ClassVar = {
         "tau_max": "[0, inf)",
@@ -39,16 +39,12 @@ class LASGDSettings(WireSettings):
     def is_elastic(self) -> bool:
         return (self.elastic_alpha, self.elastic_beta) != (1.0, 1.0)
 
-    def point_for(self, num_workers: int, is_nesterov: bool) -> float:
-        """`gradient_point`, or its default in such a run."""
+    def point_for(self, num_workers: int, nesterov_momentum: float) -> float:
+        """`gradient_point`, or its default in such a run; the momentum is 0 where it is of another kind."""
         if self.gradient_point is not None:
             return self.gradient_point
-        helps = num_workers >= MANY_WORKERS and is_nesterov and self.tau_max == 1 and not self.is_elastic
-        return POINT_OF_MANY if helps else 1.0
-
-    def for_run(self, num_workers: int, is_nesterov: bool) -> LASGDSettings:
-        """With that point given."""
-        return replace(self, gradient_point=self.point_for(num_workers, is_nesterov))
+        is_as_measured = 0.0 < nesterov_momentum <= MAX_MOMENTUM and self.tau_max == 1 and not self.is_elastic
+        return POINT_OF_MANY if is_as_measured and num_workers >= MANY_WORKERS else 1.0
 
     def check(self) -> None:
         if self.gradient_point not in (None, 1.0) and self.is_elastic:

@@ -6,7 +6,7 @@ asked for (`settings_class`), and what is registered before that is in it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields, make_dataclass
+from dataclasses import dataclass, field, fields, make_dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
@@ -59,16 +59,19 @@ class Settings(Section):
         own = _names_of(settings)
         return settings(**{name: value for name, value in leaves(self) if name in own})
 
-    def of_algorithm_with(self, num_workers: int) -> Any:
-        """`of_algorithm`, with the defaults given that depend on the run."""
-        for_run = algorithms.room(self.algorithm).settings_for_run
-        is_nesterov = self.optimizer.optimizer == "sgd" and self.optimizer.nesterov
-        return for_run(self.of_algorithm, num_workers, is_nesterov) if for_run else self.of_algorithm
-
     @property
     def of_workload(self) -> Any:
         """The section of the workload that the data set belongs to; None: it has none."""
         return getattr(self, workloads.room(self.data.dataset).name, None)
+
+    def for_workers(self, num_workers: int) -> Settings:
+        """With the algorithm's defaults given that depend on the run."""
+        room, optimizer = algorithms.room(self.algorithm), self.optimizer
+        if room.defaults_of_run is None:
+            return self
+        momentum = optimizer.momentum if optimizer.optimizer == "sgd" and optimizer.nesterov else 0.0
+        values = room.defaults_of_run(self.of_algorithm, num_workers, momentum)
+        return replace(self, **{room.section: replace(getattr(self, room.section), **values)})
 
     def check(self) -> None:
         if (own := self.of_algorithm) is not None:
