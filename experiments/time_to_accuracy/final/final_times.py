@@ -1,0 +1,186 @@
+#!/usr/bin/env python3
+"""Time to SGD-AR's final accuracy on 8 and 16 emulated hosts, by network and jitter.
+
+    sudo env PATH="$PATH" python experiments/time_to_accuracy/final/final_times.py     on an idle machine; 20 minutes
+
+Measures the iterations that blocks.jsonl does not have (that needs root), takes the epochs from experiments/screening,
+and writes the tables.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+FOLDER = Path(__file__).resolve().parent
+EXPERIMENTS = FOLDER.parents[1]
+sys.path[:0] = [str(EXPERIMENTS / name) for name in ("speed", "screening", "time_to_accuracy")]
+import measure  # noqa: E402
+import screen  # noqa: E402
+from accuracy_times import epochs_to  # noqa: E402
+from blocks import read  # noqa: E402
+from pieces import NETWORKS, NUM_LAYERS, OF_RANK_8, PYTORCH, WIDTH, Piece  # noqa: E402
+from tables import summarise  # noqa: E402
+
+from pushreduce.communication.virtual.cluster.model import load_cluster_model  # noqa: E402
+from pushreduce.programs.readme_tables import insert_table  # noqa: E402
+from pushreduce.simulation.accuracy import Accuracies  # noqa: E402
+from pushreduce.simulation.planning import Interval, predict  # noqa: E402
+from pushreduce.simulation.recommendation import choose  # noqa: E402
+from pushreduce.training.settings.run import load  # noqa: E402
+
+BASELINE, OF_RANK_4 = "SGD-AR", ("PowerSGD(4), feedback", "DDP, PowerSGD(4)")
+NEVER_WAITS = "LASGD(1)"
+TRAINED_AS = {NEVER_WAITS: "LASGD, point 1"}
+PLACE = ("hosts", "network", "jitter")
+MARGIN = 0.1
+"""Points of top-1 below the baseline's final accuracy that count as having it."""
+CALIBRATIONS, CALIBRATED_STRETCH = {8: "8_hosts_1_gbit.yaml", 16: "16_hosts.yaml"}, 4.0
+
+Block = Mapping[str, Any]
+BySeed = Mapping[int, Sequence[float]]
+"""Top-1 % at the end of equal parts of a run."""
+
+_NETWORKS = {
+    piece.network: replace(piece, rounds=9, lead_in=3, steps=5, jitters=(0.0, 0.05, 0.1))
+    for piece in NETWORKS
+}
+PIECES = [
+    replace(
+        _NETWORKS[network],
+        num_hosts=num_hosts,
+        systems=(BASELINE, *systems),
+        stretch=stretch,
+        speed_up=speed_up,
+    )
+    for num_hosts, network, stretch, speed_up, systems in (
+        (8, "1 Gbit/s", 4.0, 1.0, (*OF_RANK_4, *OF_RANK_8)),
+        (8, "10 Gbit/s", 1.0, 1.0, (*OF_RANK_8, OF_RANK_4[1], NEVER_WAITS)),
+        (8, "25 Gbit/s", 1.0, 2.0, (*OF_RANK_8, OF_RANK_4[1], NEVER_WAITS)),
+        (16, "1 Gbit/s", 8.0, 1.0, OF_RANK_4),
+        (16, "10 Gbit/s", 2.5, 1.0, OF_RANK_4),
+        (16, "25 Gbit/s", 2.0, 2.0, OF_RANK_4),
+    )
+]
+
+
+def main() -> None:
+    measure.measure(PIECES, "final", FOLDER / "blocks.jsonl", math.inf)
+    curves, length = screen.read_curves(screen.RESULTS), load(screen.SETTINGS).training.epochs
+    epochs = {
+        (num_hosts, variant): epochs_until_final(by_seed, curves[group, BASELINE], length)
+        for num_hosts in CALIBRATIONS
+        for (group, variant), by_seed in curves.items()
+        if group == f"{num_hosts} workers"
+    }
+    blocks = read(FOLDER / "blocks.jsonl")
+    for name, rows in (
+        ("times", time_rows(blocks, epochs)),
+        ("epochs", epoch_rows(epochs)),
+        ("iterations", iteration_rows(blocks)),
+    ):
+        heading, *body = rows
+        text = "".join(f"| {' | '.join(row)} |\n" for row in (heading, ["---"] * len(heading), *body))
+        (FOLDER / f"{name}.md").write_text(text)
+        insert_table(FOLDER / "README.md", FOLDER / f"{name}.md")
+        print(text)
+
+
+def epochs_until_final(own: BySeed, baseline: BySeed, length_epochs: float) -> Interval:
+    """Until the seeds' mean curve first has the baseline's mean final accuracy less `MARGIN`; infinite: it never has.
+
+    The interval is the bootstrap's, over every way to draw as many seeds again, the same for both.
+    """
+    curves, finals = np.array(list(own.values())), np.array([baseline[seed][-1] for seed in own])
+    evaluated = np.linspace(0.0, length_epochs, curves.shape[1] + 1)[1:]
+
+    def of(rows: list[int]) -> float:
+        return epochs_to(
+            finals[rows].mean() - MARGIN, list(zip(evaluated, curves[rows].mean(axis=0), strict=True))
+        )
+
+    every = list(range(len(own)))
+    drawn = [of(list(rows)) for rows in product(every, repeat=len(own))]
+    return Interval(of(every), *np.quantile(drawn, [0.025, 0.975], method="inverted_cdf"))
+
+
+def cells(blocks: Sequence[Block]) -> Iterator[tuple[Piece, float, dict[str, list[Block]]]]:
+    """Every cluster and jitter, with the summaries of each system's blocks in the order of the rounds."""
+    cores = next(line["machine"]["cores"] for line in blocks if "machine" in line)
+    for piece in PIECES:
+        for jitter in piece.jitters:
+            own = [summarise(each, cores) for each in blocks if piece.owns(each) and each["jitter"] == jitter]
+            yield (
+                piece,
+                jitter,
+                {name: [row for row in own if row["algorithm"] == name] for name in piece.systems},
+            )
+
+
+def time_rows(blocks: Sequence[Block], epochs: Mapping[tuple[int, str], Interval]) -> Iterator[list[str]]:
+    """Of our systems and of PyTorch's the one that is first; a ratio a round."""
+    yield [
+        *PLACE,
+        f"time, {BASELINE} / ours",
+        "time, DDP + PowerSGD / ours",
+        "ours; PyTorch's",
+        "`scripts/plan` takes",
+    ]
+    for piece, jitter, systems in cells(blocks):
+        times = {
+            name: epochs[piece.num_hosts, TRAINED_AS.get(name, name)].value
+            * np.array([row["iteration_ms"] for row in rows])
+            for name, rows in systems.items()
+        }
+        in_order = sorted(times, key=lambda name: np.median(times[name]))
+        ours = next(name for name in in_order if name not in (BASELINE, *PYTORCH))
+        peer = next(name for name in in_order if name in PYTORCH)
+        ratios = [_spread(times[other] / times[ours]) for other in (BASELINE, peer)]
+        yield [*_place(piece, jitter), *ratios, f"{ours}; {peer}", planned(piece, jitter)]
+
+
+def planned(piece: Piece, jitter: float) -> str:
+    """What is recommended on the calibrated cluster, with the speed-up that is predicted."""
+    model = load_cluster_model(EXPERIMENTS / "simulated_cluster" / CALIBRATIONS[piece.num_hosts])
+    model = replace(model, step_seconds=CALIBRATED_STRETCH * piece.compute_seconds, step_jitter=jitter)
+    chosen = choose(predict(model, [4 * WIDTH**2] * NUM_LAYERS, piece.num_hosts, seed=0), Accuracies())
+    return f"{chosen.variant.name}: {chosen.speed_up.value:.2f}"
+
+
+def epoch_rows(epochs: Mapping[tuple[int, str], Interval]) -> Iterator[list[str]]:
+    yield ["epochs (95 % interval)", *(f"{num_hosts} workers" for num_hosts in CALIBRATIONS)]
+    for variant in sorted({variant for _, variant in epochs}):
+        own = [epochs.get((num_hosts, variant)) for num_hosts in CALIBRATIONS]
+        yield [variant, *(f"{each:.1f}".replace("inf", "never") if each else "" for each in own)]
+
+
+def iteration_rows(blocks: Sequence[Block]) -> Iterator[list[str]]:
+    """In computations of the rank that is slowest in a block."""
+    names = (BASELINE, *OF_RANK_4, *OF_RANK_8, NEVER_WAITS)
+    yield [*PLACE, *names]
+    for piece, jitter, systems in cells(blocks):
+        shown = {
+            name: _spread([row["iteration_ms"] / row["compute_ms_slowest"] for row in rows])
+            for name, rows in systems.items()
+        }
+        yield [*_place(piece, jitter), *(shown.get(name, "") for name in names)]
+
+
+def _place(piece: Piece, jitter: float) -> list[str]:
+    return [str(piece.num_hosts), str(piece.network), f"{100 * jitter:g} %"]
+
+
+def _spread(values: Sequence[float]) -> str:
+    return f"{statistics.median(values):.2f} ({min(values):.2f} … {max(values):.2f})"
+
+
+if __name__ == "__main__":
+    main()
