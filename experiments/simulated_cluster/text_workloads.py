@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """The simulated trainings on text, by the wall clock of four emulated hosts. Needs root, and the experiments' data.
 
-    sudo env PATH="$PATH" python experiments/simulated_cluster/text_workloads.py     on an idle machine; six minutes
+    sudo env PATH="$PATH" python experiments/simulated_cluster/text_workloads.py     on an idle machine; eight minutes
 
 Runs the beginning of each with `src/train.py`, on links and with steps as the experiment's cluster.yaml has them, and
 writes emulated.csv and emulated.md into its folder. Runs that emulated.csv has are not repeated.

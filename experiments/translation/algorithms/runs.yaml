@@ -2,7 +2,7 @@
 # rate, the root of the number of workers: see README.md.
 cluster: cluster.yaml
 num_hosts: 4
-seeds: [0, 1]
+seeds: [0, 1, 2, 3, 4]
 baseline: SGD-AR
 variants:
   SGD-AR: --algorithm allreduce
