@@ -1,6 +1,6 @@
 # Seeds, for every group its workers and options, and for every variant the options that it adds to settings.yaml.
 cluster: cluster.yaml
-seeds: [0, 1, 2]
+seeds: [0, 1, 2, 3, 4]
 baseline: SGD-AR
 groups:
   4 workers, iid: {num_hosts: 4}

@@ -37,7 +37,7 @@ CHOICE_HEADINGS = (
 )
 CHOICE_NOTES = (
     "¹ points, Fashion-MNIST, 3 epochs, 8 workers, "
-    f"[simulated, mean over three seeds](experiments/{Path(ACCURACY).parent}); "
+    f"[simulated, mean of 3 to 5 seeds](experiments/{Path(ACCURACY).parent}); "
     "² of ResNet-50 on 8 hosts, by what sending the model takes of a step's computation, "
     f"[emulated, median](experiments/{Path(SPEED).parent})."
 )
