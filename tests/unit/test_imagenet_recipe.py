@@ -54,6 +54,7 @@ def test_every_method_has_the_papers_recipe(method: str) -> None:
     settings = settings_of(command, METHODS[method])
     assert (settings.data.model, settings.data.dataset) == ("resnet50", "imagefolder")
     assert settings.training.epochs == 90
+    assert settings.for_workers(128).lasgd.gradient_point == 1.0
     optimizer = settings.optimizer
     assert (optimizer.momentum, optimizer.nesterov, optimizer.weight_decay) == (0.9, True, 1e-4)
     assert not optimizer.decay_norms_and_biases

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+from test_simulate import run_script
 from torch import nn
 
 from pushreduce import algorithms
@@ -63,3 +65,14 @@ def test_settings_that_were_saved_with_the_former_default_load_as_they_were(algo
         f"algorithm: {algorithm}\nlasgd: {{gradient_point: 1.0}}\n"
     )
     assert parse(["--settings", str(saved)]).lasgd.point_for(32, nesterov_momentum=0.9) == 1.0
+
+
+@pytest.mark.slow
+def test_a_run_says_its_point_and_keeps_it_for_fewer_workers(tmp_path: Path):
+    options = f"--num-workers 16 -- --model mlp --epochs 2 --run-dir {tmp_path}"
+    done = run_script(*options.split())
+    assert done.returncode == 0, done.stderr
+    assert "is --gradient-point 0.65" in (tmp_path / "log.txt").read_text()
+    assert json.loads((tmp_path / "summary.json").read_text())["memory_model_sizes"] == 3
+    resumed = parse(["--run-dir", str(tmp_path), "--resume"])
+    assert resumed.for_workers(4).of_algorithm.gradient_point == 0.65
