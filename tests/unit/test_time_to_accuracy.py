@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 EXPERIMENT = Path(__file__).parents[2] / "experiments" / "time_to_accuracy"
-sys.path.insert(0, str(EXPERIMENT))
+sys.path[:0] = [str(EXPERIMENT), str(EXPERIMENT / "final")]
 from accuracy_times import compare, draw, epochs_by_seed, epochs_to, table  # noqa: E402
+from final_times import epochs_until_final  # noqa: E402
 
 
 def test_an_accuracy_is_reached_between_two_evaluations() -> None:
@@ -20,6 +21,13 @@ def test_an_accuracy_is_reached_between_two_evaluations() -> None:
     assert epochs_to(75.0, curve) == pytest.approx(0.35)
     assert epochs_to(30.0, curve) == pytest.approx(0.05)  # from 10 % on, by chance
     assert epochs_to(95.0, curve) == math.inf
+
+
+def test_the_final_accuracy_is_that_of_the_same_seeds() -> None:
+    baseline = {1: [0.0, 91.0], 0: [0.0, 81.0], 2: [0.0, 0.0]}
+    epochs = epochs_until_final({0: [70.0, 95.0], 1: [80.0, 85.0]}, baseline, length_epochs=4.0, margin=1.0)
+    assert epochs.value == pytest.approx(2 + 2 * (85 - 75) / (90 - 75))
+    assert (epochs.low, epochs.high) == (pytest.approx(2.8), math.inf)  # seed 0 twice; seed 1 twice
 
 
 def test_times_are_over_the_mean_of_sgd_ar(tmp_path: Path) -> None:

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Time to SGD-AR's final accuracy on 8 and 16 emulated hosts, by network and jitter.
 
-    sudo env PATH="$PATH" python experiments/time_to_accuracy/final/final_times.py     on an idle machine; 20 minutes
+    sudo env PATH="$PATH" python experiments/time_to_accuracy/final/final_times.py     on an idle machine; 30 minutes
 
 Measures the iterations that blocks.jsonl does not have (that needs root), takes the epochs from experiments/screening,
 and writes the tables.
@@ -32,8 +32,8 @@ from tables import summarise  # noqa: E402
 
 from pushreduce.communication.virtual.cluster.model import load_cluster_model  # noqa: E402
 from pushreduce.programs.readme_tables import insert_table  # noqa: E402
-from pushreduce.simulation.accuracy import Accuracies  # noqa: E402
-from pushreduce.simulation.planning import Interval, predict  # noqa: E402
+from pushreduce.simulation.accuracy import TOLERANCE, Accuracies  # noqa: E402
+from pushreduce.simulation.planning import Interval, Prediction, predict  # noqa: E402
 from pushreduce.simulation.recommendation import choose  # noqa: E402
 from pushreduce.training.settings.run import load  # noqa: E402
 
@@ -46,6 +46,8 @@ MARGIN = 0.1
 CALIBRATIONS, CALIBRATED_STRETCH = {8: "8_hosts_1_gbit.yaml", 16: "16_hosts.yaml"}, 4.0
 
 Block = Mapping[str, Any]
+Epochs = Mapping[tuple[int, str], Interval]
+"""By workers and variant."""
 BySeed = Mapping[int, Sequence[float]]
 """Top-1 % at the end of equal parts of a run."""
 
@@ -74,16 +76,9 @@ PIECES = [
 
 def main() -> None:
     measure.measure(PIECES, "final", FOLDER / "blocks.jsonl", math.inf)
-    curves, length = screen.read_curves(screen.RESULTS), load(screen.SETTINGS).training.epochs
-    epochs = {
-        (num_hosts, variant): epochs_until_final(by_seed, curves[group, BASELINE], length)
-        for num_hosts in CALIBRATIONS
-        for (group, variant), by_seed in curves.items()
-        if group == f"{num_hosts} workers"
-    }
-    blocks = read(FOLDER / "blocks.jsonl")
+    blocks, epochs = read(FOLDER / "blocks.jsonl"), screened_epochs(MARGIN)
     for name, rows in (
-        ("times", time_rows(blocks, epochs)),
+        ("times", time_rows(blocks, epochs, screened_epochs(TOLERANCE))),
         ("epochs", epoch_rows(epochs)),
         ("iterations", iteration_rows(blocks)),
     ):
@@ -94,8 +89,19 @@ def main() -> None:
         print(text)
 
 
-def epochs_until_final(own: BySeed, baseline: BySeed, length_epochs: float) -> Interval:
-    """Until the seeds' mean curve first has the baseline's mean final accuracy less `MARGIN`; infinite: it never has.
+def screened_epochs(margin: float) -> Epochs:
+    """`epochs_until_final` of all that the screening has trained with these numbers of workers."""
+    curves, length = screen.read_curves(screen.RESULTS), load(screen.SETTINGS).training.epochs
+    return {
+        (num_hosts, variant): epochs_until_final(by_seed, curves[group, BASELINE], length, margin)
+        for num_hosts in CALIBRATIONS
+        for (group, variant), by_seed in curves.items()
+        if group == f"{num_hosts} workers"
+    }
+
+
+def epochs_until_final(own: BySeed, baseline: BySeed, length_epochs: float, margin: float) -> Interval:
+    """Until the seeds' mean curve first has the baseline's mean final accuracy less `margin`; infinite: it never has.
 
     The interval is the bootstrap's, over every way to draw as many seeds again, the same for both.
     """
@@ -104,7 +110,7 @@ def epochs_until_final(own: BySeed, baseline: BySeed, length_epochs: float) -> I
 
     def of(rows: list[int]) -> float:
         return epochs_to(
-            finals[rows].mean() - MARGIN, list(zip(evaluated, curves[rows].mean(axis=0), strict=True))
+            finals[rows].mean() - margin, list(zip(evaluated, curves[rows].mean(axis=0), strict=True))
         )
 
     every = list(range(len(own)))
@@ -125,37 +131,38 @@ def cells(blocks: Sequence[Block]) -> Iterator[tuple[Piece, float, dict[str, lis
             )
 
 
-def time_rows(blocks: Sequence[Block], epochs: Mapping[tuple[int, str], Interval]) -> Iterator[list[str]]:
-    """Of our systems and of PyTorch's the one that is first; a ratio a round."""
-    yield [
-        *PLACE,
-        f"time, {BASELINE} / ours",
-        "time, DDP + PowerSGD / ours",
-        "ours; PyTorch's",
-        "`scripts/plan` takes",
-    ]
+def time_rows(blocks: Sequence[Block], epochs: Epochs, tolerant_epochs: Epochs) -> Iterator[list[str]]:
+    """Of our systems and of PyTorch's the one that is first, a ratio a round; and the plan's choice."""
+    of_plan = ("`scripts/plan` takes", "for a speed-up of", f"measured, until {TOLERANCE} below")
+    yield [*PLACE, f"{BASELINE} / ours", "DDP + PowerSGD / ours", *of_plan]
     for piece, jitter, systems in cells(blocks):
-        times = {
-            name: epochs[piece.num_hosts, TRAINED_AS.get(name, name)].value
-            * np.array([row["iteration_ms"] for row in rows])
-            for name, rows in systems.items()
-        }
-        in_order = sorted(times, key=lambda name: np.median(times[name]))
-        ours = next(name for name in in_order if name not in (BASELINE, *PYTORCH))
-        peer = next(name for name in in_order if name in PYTORCH)
-        ratios = [_spread(times[other] / times[ours]) for other in (BASELINE, peer)]
-        yield [*_place(piece, jitter), *ratios, f"{ours}; {peer}", planned(piece, jitter)]
+        times, tolerant = (_times(piece, systems, each) for each in (epochs, tolerant_epochs))
+        ours = min((times[name] for name in times if name not in (BASELINE, *PYTORCH)), key=np.median)
+        peer = min((times[name] for name in times if name in PYTORCH), key=np.median)
+        chosen = planned(piece, jitter)
+        name = chosen.variant.name
+        measured = _spread(tolerant[BASELINE] / tolerant[name]) if name in tolerant else "not timed"
+        gain = ("", "") if name == BASELINE else (f"{chosen.speed_up.value:.2f}", measured)
+        yield [*_place(piece, jitter), _spread(times[BASELINE] / ours), _spread(peer / ours), name, *gain]
 
 
-def planned(piece: Piece, jitter: float) -> str:
-    """What is recommended on the calibrated cluster, with the speed-up that is predicted."""
+def _times(piece: Piece, systems: Mapping[str, Sequence[Block]], epochs: Epochs) -> dict[str, np.ndarray]:
+    """Epochs times milliseconds of an iteration, [rounds] of each system."""
+    return {
+        name: epochs[piece.num_hosts, TRAINED_AS.get(name, name)].value
+        * np.array([row["iteration_ms"] for row in rows])
+        for name, rows in systems.items()
+    }
+
+
+def planned(piece: Piece, jitter: float) -> Prediction:
+    """What is recommended on the calibrated cluster."""
     model = load_cluster_model(EXPERIMENTS / "simulated_cluster" / CALIBRATIONS[piece.num_hosts])
     model = replace(model, step_seconds=CALIBRATED_STRETCH * piece.compute_seconds, step_jitter=jitter)
-    chosen = choose(predict(model, [4 * WIDTH**2] * NUM_LAYERS, piece.num_hosts, seed=0), Accuracies())
-    return f"{chosen.variant.name}: {chosen.speed_up.value:.2f}"
+    return choose(predict(model, [4 * WIDTH**2] * NUM_LAYERS, piece.num_hosts, seed=0), Accuracies())
 
 
-def epoch_rows(epochs: Mapping[tuple[int, str], Interval]) -> Iterator[list[str]]:
+def epoch_rows(epochs: Epochs) -> Iterator[list[str]]:
     yield ["epochs (95 % interval)", *(f"{num_hosts} workers" for num_hosts in CALIBRATIONS)]
     for variant in sorted({variant for _, variant in epochs}):
         own = [epochs.get((num_hosts, variant)) for num_hosts in CALIBRATIONS]
