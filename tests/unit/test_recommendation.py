@@ -72,6 +72,16 @@ def test_only_steps_that_no_setting_bounds_are_held_against_a_variant(
     assert choose([baseline, rival], all_kept_but()) is (rival if is_recommended else baseline)
 
 
+def test_what_is_lost_within_the_tolerance_costs_epochs() -> None:
+    """A quarter of a point takes 1.41 times as many."""
+    accuracies = Accuracies(measured=[measured("LASGD1", -0.25), measured("OSGP1", 0.3)])
+    assert choose(predicted(SGDAR=1.0, LASGD1=1.4), accuracies).variant.name == "SGD-AR"
+    assert choose(predicted(SGDAR=1.0, LASGD1=1.6, OSGP1=1.3), accuracies).variant.name == "OSGP(1)"
+    (advice,) = recommend(predicted(SGDAR=1.0, LASGD1=2.0, OSGP1=1.3), accuracies)
+    assert "take --algorithm lasgd" in advice
+    assert "make up for them it is 1.41 times as fast" in advice
+
+
 @given(
     points=st.lists(
         st.tuples(st.sampled_from([4, 8, 32, 128]), st.floats(-9, 1), st.floats(0, 2)), max_size=6

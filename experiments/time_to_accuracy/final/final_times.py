@@ -34,7 +34,7 @@ from pushreduce.communication.virtual.cluster.model import load_cluster_model  #
 from pushreduce.programs.readme_tables import insert_table  # noqa: E402
 from pushreduce.simulation.accuracy import TOLERANCE, Accuracies  # noqa: E402
 from pushreduce.simulation.planning import Interval, Prediction, predict  # noqa: E402
-from pushreduce.simulation.recommendation import choose  # noqa: E402
+from pushreduce.simulation.recommendation import choose, speed_up_to_accuracy  # noqa: E402
 from pushreduce.training.settings.run import load  # noqa: E402
 
 BASELINE, OF_RANK_4 = "SGD-AR", ("PowerSGD(4), feedback", "DDP, PowerSGD(4)")
@@ -142,7 +142,9 @@ def time_rows(blocks: Sequence[Block], epochs: Epochs, tolerant_epochs: Epochs) 
         chosen = planned(piece, jitter)
         name = chosen.variant.name
         measured = _spread(tolerant[BASELINE] / tolerant[name]) if name in tolerant else "not timed"
-        gain = ("", "") if name == BASELINE else (f"{chosen.speed_up.value:.2f}", measured)
+        gain = (
+            ("", "") if name == BASELINE else (f"{speed_up_to_accuracy(chosen, Accuracies()):.2f}", measured)
+        )
         yield [*_place(piece, jitter), _spread(times[BASELINE] / ours), _spread(peer / ours), name, *gain]
 
 

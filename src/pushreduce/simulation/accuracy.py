@@ -18,6 +18,9 @@ from pushreduce.communication.virtual.cluster.time_line import Variant
 FILE = "accuracies.csv"
 TOLERANCE = 0.5
 """Points of top-1 that may be lost, unless the user says otherwise: what three seeds can tell from nothing."""
+EPOCHS_PER_POINT = 4.0
+"""The factor on the epochs that makes up for a point of top-1: three times as many gained SGD-AR 0.79 points
+(experiments/screening)."""
 
 Verdict = Literal["kept", "lost", "open"]
 
@@ -42,6 +45,11 @@ class Measurement:
         if self.points - self.half_width >= -tolerance:
             return "kept"
         return "lost" if self.points + self.half_width < -tolerance else "open"
+
+    @property
+    def epochs_factor(self) -> float:
+        """How many times the baseline's epochs it needs for the same accuracy; a gain is taken for chance."""
+        return float(EPOCHS_PER_POINT ** max(0.0, -self.points))
 
     def __str__(self) -> str:
         return f"{self.points:+.2f} ± {self.half_width:.2f}"

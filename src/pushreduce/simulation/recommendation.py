@@ -1,7 +1,8 @@
 """What to take on a cluster, and why: who has the baseline's accuracy first.
 
-Who keeps that accuracy in as many epochs has it sooner by as much as its iterations are shorter. So the fastest of
-those that kept it in the experiments (`accuracy.py`) is taken. What is faster still is named, with what is known of it.
+Shorter iterations bring that accuracy sooner, and what was lost of it in the experiments (`accuracy.py`) takes more
+epochs to make up for. Of those that kept it within the tolerance the one is taken that is first by both. What has
+shorter iterations still is named, with what is known of it.
 """
 
 from __future__ import annotations
@@ -21,18 +22,24 @@ MAX_LOCAL_STEPS = 6.0
 
 
 def choose(predictions: Sequence[Prediction], accuracies: Accuracies) -> Prediction:
-    """What is recommended for one number of ranks: the baseline, unless another one is more than 5 % faster.
+    """What is recommended for one number of ranks: the baseline, unless another has its accuracy over 5 % sooner.
 
-    Of those that kept the baseline's accuracy, the first in the order of `variants()` that is as fast as the fastest,
-    within 5 %.
+    Of those that kept it, the first in the order of `variants()` that has it as soon as the soonest, within 5 %.
     """
-    rivals = [
-        each for each in _faster(predictions) if accuracies.verdict(each.variant, each.num_workers) == "kept"
-    ]
+    gains = [(each, speed_up_to_accuracy(each, accuracies)) for each in _faster(predictions)]
+    rivals = [(each, gain) for each, gain in gains if gain > WORTH_IT]
     if not rivals:
         return _of_baseline(predictions)
-    fastest = max(each.speed_up.value for each in rivals)
-    return next(each for each in rivals if each.speed_up.value * WORTH_IT >= fastest)
+    most = max(gain for _, gain in rivals)
+    return next(each for each, gain in rivals if gain * WORTH_IT >= most)
+
+
+def speed_up_to_accuracy(each: Prediction, accuracies: Accuracies) -> float:
+    """The baseline's time until its final accuracy over this one's; 0 unless it is known to keep that."""
+    evidence = accuracies.evidence(each.variant, each.num_workers)
+    if evidence is None or evidence.verdict(accuracies.tolerance) != "kept":
+        return 0.0
+    return each.speed_up.value / evidence.epochs_factor
 
 
 def _of_baseline(predictions: Sequence[Prediction]) -> Prediction:
@@ -86,17 +93,21 @@ def _advice(chosen: Sequence[Prediction], others: Sequence[Prediction], accuraci
             return f"{ranks}: {take}; all that are faster lost accuracy."
         candidate = max(unsettled, key=lambda each: _promise(each, accuracies))
         return (
-            f"{ranks}: {take}; of those that are faster none is known to keep its accuracy. Worth a short run: "
-            f"{_but(candidate, accuracies)}."
+            f"{ranks}: {take}; of those that are faster none is known to have its accuracy sooner. "
+            f"Worth a short run: {_but(candidate, accuracies)}."
         )
     evidence = accuracies.evidence(last.variant, last.num_workers)
     assert evidence is not None, "nothing is recommended that was not measured"
-    doubt = "" if last.speed_up.low > WORTH_IT else f" Not certain: it may be {last.speed_up.low:.2f} only."
-    reasons = (
+    is_certain = last.speed_up.low > WORTH_IT * evidence.epochs_factor
+    doubt = "" if is_certain else f" Not certain: it may be {last.speed_up.low:.2f} only."
+    reasons = [
         f"{ranks}: take {last.variant.options}. {waits}, "
         f"{last.variant.name} {_waiting(last)}: {last.speed_up:.2f} times as fast.{doubt}",
         f"It kept {measure.variant.name}'s accuracy with {evidence.num_workers} workers: top-1 {evidence} points.",
-    )
+    ]
+    if evidence.epochs_factor > WORTH_IT:
+        gain = speed_up_to_accuracy(last, accuracies)
+        reasons.append(f"With the epochs that make up for them it is {gain:.2f} times as fast.")
     faster = _faster(others, than=last.speed_up.value)
     rival = [f"Faster still: {_but(max(faster, key=_speed), accuracies)}."] if faster else []
     return " ".join([*reasons, *rival])
