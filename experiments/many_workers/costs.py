@@ -5,11 +5,8 @@ python experiments/many_workers/costs.py        two minutes
 
 from __future__ import annotations
 
-import json
-import os
+import io
 import statistics
-import subprocess
-import sys
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -19,7 +16,7 @@ from tqdm import tqdm
 from pushreduce import algorithms
 from pushreduce.programs.benchmark import memory
 from pushreduce.programs.benchmark.machine import describe_machine
-from pushreduce.programs.benchmark.main import RETURN_FREED_MEMORY
+from pushreduce.programs.benchmark.main import RETURN_FREED_MEMORY, Bench
 from pushreduce.programs.readme_tables import insert_table
 from pushreduce.training.settings.command_line import parse
 
@@ -37,19 +34,11 @@ RULES = (
 def measure(rule: str) -> dict[str, Any]:
     """What the benchmark of memory prints of an algorithm with its options."""
     name, _, options = rule.partition(" ")
-    command = [
-        "mpirun",
-        "-np",
-        "2",
-        sys.executable,
-        "-m",
-        memory.__name__,
-        "--directory",
-        tempfile.gettempdir(),
-    ]
-    command += [f"--algorithm={name}", f"--options={options}", f"--layers={NUM_LAYERS}", "--steps=6"]
-    printed = subprocess.check_output(command, env=os.environ | RETURN_FREED_MEMORY, timeout=300)
-    return json.loads(printed.splitlines()[-1])
+    bench = Bench(Path(tempfile.gettempdir()), log=io.StringIO(), pairs=None, repeats=1)
+    (line,) = bench.run(
+        "memory", 2, RETURN_FREED_MEMORY, algorithm=name, options=options, layers=NUM_LAYERS, steps=6
+    )
+    return line
 
 
 def model_sizes(measured: dict[str, Any], kind: str) -> float:
