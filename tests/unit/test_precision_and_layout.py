@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,11 +12,35 @@ from small_loop import SETTINGS, build
 
 from pushreduce import algorithms
 from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.training.autocast import RoundedProducts
 from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.emulation import EmulationSettings
 from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.training.settings.run import check, run_settings
 from pushreduce.training.settings.training import TrainingSettings
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_rounded_products_give_the_results_and_gradients_of_torchs_autocast(dtype: torch.dtype) -> None:
+    torch.manual_seed(0)
+    layer, x, slope = torch.nn.Linear(32, 32), torch.randn(16, 32, requires_grad=True), torch.randn(16, 32)
+
+    def compute(mode):
+        with torch.autocast("cpu", dtype), mode:
+            y = layer(x)
+        return y, *torch.autograd.grad((y * slope).sum(), (x, layer.weight))
+
+    for ours, torchs in zip(compute(RoundedProducts(dtype)), compute(nullcontext()), strict=True):
+        assert ours.dtype == torchs.dtype
+        # Sums in another order may round the other way. Without rounded arguments about half would differ.
+        assert (ours == torchs).float().mean() > 0.97
+
+
+def test_rounded_products_leave_alone_what_a_model_keeps_from_autocast() -> None:
+    layer, x = torch.nn.Linear(4, 4), torch.randn(2, 4)
+    with RoundedProducts(torch.bfloat16), torch.autocast("cpu", enabled=False):
+        y = layer(x)
+    assert torch.equal(y, layer(x))
 
 
 @pytest.mark.parametrize("name", algorithms.rooms())

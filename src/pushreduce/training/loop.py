@@ -21,6 +21,7 @@ from torch import nn
 from pushreduce.algorithms.phases import phase
 from pushreduce.communication.contract.communicator import Communicator
 from pushreduce.training import run_state
+from pushreduce.training.autocast import autocast
 from pushreduce.training.checkpoint_pause import is_stopped_by_disk, save_checkpoint
 from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
 from pushreduce.training.metrics import MetricsRecord
@@ -37,7 +38,6 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_AUTOCAST_DTYPES = {"none": None, "bfloat16": torch.bfloat16, "float16": torch.float16}
 _SMALLEST_SCALE = 2.0**-24  # float16's smallest number: 40 steps left out in a row, or more
 
 
@@ -80,7 +80,6 @@ class TrainingLoop(Run):
         self._stragglers = StragglerWatch(communicator)
         num_profiled = settings.training.profile_steps if communicator.rank == 0 else 0
         self._profile = StepProfile(num_profiled, run_directory.profile, device)
-        self._autocast_dtype = _AUTOCAST_DTYPES[settings.training.autocast]
         if self.trace:
             self.trace.save_initial(self.algorithm.parameters.parameters)
 
@@ -208,7 +207,7 @@ class TrainingLoop(Run):
                 nullcontext() if is_last else self.algorithm.accumulating(),
                 phase("forward_backward"),
             ):
-                with self._autocast():
+                with autocast(self.device, self.settings.training.autocast):
                     loss = self.workload.loss(self.model, batch) * (batch.num_samples / self.samples_per_step)
                 (loss if self.scaler is None else self.scaler.scale(loss)).backward()
             if self.batches.read_ahead:
@@ -216,11 +215,6 @@ class TrainingLoop(Run):
             losses.append(loss.detach())
             num_samples += batch.num_samples
         return sum(losses[1:], losses[0]) * (self.samples_per_step / num_samples), num_samples
-
-    def _autocast(self) -> AbstractContextManager[object]:
-        if self._autocast_dtype is None:
-            return nullcontext()
-        return torch.autocast(self.device.type, self._autocast_dtype)
 
     def _load(self, read: Callable[[], T]) -> T:
         start = self.clock.now()
