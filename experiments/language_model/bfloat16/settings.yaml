@@ -1,21 +1,23 @@
-# Shared by all runs of this experiment; runs.yaml has what differs. 20 steps of 4 x 32 tokens.
+# Shared by all runs of this experiment; runs.yaml has what differs. 200 steps of 4 x 2 x 64 tokens.
 data:
   dataset: text
-  data_dir: data/language_model_short
+  data_dir: data/language_model_bfloat16
   model: gpt-10m
-  batch_size_per_rank: 1
+  batch_size_per_rank: 2
 language:
-  context_length: 32
+  context_length: 64
 optimizer:
   optimizer: adamw
-  base_lr: 5.0e-4
-  reference_batch_size: 4
+  base_lr: 6.0e-4
+  reference_batch_size: 8
   adam_betas: [0.9, 0.95]
   weight_decay: 0.1
   max_grad_norm: 1.0
   schedule: cosine
   min_lr_factor: 0.1
-  warmup_steps: 2
+  warmup_steps: 20
 training:
   autocast: bfloat16
-  epochs: 0.000335
+  epochs: 0.0134
+  evaluate_every_epochs: 0.00335
+  keep_checkpoints: 1
