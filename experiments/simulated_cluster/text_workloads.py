@@ -1,53 +1,60 @@
 #!/usr/bin/env python3
 """The simulated trainings on text, by the wall clock of four emulated hosts. Needs root, and the experiments' data.
 
-    sudo env PATH="$PATH" python experiments/simulated_cluster/text_workloads.py     on an idle machine; eight minutes
+    sudo env PATH="$PATH" python experiments/simulated_cluster/text_workloads.py     on an idle machine; half an hour
 
-Runs the beginning of each with `src/train.py`, on links and with steps as the experiment's cluster.yaml has them, and
-writes emulated.csv and emulated.md into its folder. Runs that emulated.csv has are not repeated.
+Runs each, or its beginning, with `src/train.py`, on links and with steps as the experiment's cluster.yaml has them, and
+writes emulated.csv and emulated.md into its folder; of whole runs emulated.png, too.
+Runs that emulated.csv has are not repeated.
 """
 
 from __future__ import annotations
 
 import csv
-import json
+import shutil
 import statistics
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 from typing import Any
 
 EXPERIMENTS = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(EXPERIMENTS / "speed"))
 import measure  # noqa: E402
-from pieces import RATE_MBIT, Piece  # noqa: E402
 
 from pushreduce.communication.virtual.cluster.model import load_cluster_model  # noqa: E402
-from pushreduce.programs.experiment import read_plan, read_rows  # noqa: E402
+from pushreduce.programs.experiment import Run, read_plan, read_rows  # noqa: E402
 from pushreduce.programs.readme_tables import insert_table  # noqa: E402
+from pushreduce.training.curves import draw_curves  # noqa: E402
 
 NAME = "text"
-BEGINNINGS = {  # experiment: epochs of about 45 steps, stretch of time, variants
+TRAININGS = {  # experiment: epochs of about 45 steps (None: the whole run), stretch of time, variants
     "translation/algorithms": (0.026, 1.5, ("SGD-AR", "LASGD(1)", "SGP")),
     "language_model": (0.012, 1.0, ("SGD-AR", "LASGD(1)", "SGP", "DiLoCo(20)")),
+    "language_model/bfloat16": (None, 1.0, ("SGD-AR", "LASGD(1)", "SGP", "DiLoCo(10)")),
 }
 TIMES = ("iteration_ms_mean", "compute_ms_mean")
 
 
-def emulate(folder: Path, variant: str, epochs: float, stretch: float) -> dict[str, Any]:
-    """The summary of a run, whose times are stretched."""
+def emulate(folder: Path, run: Run, epochs: float | None, stretch: float) -> dict[str, Any]:
+    """Trains from the start; a row of emulated.csv, in which time is not stretched."""
     plan = read_plan(folder)
     model = load_cluster_model(folder / plan["cluster"])
-    speed_up = model.link_bits_per_second / (1e6 * RATE_MBIT)
-    hosts = Piece(plan["num_hosts"], (), rounds=0, lead_in=0, steps=0, stretch=stretch, speed_up=speed_up)
-    options = f"{plan['variants'][variant]} --epochs {epochs}"
+    options = f"{plan['variants'][run.variant]} --seed {run.seed}" + (f" --epochs {epochs}" if epochs else "")
     options += f" --emulated-step-seconds {model.step_seconds} --emulated-jitter {model.step_jitter}"
-    with measure.cluster(NAME, hosts) as hostfile, tempfile.TemporaryDirectory() as run:
+    if run.path.exists():
+        shutil.rmtree(run.path)
+    with measure.hosts(NAME, plan["num_hosts"], model.link_bits_per_second / 1e6, stretch) as hostfile:
         program = [str(measure.ROOT / "src" / "train.py"), "--settings", str(folder / "settings.yaml")]
-        command = measure.on_all_hosts(NAME, hostfile, [*program, "--run-dir", run, *options.split()])
-        subprocess.run(command, env=measure.environment(), check=True, timeout=600)
-        return json.loads((Path(run) / "summary.json").read_text())
+        command = measure.on_all_hosts(
+            NAME, hostfile, [*program, "--run-dir", str(run.path), *options.split()]
+        )
+        subprocess.run(command, env=measure.environment(), check=True, timeout=1200)
+    summary = run.summary
+    assert summary is not None
+    row = {"variant": run.variant, **{name: f"{summary[name] / stretch:.1f}" for name in TIMES}}
+    row |= {"steps": min(summary["steps_per_rank"]), "stretch": stretch, "commit": summary["commit"]}
+    return row if epochs else row | {"validation_loss": summary["validation_loss"]}
 
 
 def table(folder: Path) -> str:
@@ -72,17 +79,20 @@ def table(folder: Path) -> str:
 
 def main() -> None:
     """Measures what is missing, and writes the tables."""
-    for experiment, (epochs, stretch, variants) in BEGINNINGS.items():
+    for experiment, (epochs, stretch, variants) in TRAININGS.items():
         folder = EXPERIMENTS / experiment
-        if not (record := folder / "emulated.csv").exists():
-            record.write_text(",".join(["variant", *TIMES, "steps", "stretch", "commit"]) + "\n")
-        for variant in variants:
-            if all(row["variant"] != variant for row in read_rows(record)):
-                summary = emulate(folder, variant, epochs, stretch)
-                times = [f"{summary[name] / stretch:.1f}" for name in TIMES]
-                with record.open("a", newline="") as file:
-                    row = [variant, *times, min(summary["steps_per_rank"]), stretch, summary["commit"]]
-                    csv.writer(file, lineterminator="\n").writerow(row)
+        record = folder / "emulated.csv"
+        rows = read_rows(record) if record.exists() else []
+        runs = [Run(measure.ROOT / "runs" / "emulated" / experiment, "", name, seed=0) for name in variants]
+        for run in runs:
+            if all(row["variant"] != run.variant for row in rows):
+                rows.append(emulate(folder, run, epochs, stretch))
+                with record.open("w", newline="") as file:
+                    writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
+                    writer.writeheader()
+                    writer.writerows(rows)
+        if epochs is None and all(run.summary for run in runs):
+            draw_curves([run.path for run in runs], folder / "emulated.png")
         (folder / "emulated.md").write_text(table(folder))
         insert_table(folder / "README.md", folder / "emulated.md")
 

@@ -26,7 +26,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict
 from importlib.util import find_spec
 from pathlib import Path
@@ -148,11 +148,18 @@ def rate_mbit(piece: Piece) -> float:
     return RATE_MBIT * piece.speed_up
 
 
+def cluster(name: str, piece: Piece) -> AbstractContextManager[Path]:
+    """The hosts that a piece is measured on."""
+    return hosts(name, piece.num_hosts, rate_mbit(piece), piece.stretch, has_fair_links=piece.has_fair_links)
+
+
 @contextmanager
-def cluster(name: str, piece: Piece) -> Iterator[Path]:
+def hosts(
+    name: str, num_hosts: int, link_mbit: float, stretch: float, *, has_fair_links: bool = False
+) -> Iterator[Path]:
     """A cluster that stands; its hostfile."""
-    words = ["--name", name, "--hosts", str(piece.num_hosts), "--rate", f"{rate_mbit(piece):g}mbit"]
-    words += ["--stretch", f"{piece.stretch:g}", *(["--fair-links"] if piece.has_fair_links else [])]
+    words = ["--name", name, "--hosts", str(num_hosts), "--rate", f"{link_mbit:g}mbit"]
+    words += ["--stretch", f"{stretch:g}", *(["--fair-links"] if has_fair_links else [])]
     try:
         done = subprocess.run(
             [str(EMULATED_CLUSTER), "up", *words], capture_output=True, text=True, env=environment()
