@@ -19,5 +19,5 @@ optimizer:
 training:
   autocast: bfloat16
   epochs: 0.0134
-  evaluate_every_epochs: 0.00335
+  evaluate_every_epochs: 0.0067
   keep_checkpoints: 1
