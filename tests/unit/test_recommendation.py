@@ -133,6 +133,9 @@ def test_advice_has_its_reasons() -> None:
     assert "Worth a short run: --algorithm lasgd, 1.30 times as fast (top-1 +0.00 ± 1.00 points" in advice
     (advice,) = recommend(predicted(32, SGDAR=1.0, CO28=2.0), all_kept_but("CO28"))
     assert advice.endswith("all that are faster lost accuracy.")
+    too_dear = Accuracies(measured=[measured("LASGD1", -0.3)])  # kept, for at least 1.3 times the epochs
+    (advice,) = recommend(predicted(32, SGDAR=1.0, LASGD1=1.1), too_dear)
+    assert "Worth a short run" not in advice
     lost_then_slow = predicted(4, SGDAR=1.0, CO28=2.0) + predicted(8, SGDAR=1.0, CO28=0.5)
     assert [advice[:7] for advice in recommend(lost_then_slow, all_kept_but("CO28"))] == [
         "4 ranks",

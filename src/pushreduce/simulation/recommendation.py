@@ -8,6 +8,7 @@ shorter iterations still is named, with what is known of it.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import groupby
 
 from pushreduce.simulation.accuracy import Accuracies
@@ -88,7 +89,7 @@ def _advice(chosen: Sequence[Prediction], others: Sequence[Prediction], accuraci
         take = f"take PyTorch DDP or {measure.variant.options}. {waits}"
         if not rivals:
             return f"{ranks}: nothing to gain, {take}; no other is {WORTH_IT - 1:.0%} faster."
-        unsettled = [each for each in rivals if accuracies.verdict(each.variant, each.num_workers) != "lost"]
+        unsettled = [each for each in rivals if _may_be_sooner(each, accuracies)]
         if not unsettled:
             return f"{ranks}: {take}; all that are faster lost accuracy."
         candidate = max(unsettled, key=lambda each: _promise(each, accuracies))
@@ -111,6 +112,16 @@ def _advice(chosen: Sequence[Prediction], others: Sequence[Prediction], accuraci
     faster = _faster(others, than=last.speed_up.value)
     rival = [f"Faster still: {_but(max(faster, key=_speed), accuracies)}."] if faster else []
     return " ".join([*reasons, *rival])
+
+
+def _may_be_sooner(each: Prediction, accuracies: Accuracies) -> bool:
+    """Not what lost the accuracy, nor what gains nothing even at the good end of its measurement's interval."""
+    evidence = accuracies.evidence(each.variant, each.num_workers)
+    if evidence is None:
+        return True
+    at_best = replace(evidence, points=evidence.points + evidence.half_width)
+    is_lost = evidence.verdict(accuracies.tolerance) == "lost"
+    return not is_lost and each.speed_up.value > WORTH_IT * at_best.epochs_factor
 
 
 def _promise(each: Prediction, accuracies: Accuracies) -> tuple[int, bool, float]:
