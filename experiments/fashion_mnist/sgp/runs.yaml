@@ -1,5 +1,5 @@
 # Seeds, for every group its ranks and options, and for every variant the options that it adds to settings.yaml.
-seeds: [0, 1, 2]
+seeds: [0, 1, 2, 3, 4]
 baseline: allreduce
 groups:
   4 ranks, iid: {num_ranks: 4}
