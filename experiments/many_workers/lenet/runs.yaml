@@ -13,3 +13,4 @@ variants:
   LASGD, point 1: --algorithm lasgd --gradient-point 1
   LASGD, point 0.65: --algorithm lasgd --gradient-point 0.65
   PowerSGD(4), feedback: --algorithm powersgd --gradient-rest feedback
+  LASGD, default point, not clipped: --algorithm lasgd --max-grad-norm None
