@@ -30,17 +30,42 @@ def test_rounded_products_give_the_results_and_gradients_of_torchs_autocast(dtyp
             y = layer(x)
         return y, *torch.autograd.grad((y * slope).sum(), (x, layer.weight))
 
-    for ours, torchs in zip(compute(RoundedProducts(dtype)), compute(nullcontext()), strict=True):
+    for ours, torchs in zip(compute(RoundedProducts()), compute(nullcontext()), strict=True):
         assert ours.dtype == torchs.dtype
         # Sums in another order may round the other way. Without rounded arguments about half would differ.
         assert (ours == torchs).float().mean() > 0.97
 
 
-def test_rounded_products_leave_alone_what_a_model_keeps_from_autocast() -> None:
-    layer, x = torch.nn.Linear(4, 4), torch.randn(2, 4)
-    with RoundedProducts(torch.bfloat16), torch.autocast("cpu", enabled=False):
+@pytest.mark.parametrize(("dtype", "is_enabled"), [(torch.float32, False), (torch.float64, True)])
+def test_rounded_products_leave_alone_what_autocast_does(dtype: torch.dtype, is_enabled: bool) -> None:
+    layer, x = torch.nn.Linear(4, 4, dtype=dtype), torch.randn(2, 4, dtype=dtype)
+    with RoundedProducts(), torch.autocast("cpu", enabled=is_enabled):
         y = layer(x)
     assert torch.equal(y, layer(x))
+
+
+def test_rounded_products_of_convolutions_and_masked_attention() -> None:
+    torch.manual_seed(0)
+    layer, x, mask = torch.nn.Conv2d(2, 2, 3), torch.randn(3, 2, 8, 8), torch.ones(6, 6).tril().bool()
+
+    def compute(mode):
+        with torch.autocast("cpu", torch.bfloat16), mode:
+            y = layer(x)
+            return torch.nn.functional.scaled_dot_product_attention(y, y, y, attn_mask=mask)
+
+    torch.testing.assert_close(compute(RoundedProducts()), compute(nullcontext()), atol=0.02, rtol=0.02)
+
+
+def test_a_compiler_gets_no_casts_that_it_would_drop() -> None:
+    calls = []
+
+    def backend(graph, inputs):
+        calls.extend(node.target for node in graph.graph.nodes if node.op.startswith("call"))
+        return graph
+
+    with torch.autocast("cpu", torch.bfloat16), RoundedProducts():
+        torch.compile(torch.nn.Linear(4, 4), backend=backend)(torch.randn(2, 4))
+    assert calls == [torch.nn.functional.linear]
 
 
 @pytest.mark.parametrize("name", algorithms.rooms())

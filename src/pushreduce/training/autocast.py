@@ -25,7 +25,7 @@ def autocast(device: torch.device, precision: str) -> Iterator[None]:
         return
     dtype = getattr(torch, precision)
     is_native = device.type != "cpu" or _processor_multiplies(dtype)
-    with torch.autocast(device.type, dtype), nullcontext() if is_native else RoundedProducts(dtype):
+    with torch.autocast(device.type, dtype), nullcontext() if is_native else RoundedProducts():
         yield
 
 
@@ -38,26 +38,34 @@ def _processor_multiplies(dtype: torch.dtype) -> bool:
 
 
 class RoundedProducts(TorchFunctionMode):
-    """Linear layers, convolutions and attention of arguments rounded to `dtype`, by float32's kernels.
+    """Linear layers, convolutions and attention of arguments rounded to autocast's type, by float32's kernels.
 
-    Results have `dtype`. Gradients pass the same casts backward, and are rounded where autocast's are. Only inside
+    Results have that type. Gradients pass the same casts backward, and are rounded where autocast's are. Only inside
     attention is less rounded: its weights stay float32. What backward needs is kept in float32: no memory is saved.
-    """
 
-    def __init__(self, dtype: torch.dtype) -> None:
-        super().__init__()
-        self._dtype = dtype
+    Left to torch are compiled models, from which the compiler would drop the casts, and `nn.MultiheadAttention`, into
+    which a mode does not see.
+    """
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
         kwargs = kwargs or {}
-        if func not in _PRODUCTS or not torch.is_autocast_enabled("cpu"):
+        if func not in _PRODUCTS or torch.compiler.is_compiling() or not _is_cast(*args, *kwargs.values()):
             return func(*args, **kwargs)
-        named = {name: self._rounded(value) for name, value in kwargs.items()}
-        with torch.autocast("cpu", enabled=False):
-            return func(*map(self._rounded, args), **named).to(self._dtype)
+        dtype = torch.get_autocast_dtype("cpu")
 
-    def _rounded(self, value: Any) -> Any:
-        is_real = isinstance(value, torch.Tensor) and value.is_floating_point()
-        return value.to(self._dtype).float() if is_real else value
+        def rounded(value: Any) -> Any:
+            is_real = isinstance(value, torch.Tensor) and value.is_floating_point()
+            return value.to(dtype).float() if is_real else value
+
+        with torch.autocast("cpu", enabled=False):
+            return func(*map(rounded, args), **{name: rounded(each) for name, each in kwargs.items()}).to(
+                dtype
+            )
+
+
+def _is_cast(*arguments: Any) -> bool:
+    """Whether autocast would cast them here."""
+    has_float64 = any(getattr(each, "dtype", None) == torch.float64 for each in arguments)
+    return torch.is_autocast_enabled("cpu") and not has_float64
