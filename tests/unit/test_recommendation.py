@@ -79,7 +79,20 @@ def test_what_is_lost_within_the_tolerance_costs_epochs() -> None:
     assert choose(predicted(SGDAR=1.0, LASGD1=1.6, OSGP1=1.3), accuracies).variant.name == "OSGP(1)"
     (advice,) = recommend(predicted(SGDAR=1.0, LASGD1=2.0, OSGP1=1.3), accuracies)
     assert "take --algorithm lasgd" in advice
-    assert "make up for them it is 1.41 times as fast" in advice
+    assert "make up for -0.25 it is 1.41 times as fast" in advice
+
+
+@pytest.mark.parametrize("tolerance", [0.5, 1.0, 100.0])
+def test_the_worse_of_two_experiments_is_charged_whatever_the_tolerance(tolerance: float) -> None:
+    both = Accuracies(tolerance=tolerance, measured=[measured("LASGD1", 0.1), measured("LASGD1", -0.45)])
+    assert choose(predicted(SGDAR=1.0, LASGD1=1.3), both).variant.name == "SGD-AR"
+    assert choose(predicted(SGDAR=1.0, LASGD1=2.0), both).variant.name == "LASGD(1)"
+
+
+def test_what_lost_on_data_alike_is_not_worth_a_run_on_skewed_ones() -> None:
+    skewed = Accuracies(is_skewed=True, measured=[measured("LASGD5", -2.0)])
+    (advice,) = recommend(predicted(32, SGDAR=1.0, LASGD5=1.5), skewed)
+    assert "Worth a short run" not in advice
 
 
 @given(
@@ -132,7 +145,7 @@ def test_advice_has_its_reasons() -> None:
     (advice,) = recommend(predicted(32, **much, OSGP1=1.5), Accuracies(measured=few_seeds))
     assert "Worth a short run: --algorithm lasgd, 1.30 times as fast (top-1 +0.00 ± 1.00 points" in advice
     (advice,) = recommend(predicted(32, SGDAR=1.0, CO28=2.0), all_kept_but("CO28"))
-    assert advice.endswith("all that are faster lost accuracy.")
+    assert advice.endswith("all that are faster lost more accuracy than their speed is worth.")
     too_dear = Accuracies(measured=[measured("LASGD1", -0.3)])  # kept, for at least 1.3 times the epochs
     (advice,) = recommend(predicted(32, SGDAR=1.0, LASGD1=1.1), too_dear)
     assert "Worth a short run" not in advice
@@ -142,4 +155,4 @@ def test_advice_has_its_reasons() -> None:
         "8 ranks",
     ]
     (doubtful,) = recommend(predicted(8, SGDAR=1.0, LASGD1=1.1), all_kept_but())
-    assert "Not certain: it may be 1.00 only." in doubtful
+    assert "Not certain: it may be 1.00 times as fast only." in doubtful

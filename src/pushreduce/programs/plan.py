@@ -10,7 +10,7 @@ iteration time, exposed communication, accuracy and speed-up over SGD-AR, and a 
 tables are written as .md and .csv beside the picture. Exit code 2: a mistake in the options or the file.
 
 Accuracy is not predicted: it is what this package's experiments have measured with as many workers, on small images.
-Recommended is the fastest algorithm that kept SGD-AR's there.
+Of those that kept SGD-AR's there, recommended is who has it first: what it lost counts as more epochs.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def main() -> None:
         type=float,
         default=TOLERANCE,
         metavar="POINTS",
-        help="top-1 that may be lost against SGD-AR; default: %(default)s",
+        help="who lost more top-1 against SGD-AR is out; less is charged as epochs; default: %(default)s",
     )
     parser.add_argument(
         "--seed", type=int, default=0, help="of compute times and draws; default: %(default)s"

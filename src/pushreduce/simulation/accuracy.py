@@ -103,10 +103,18 @@ class Accuracies:
 
         return self._decisive([each for each in self.of(variant) if says_so(each)], num_workers)
 
+    def charged(self, variant: Variant, num_workers: int) -> Measurement | None:
+        """The measurement whose loss is to be made up for by epochs; None: none has as many workers.
+
+        The worst with so many workers, or with the next larger number. A tolerance has no say in it.
+        """
+        measured = [each for each in self.of(variant) if each.num_workers >= num_workers]
+        return min(measured, key=lambda each: (each.num_workers, each.points), default=None)
+
     def at(self, variant: Variant, num_workers: int) -> Measurement | None:
-        """That with exactly so many workers; likewise of several experiments."""
+        """That with exactly so many workers; of several experiments the worst."""
         measured = [each for each in self.of(variant) if each.num_workers == num_workers]
-        return self._decisive(measured, num_workers)
+        return min(measured, key=lambda each: each.points, default=None)
 
     def _decisive(self, measured: Sequence[Measurement], num_workers: int) -> Measurement | None:
         for verdict in ("lost", "kept", "open"):

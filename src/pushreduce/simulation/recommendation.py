@@ -37,10 +37,10 @@ def choose(predictions: Sequence[Prediction], accuracies: Accuracies) -> Predict
 
 def speed_up_to_accuracy(each: Prediction, accuracies: Accuracies) -> float:
     """The baseline's time until its final accuracy over this one's; 0 unless it is known to keep that."""
-    evidence = accuracies.evidence(each.variant, each.num_workers)
-    if evidence is None or evidence.verdict(accuracies.tolerance) != "kept":
+    charged = accuracies.charged(each.variant, each.num_workers)
+    if charged is None or accuracies.verdict(each.variant, each.num_workers) != "kept":
         return 0.0
-    return each.speed_up.value / evidence.epochs_factor
+    return each.speed_up.value / charged.epochs_factor
 
 
 def _of_baseline(predictions: Sequence[Prediction]) -> Prediction:
@@ -91,37 +91,44 @@ def _advice(chosen: Sequence[Prediction], others: Sequence[Prediction], accuraci
             return f"{ranks}: nothing to gain, {take}; no other is {WORTH_IT - 1:.0%} faster."
         unsettled = [each for each in rivals if _may_be_sooner(each, accuracies)]
         if not unsettled:
-            return f"{ranks}: {take}; all that are faster lost accuracy."
+            return f"{ranks}: {take}; all that are faster lost more accuracy than their speed is worth."
         candidate = max(unsettled, key=lambda each: _promise(each, accuracies))
         return (
             f"{ranks}: {take}; of those that are faster none is known to have its accuracy sooner. "
             f"Worth a short run: {_but(candidate, accuracies)}."
         )
     evidence = accuracies.evidence(last.variant, last.num_workers)
+    charged = accuracies.charged(last.variant, last.num_workers)
     assert evidence is not None, "nothing is recommended that was not measured"
-    is_certain = last.speed_up.low > WORTH_IT * evidence.epochs_factor
-    doubt = "" if is_certain else f" Not certain: it may be {last.speed_up.low:.2f} only."
+    assert charged is not None
+    least = last.speed_up.low / charged.epochs_factor
     reasons = [
         f"{ranks}: take {last.variant.options}. {waits}, "
-        f"{last.variant.name} {_waiting(last)}: {last.speed_up:.2f} times as fast.{doubt}",
+        f"{last.variant.name} {_waiting(last)}: {last.speed_up:.2f} times as fast.",
         f"It kept {measure.variant.name}'s accuracy with {evidence.num_workers} workers: top-1 {evidence} points.",
     ]
-    if evidence.epochs_factor > WORTH_IT:
+    if charged.epochs_factor > WORTH_IT:
         gain = speed_up_to_accuracy(last, accuracies)
-        reasons.append(f"With the epochs that make up for them it is {gain:.2f} times as fast.")
+        reasons.append(
+            f"With the epochs that make up for {charged.points:.2f} it is {gain:.2f} times as fast."
+        )
+    if least <= WORTH_IT:
+        reasons.append(f"Not certain: it may be {least:.2f} times as fast only.")
     faster = _faster(others, than=last.speed_up.value)
     rival = [f"Faster still: {_but(max(faster, key=_speed), accuracies)}."] if faster else []
     return " ".join([*reasons, *rival])
 
 
 def _may_be_sooner(each: Prediction, accuracies: Accuracies) -> bool:
-    """Not what lost the accuracy, nor what gains nothing even at the good end of its measurement's interval."""
-    evidence = accuracies.evidence(each.variant, each.num_workers)
-    if evidence is None:
+    """Not what lost the accuracy, even on data that are alike, nor what gains nothing at its interval's good end."""
+    alike = replace(accuracies, is_skewed=False)
+    if any(known.verdict(each.variant, each.num_workers) == "lost" for known in (accuracies, alike)):
+        return False
+    charged = accuracies.charged(each.variant, each.num_workers)
+    if charged is None or charged.num_workers > each.num_workers:  # fewer may lose less
         return True
-    at_best = replace(evidence, points=evidence.points + evidence.half_width)
-    is_lost = evidence.verdict(accuracies.tolerance) == "lost"
-    return not is_lost and each.speed_up.value > WORTH_IT * at_best.epochs_factor
+    at_best = replace(charged, points=charged.points + charged.half_width)
+    return each.speed_up.value > WORTH_IT * at_best.epochs_factor
 
 
 def _promise(each: Prediction, accuracies: Accuracies) -> tuple[int, bool, float]:
@@ -142,6 +149,8 @@ def _waiting(each: Prediction) -> str:
 def _but(each: Prediction, accuracies: Accuracies) -> str:
     """A variant that is faster than what is recommended, and what is known of its accuracy."""
     evidence = accuracies.evidence(each.variant, each.num_workers)
+    if evidence is not None and evidence.verdict(accuracies.tolerance) != "lost":
+        evidence = accuracies.charged(each.variant, each.num_workers)
     if evidence is not None:
         known = f"top-1 {evidence} points with {evidence.num_workers} workers"
     elif num_workers := accuracies.kept_with(each.variant):
