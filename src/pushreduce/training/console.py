@@ -117,7 +117,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
             "evaluated and saved is the consensus model's moving average over about %.3g epochs",
             samples / workload.num_train_samples,
         )
-    for line in about_emulated_hosts(settings, environment):
+    for line in (*about_warm_up(run), *about_emulated_hosts(settings, environment)):
         logger.warning(line)
     for metric in workload.metrics:
         if metric.definition:
@@ -126,6 +126,15 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         logger.info("resumed at epoch %.2f", run.resumed_from_samples / workload.num_train_samples)
     logger.info("run directory %s", run_directory.path)
     logger.info("watch it:     tensorboard --logdir %s", shlex.quote(str(run_directory.path)))
+
+
+def about_warm_up(run: Run) -> list[str]:
+    """A warning where the learning rate never reaches its peak; no error, since recipes are tried out so."""
+    rate = run.learning_rate
+    if rate.warmup_epochs <= rate.epochs:
+        return []
+    name = "--warmup-epochs" if rate.settings.warmup_epochs else "--warmup-steps"
+    return [f"the run ends in its warm-up of {rate.warmup_epochs:.3g} epochs: lower {name} or raise --epochs"]
 
 
 def options_by_default(settings: Settings, num_workers: int) -> list[str]:
