@@ -1,7 +1,7 @@
 # A language model on text of your own, once `scripts/prepare_text` has made it ready: one pass over it.
 data:
   dataset: text                 # in data/text, where scripts/prepare_text writes it; or --data-dir
-  model: gpt-tiny               # minutes on a laptop; larger: gpt-10m, gpt2
+  model: gpt-tiny               # for a laptop; larger: gpt-10m, gpt2
 optimizer:
   optimizer: adamw
   adam_betas: [0.9, 0.95]
