@@ -18,3 +18,4 @@ variants:
   Parameter server, 2 ranks: --algorithm parameter-server --servers 2 --base-lr 0.006
   PowerSGD(4): --algorithm powersgd
   PowerSGD(4), feedback: --algorithm powersgd --gradient-rest feedback
+  PowerSGD(16): --algorithm powersgd --matrix-rank 16
