@@ -5,6 +5,7 @@ baseline: SGD-AR
 groups:
   32 workers: {num_hosts: 32}
   32 workers, clipped: {num_hosts: 32, options: --max-grad-norm 1}
+  8 workers: {num_hosts: 8}
   8 workers, clipped: {num_hosts: 8, options: --max-grad-norm 1}
   128 workers, clipped:  # at the rate of 32
     {num_hosts: 128, options: --max-grad-norm 1 --batch-size-per-rank 8 --reference-batch-size 32}
