@@ -180,8 +180,7 @@ class SGP(AveragedGradients):
         numerators = (self._weight - 1.0) * points
         self._optimizer.step()
         kept, kept_weight = numerators.add_(points).mul_(0.5), 0.5 * self._weight
-        hop = 2 ** (self._num_steps % (len(points) - 1).bit_length())
-        message = kept.roll(hop, dims=0), kept_weight
+        message = self._received(kept), kept_weight
         if own.tau:
             message, self._under_way = self._under_way, message
         self._weight = kept_weight + message[1]
@@ -191,8 +190,25 @@ class SGP(AveragedGradients):
             self._optimizer.state[points]["momentum_buffer"].add_(points.sub_(mixed), alpha=share)
         points.copy_(mixed)
 
+    def _received(self, rows: Tensor) -> Tensor:
+        """Each worker's sender's row, in this round."""
+        return rows.roll(2 ** (self._num_steps % (len(rows) - 1).bit_length()), dims=0)
+
     def consensus(self) -> Tensor:
         return self._weight * self.points.mean(dim=0) + self._under_way[0].mean(dim=0)
+
+
+class TrackingSGP(SGP):
+    """Steps by y = mixed y + g - the g before (DIGing, Nedic et al. 2017). The program does not have it."""
+
+    def _begin(self) -> None:
+        super()._begin()
+        self._corrections = torch.zeros_like(self.points)  # y - g, whose mean stays 0
+
+    def _take_step(self) -> None:
+        tracked = self.gradients.add_(self._corrections)
+        self._corrections += (self._received(tracked) - tracked) / 2
+        super()._take_step()
 
 
 class DiLoCo(AveragedGradients):
@@ -233,6 +249,7 @@ RULES: dict[str, type[AveragedGradients]] = {
     "sgp": SGP,
     "localsgd": DiLoCo,
     "alternating powersgd": AlternatingPowerSGD,
+    "tracking sgp": TrackingSGP,
     "pytorch's powersgd": TorchPowerSGD,
 }
 """By `--algorithm`; then those that the program does not have."""

@@ -11,6 +11,9 @@ variants:
   LASGD, point 0.5, half the rate: --gradient-point 0.5 --base-lr 0.003125
   LASGD(5), point 0.65, a quarter of the rate: --tau-max 5 --gradient-point 0.65 --base-lr 0.0015625
   OSGP, corrected, half the rate: --algorithm sgp --tau 1 --momentum 0.95 --base-lr 0.0015625 --momentum-correction 0.1
+  SGP: --algorithm sgp
+  SGP, corrected: --algorithm sgp --momentum 0.95 --base-lr 0.003125 --momentum-correction 0.4
+  SGP, gradient tracking: {options: --algorithm sgp, rule: tracking sgp}
   PowerSGD(4): --algorithm powersgd
   PowerSGD(2), feedback: &rank2 --algorithm powersgd --gradient-rest feedback --matrix-rank 2
   PowerSGD(4), feedback: &rank4 --algorithm powersgd --gradient-rest feedback
@@ -79,3 +82,7 @@ groups:
   32 workers, 64 images:  # at the rate of 16 images
     {num_workers: 32, options: --batch-size-per-rank 64 --reference-batch-size 64, variants: *survivors}
   128 workers, 4 images: {num_workers: 128, options: --batch-size-per-rank 4, variants: *survivors}
+  8 workers, skewed:
+    num_workers: 8
+    options: --shards dirichlet --dirichlet-alpha 0.1
+    variants: [SGP, "SGP, corrected", "SGP, gradient tracking"]

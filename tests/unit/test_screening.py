@@ -99,6 +99,17 @@ def test_options_that_no_rule_knows_are_refused(options: str) -> None:
         screened(parse(f"--algorithm {options}".split()))
 
 
+def test_tracking_gives_every_worker_the_mean_of_constant_gradients_after_log_n_rounds() -> None:
+    rule = RULES["tracking sgp"](
+        [torch.zeros(NUM_INPUTS).double()], NUM_WORKERS, parse(["--algorithm", "sgp"])
+    )
+    gradients = INPUTS[0, :, 0]
+    for _ in range(4):
+        rule.gradients.copy_(gradients)
+        rule.step(0.1)
+    torch.testing.assert_close(rule.gradients, gradients.mean(dim=0).expand_as(gradients))
+
+
 @pytest.fixture
 def no_process_group_left() -> Iterator[None]:
     yield
