@@ -1,7 +1,7 @@
-# Every algorithm once, with its options of ../algorithms.
+# Every algorithm, with its options of ../algorithms.
 cluster: ../algorithms/cluster.yaml
 num_hosts: 4
-seeds: [0]
+seeds: [0, 1, 2, 3, 4]
 baseline: SGD-AR
 variants:
   SGD-AR: --algorithm allreduce
