@@ -39,13 +39,14 @@ def main() -> None:
     trials, commit = yaml.safe_load((FOLDER / "trials.yaml").read_text()), describe_machine()["commit"]
     if not RESULTS.exists():
         RESULTS.write_text("group,variant,seed,commit,top1_percent\n")
-    planned = [
-        (group, variant)
+    planned = {
+        (group, variant): trials["seeds"]
+        + (trials["more_seeds"] if variant in content.get("with_more_seeds", ()) else [])
         for group, content in trials["groups"].items()
         for variant in (BASELINE, *content["variants"])
-    ]
+    }
     known = read_curves(RESULTS)
-    missing = [(*key, seed) for key in planned for seed in trials["seeds"] if seed not in known.get(key, ())]
+    missing = [(*key, seed) for key in planned for seed in planned[key] if seed not in known.get(key, ())]
     for group, variant, seed in tqdm(missing, unit="run"):
         curve = run(trials["groups"][group], trials["variants"][variant], seed)
         with RESULTS.open("a", newline="") as file:

@@ -1,6 +1,7 @@
 # What screen.py trains. Options are the program's, added to ../many_workers/settings.yaml. Every group has SGD-AR, too.
 # Results go by name: other options need another one.
 seeds: [0, 1, 2, 3, 4]
+more_seeds: [5, 6, 7, 8, 9, 10, 11, 12, 13, 14]
 variants:
   SGD-AR: --algorithm allreduce
   SGD-AR, half the rate: --algorithm allreduce --base-lr 0.003125
@@ -39,6 +40,7 @@ groups:
       - PowerSGD(4), feedback
       - DDP, PowerSGD(2)
       - DDP, PowerSGD(4)
+    with_more_seeds: [SGD-AR, "PowerSGD(4), feedback", "DDP, PowerSGD(4)"]
   8 workers:
     num_workers: 8
     options: --evaluate-every-epochs 0.25
@@ -51,6 +53,7 @@ groups:
       - DDP, PowerSGD(2)
       - DDP, PowerSGD(4)
       - DDP, PowerSGD(8)
+    with_more_seeds: [SGD-AR, "PowerSGD(4), feedback", "DDP, PowerSGD(4)", "PowerSGD(8), feedback", "DDP, PowerSGD(8)"]
   32 workers:
     num_workers: 32
     variants:

@@ -14,7 +14,6 @@ import statistics
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +42,7 @@ TRAINED_AS = {NEVER_WAITS: "LASGD, point 1"}
 PLACE = ("hosts", "network", "jitter")
 MARGIN = 0.1
 """Points of top-1 below the baseline's final accuracy that count as having it."""
+NUM_RESAMPLES = 4000
 CALIBRATIONS, CALIBRATED_STRETCH = {8: "8_hosts_1_gbit.yaml", 16: "16_hosts.yaml"}, 4.0
 
 Block = Mapping[str, Any]
@@ -103,19 +103,18 @@ def screened_epochs(margin: float) -> Epochs:
 def epochs_until_final(own: BySeed, baseline: BySeed, length_epochs: float, margin: float) -> Interval:
     """Until the seeds' mean curve first has the baseline's mean final accuracy less `margin`; infinite: it never has.
 
-    The interval is the bootstrap's, over every way to draw as many seeds again, the same for both.
+    The interval is the bootstrap's, which draws the same seeds for both.
     """
     curves, finals = np.array(list(own.values())), np.array([baseline[seed][-1] for seed in own])
     evaluated = np.linspace(0.0, length_epochs, curves.shape[1] + 1)[1:]
 
-    def of(rows: list[int]) -> float:
+    def of(rows: np.ndarray) -> float:
         return epochs_to(
             finals[rows].mean() - margin, list(zip(evaluated, curves[rows].mean(axis=0), strict=True))
         )
 
-    every = list(range(len(own)))
-    drawn = [of(list(rows)) for rows in product(every, repeat=len(own))]
-    return Interval(of(every), *np.quantile(drawn, [0.025, 0.975], method="inverted_cdf"))
+    drawn = [of(rows) for rows in np.random.default_rng(0).integers(len(own), size=(NUM_RESAMPLES, len(own)))]
+    return Interval(of(np.arange(len(own))), *np.quantile(drawn, [0.025, 0.975], method="inverted_cdf"))
 
 
 def cells(blocks: Sequence[Block]) -> Iterator[tuple[Piece, float, dict[str, list[Block]]]]:
