@@ -84,9 +84,21 @@ def test_what_is_lost_within_the_tolerance_costs_epochs() -> None:
 
 @pytest.mark.parametrize("tolerance", [0.5, 1.0, 100.0])
 def test_the_worse_of_two_experiments_is_charged_whatever_the_tolerance(tolerance: float) -> None:
-    both = Accuracies(tolerance=tolerance, measured=[measured("LASGD1", 0.1), measured("LASGD1", -0.45)])
+    both = Accuracies(tolerance=tolerance, measured=[measured("LASGD1", 0.1), measured("LASGD1", -0.35)])
     assert choose(predicted(SGDAR=1.0, LASGD1=1.3), both).variant.name == "SGD-AR"
     assert choose(predicted(SGDAR=1.0, LASGD1=2.0), both).variant.name == "LASGD(1)"
+
+
+@pytest.mark.parametrize(
+    ("points", "half_width", "verdict"), [(-0.45, 0.3, "open"), (-0.8, 0.1, "lost"), (-0.45, 2.0, "kept")]
+)
+def test_mark_and_price_are_of_the_experiment_that_proves_the_largest_loss(
+    points: float, half_width: float, verdict: str
+) -> None:
+    both = Accuracies(measured=[measured("LASGD1", 0.0), measured("LASGD1", points, half_width)])
+    asked = BY_KEY["LASGD1"], 32
+    assert both.verdict(*asked) == verdict
+    assert both.evidence(*asked) == both.charged(*asked) == both.at(*asked)
 
 
 def test_what_lost_on_data_alike_is_not_worth_a_run_on_skewed_ones() -> None:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from importlib.resources import files
+from itertools import groupby
 from typing import Literal
 
 from pushreduce.communication.virtual.cluster.time_line import Variant
@@ -44,7 +45,12 @@ class Measurement:
         """Kept or lost where the whole interval says so; open where there are too few seeds to tell."""
         if self.points - self.half_width >= -tolerance:
             return "kept"
-        return "lost" if self.points + self.half_width < -tolerance else "open"
+        return "lost" if self.points_at_best < -tolerance else "open"
+
+    @property
+    def points_at_best(self) -> float:
+        """The upper end of the interval."""
+        return self.points + self.half_width
 
     @property
     def epochs_factor(self) -> float:
@@ -82,45 +88,37 @@ class Accuracies:
     measured: Sequence[Measurement] = field(default_factory=measurements)
 
     def of(self, variant: Variant) -> list[Measurement]:
-        """All measurements of a variant; whole hosts are workers as others are."""
+        """One measurement for each number of workers that has any, fewest first; whole hosts are workers as others are.
+
+        Of several experiments counts the one that proves the largest loss: whose interval ends lowest.
+        """
         options = variant.options.removesuffix(" --worker host")
-        return [each for each in self.measured if (each.options, each.is_skewed) == (options, self.is_skewed)]
-
-    def evidence(self, variant: Variant, num_workers: int) -> Measurement | None:
-        """The measurement that decides what is said of a variant with so many workers; None: none does.
-
-        The more workers, the more accuracy is lost. So what was kept with more was kept, what was lost with fewer is
-        lost, and other numbers say nothing. Where experiments disagree the one with a loss counts.
-        """
-
-        def says_so(each: Measurement) -> bool:
-            verdict = each.verdict(self.tolerance)
-            return (
-                each.num_workers == num_workers
-                or (verdict == "kept" and each.num_workers > num_workers)
-                or (verdict == "lost" and each.num_workers < num_workers)
-            )
-
-        return self._decisive([each for each in self.of(variant) if says_so(each)], num_workers)
-
-    def charged(self, variant: Variant, num_workers: int) -> Measurement | None:
-        """The measurement whose loss is to be made up for by epochs; None: none has as many workers.
-
-        The worst with so many workers, or with the next larger number. A tolerance has no say in it.
-        """
-        measured = [each for each in self.of(variant) if each.num_workers >= num_workers]
-        return min(measured, key=lambda each: (each.num_workers, each.points), default=None)
+        own = [each for each in self.measured if (each.options, each.is_skewed) == (options, self.is_skewed)]
+        own.sort(key=lambda each: (each.num_workers, each.points_at_best))
+        return [next(same) for _, same in groupby(own, lambda each: each.num_workers)]
 
     def at(self, variant: Variant, num_workers: int) -> Measurement | None:
-        """That with exactly so many workers; of several experiments the worst."""
-        measured = [each for each in self.of(variant) if each.num_workers == num_workers]
-        return min(measured, key=lambda each: each.points, default=None)
+        """That with exactly so many workers."""
+        return next((each for each in self.of(variant) if each.num_workers == num_workers), None)
 
-    def _decisive(self, measured: Sequence[Measurement], num_workers: int) -> Measurement | None:
-        for verdict in ("lost", "kept", "open"):
-            if of_kind := [each for each in measured if each.verdict(self.tolerance) == verdict]:
-                return min(of_kind, key=lambda each: (abs(each.num_workers - num_workers), each.points))
-        return None
+    def charged(self, variant: Variant, num_workers: int) -> Measurement | None:
+        """That whose loss is made up for by epochs: with so many workers, or the next larger number."""
+        return next((each for each in self.of(variant) if each.num_workers >= num_workers), None)
+
+    def evidence(self, variant: Variant, num_workers: int) -> Measurement | None:
+        """That which decides what is said of a variant with so many workers; None: none does.
+
+        The more workers, the more accuracy is lost. So what was lost with fewer is lost, else what was kept with more
+        is kept, and other numbers say nothing.
+        """
+        measured = self.of(variant)
+        for each in reversed(measured):
+            if each.num_workers <= num_workers and each.verdict(self.tolerance) == "lost":
+                return each
+        for each in measured:
+            if each.num_workers >= num_workers and each.verdict(self.tolerance) == "kept":
+                return each
+        return self.at(variant, num_workers)
 
     def verdict(self, variant: Variant, num_workers: int) -> Verdict | None:
         """None: not measured."""

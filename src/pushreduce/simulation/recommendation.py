@@ -127,7 +127,7 @@ def _may_be_sooner(each: Prediction, accuracies: Accuracies) -> bool:
     charged = accuracies.charged(each.variant, each.num_workers)
     if charged is None or charged.num_workers > each.num_workers:  # fewer may lose less
         return True
-    at_best = replace(charged, points=charged.points + charged.half_width)
+    at_best = replace(charged, points=charged.points_at_best)
     return each.speed_up.value > WORTH_IT * at_best.epochs_factor
 
 
