@@ -36,8 +36,8 @@ from torch import nn
 from pushreduce.algorithms.contract import Shared
 from pushreduce.algorithms.parts.averaged_gradients import Contributions, dense_gradient
 from pushreduce.algorithms.parts.gradient_averaging import GradientAveraging
+from pushreduce.algorithms.parts.matrices import Matrix, find_matrices, orthonormalise, places_of
 from pushreduce.algorithms.parts.tally import Tally
-from pushreduce.algorithms.powersgd.matrices import Matrix, find_matrices, orthonormalise, places_of
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
 from pushreduce.algorithms.waiting import Wait, Waits
 from pushreduce.communication.contract.communicator import Communicator, Handle
