@@ -133,6 +133,19 @@ def rounded_mean(x: Vector, wire_dtype: str) -> tuple[Vector, Vector]:
     return mean, rest
 
 
+# -- matrices of low rank
+
+
+def orthonormal(columns: Vector) -> Vector:
+    """Gram and Schmidt's; zeros where less than 1e-3 of a column [m, r] is left."""
+    basis = np.zeros_like(columns)
+    for j, column in enumerate(columns.T):
+        rest = column - basis @ (basis.T @ column)
+        if np.linalg.norm(rest) > 1e-3 * np.linalg.norm(column):
+            basis[:, j] = rest / np.linalg.norm(rest)
+    return basis
+
+
 # -- traces
 
 

@@ -75,6 +75,13 @@ class GradientAveraging(Algorithm):
         self.progress.stop_requested = self.progress.stop_requested or told.stop_wanted > 0
 
     @contextmanager
+    def _computing(self) -> Iterator[None]:
+        """On what travels: in its own precision, also in a loop that has autocast around its steps."""
+        device = self.parameters.parameters[0].device.type
+        with self._timed("communication_seconds"), torch.autocast(device, enabled=False):
+            yield
+
+    @contextmanager
     def _parameters_averaged(self) -> Iterator[None]:
         yield  # all workers hold the same parameters
 

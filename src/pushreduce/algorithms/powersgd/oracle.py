@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from pushreduce.algorithms.global_view import Event, Gradient, Rule, Vector, reject
+from pushreduce.algorithms.global_view import Event, Gradient, Rule, Vector, orthonormal, reject
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
 
 
@@ -93,7 +93,7 @@ class _Matrix:
         matrices = gradients.reshape(-1, *self._shape) + self._kept
         mean = np.tensordot(samples / samples.sum(), matrices, axes=1)
         begin = np.where(self._right.any(axis=0), self._right, self._first_right)
-        basis = _orthonormal(mean @ begin)
+        basis = orthonormal(mean @ begin)
         self._right = mean.T @ basis
         now = basis @ self._right.T
         if self._is_late:
@@ -102,13 +102,3 @@ class _Matrix:
         left_over = matrices - basis @ (basis.T @ matrices)
         self._kept = np.where(samples[:, None, None] > 0, left_over, self._kept)
         return now.ravel()
-
-
-def _orthonormal(columns: Vector) -> Vector:
-    """Gram and Schmidt's; zeros where less than 1e-3 of a column [m, r] is left."""
-    basis = np.zeros_like(columns)
-    for j, column in enumerate(columns.T):
-        rest = column - basis @ (basis.T @ column)
-        if np.linalg.norm(rest) > 1e-3 * np.linalg.norm(column):
-            basis[:, j] = rest / np.linalg.norm(rest)
-    return basis

@@ -25,8 +25,7 @@ several numbers of threads, round otherwise: by some 1e-5 of most updates. One w
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -36,7 +35,13 @@ from torch import nn
 from pushreduce.algorithms.contract import Shared
 from pushreduce.algorithms.parts.averaged_gradients import Contributions, dense_gradient
 from pushreduce.algorithms.parts.gradient_averaging import GradientAveraging
-from pushreduce.algorithms.parts.matrices import Matrix, find_matrices, orthonormalise, places_of
+from pushreduce.algorithms.parts.matrices import (
+    Matrix,
+    as_gradient_of,
+    find_matrices,
+    orthonormalise,
+    places_of,
+)
 from pushreduce.algorithms.parts.tally import Tally
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
 from pushreduce.algorithms.waiting import Wait, Waits
@@ -198,7 +203,7 @@ class PowerSGD(GradientAveraging):
             told: the mean `Contributions`.
         """
         means = [
-            _as_gradient_of(parameter, gradient)
+            as_gradient_of(parameter, gradient)
             for parameter, gradient in zip(self._in_order, gradients, strict=True)
         ]
         with self._contributions.at_mean_rates(told):
@@ -214,13 +219,6 @@ class PowerSGD(GradientAveraging):
         if self._round == 0:
             facts["matrices"] = places_of(self._matrices, self.parameters.parameters)
         self._record("round", round=self._round, **facts)
-
-    @contextmanager
-    def _computing(self) -> Iterator[None]:
-        """On what travels: in its own precision, also in a loop that has autocast around its steps."""
-        device = self.parameters.parameters[0].device.type
-        with self._timed("communication_seconds"), torch.autocast(device, enabled=False):
-            yield
 
     # -- what travels ----------------------------------------------------------------------------------------------
 
@@ -290,14 +288,6 @@ class PowerSGD(GradientAveraging):
         super().begin_at(samples)
         if self._matrices:
             self._rests.zero_()
-
-
-def _as_gradient_of(parameter: nn.Parameter, gradient: torch.Tensor) -> torch.Tensor:
-    """In the parameter's shape, type and order of memory (channels_last), which fused optimizers rely on."""
-    gradient = gradient.view(parameter.shape).to(parameter.dtype)
-    if gradient.stride() == parameter.stride():
-        return gradient
-    return torch.empty_like(parameter, requires_grad=False).copy_(gradient)
 
 
 def _norm(tensors: Sequence[torch.Tensor]) -> float:
