@@ -26,6 +26,7 @@ SAME_UPDATES = ("SGD-AR, no overlap", "SGD-AR", "Horovod", "DDP", ONE_BUCKET)
 ALL_REDUCE = "all-reduce alone"
 """No system: LASGD's message, without training."""
 
+DAMPED, FACTORED = "Pipe-SGD(1), damped", "Pipe-SGD(1), damped, rank 8"
 MORE_OF_OURS = (
     "D-PSGD",
     "AD-PSGD",
@@ -34,6 +35,8 @@ MORE_OF_OURS = (
     "DiLoCo(8)",
     "CO2(8)",
     "Pipe-SGD(1)",
+    DAMPED,
+    FACTORED,
     "PowerSGD(4)",
     "PowerSGD(4), feedback",
     "EASGD(4), synchronous",
@@ -59,6 +62,8 @@ SAME_REPLICAS = (
     "Local SGD(8)",
     "DiLoCo(8)",
     "Pipe-SGD(1)",
+    DAMPED,
+    FACTORED,
     "PowerSGD(4)",
     "PowerSGD(4), feedback",
     *OF_RANK_8,

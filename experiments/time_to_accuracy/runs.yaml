@@ -12,7 +12,7 @@ variants:
   Local SGD(8): --algorithm localsgd
   DiLoCo(8): --algorithm localsgd --outer nesterov --outer-lr 0.7 --outer-momentum 0.5
   CO2(8): --algorithm localsgd --delay-steps 8 --epochs 1
-  Pipe-SGD(1): --algorithm pipesgd --epochs 1.5
+  Pipe-SGD(1): --algorithm pipesgd --damped-rank 0 --epochs 1.5
   D-PSGD: --algorithm dpsgd
   AD-PSGD: --algorithm adpsgd
   P-Reduce(2): --algorithm preduce

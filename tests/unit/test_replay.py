@@ -22,7 +22,7 @@ COMMON = (
 OPTIONS = {  # of algorithms whose defaults leave out much
     "dpsgd": "--mixing after --correction d2",
     "localsgd": "--local-steps 4 --delay-steps 4 --num-fragments 3 --outer nesterov --averaged-steps 3",
-    "pipesgd": "--pipeline-steps 2",
+    "pipesgd": "--pipeline-steps 2 --sent-rank 4",
 }
 
 

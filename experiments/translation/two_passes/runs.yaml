@@ -5,7 +5,7 @@ seeds: [0, 1, 2, 3, 4]
 baseline: SGD-AR
 variants:
   SGD-AR: --algorithm allreduce
-  Pipe-SGD(1): --algorithm pipesgd --adam-betas 0.5 0.98 --base-lr 0.002
+  Pipe-SGD(1): --algorithm pipesgd --damped-rank 0 --adam-betas 0.5 0.98 --base-lr 0.002
   EASGD(1), 2 shards: --algorithm easgd --centre-shards 2 --communication-period 1 --base-lr 0.006
   LASGD(1): --algorithm lasgd --base-lr 0.006
   SGP: --algorithm sgp --base-lr 0.006

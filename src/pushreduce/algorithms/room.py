@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from math import prod
 from pkgutil import resolve_name
 from typing import Any, Literal
 
@@ -71,6 +72,11 @@ class AlgorithmRoom:
     def section(self) -> str:
         """The name of its section of the settings."""
         return self.name.replace("-", "_")
+
+
+def num_factor_elements(rank: int, shape: Sequence[int]) -> int:
+    """Of a parameter's two factors of that rank, or its own where they are no fewer."""
+    return min(prod(shape), rank * (prod(shape[:1]) + prod(shape[1:])))
 
 
 def load(part: str) -> Any:

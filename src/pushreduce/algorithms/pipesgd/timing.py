@@ -13,7 +13,13 @@ import numpy as np
 
 from pushreduce.communication.virtual.cluster.average_queue import AverageQueue
 from pushreduce.communication.virtual.cluster.model import ClusterModel
-from pushreduce.communication.virtual.cluster.time_line import Program, Seconds, TimeLine, Variant
+from pushreduce.communication.virtual.cluster.time_line import (
+    Program,
+    Seconds,
+    TimeLine,
+    Variant,
+    factor_bytes,
+)
 from pushreduce.communication.virtual.cluster.weight_averages import TALLY_BYTES
 
 _CONTRIBUTION_BYTES = 4
@@ -21,14 +27,21 @@ _CONTRIBUTION_BYTES = 4
 
 
 def pipesgd(
-    model: ClusterModel, parameter_bytes: Sequence[int], compute_seconds: Seconds, pipeline_steps: int
+    model: ClusterModel,
+    parameter_bytes: Sequence[int],
+    compute_seconds: Seconds,
+    pipeline_steps: int,
+    sent_rank: int | None = None,
 ) -> TimeLine:
     """Pipe-SGD: round k begins when the last worker has posted it, and is waited for `pipeline_steps` steps later.
 
     Args:
         parameter_bytes: of the gradient of each parameter; an optimizer with one learning rate is assumed.
         compute_seconds: [iterations, workers].
+        sent_rank: of the two factors that travel of each gradient, which is taken for a square matrix.
     """
+    if sent_rank is not None:
+        parameter_bytes = [min(each, 2 * factor_bytes(each, sent_rank)) for each in parameter_bytes]
     num_bytes = sum(parameter_bytes) + TALLY_BYTES + _CONTRIBUTION_BYTES * (len(parameter_bytes) + 2)
     rounds = AverageQueue(lambda num_bytes: model.average_seconds(num_bytes, compute_seconds.shape[1]))
     ends = np.empty_like(compute_seconds)
@@ -42,8 +55,12 @@ def pipesgd(
     return TimeLine(compute_seconds, ends)
 
 
-def _of(pipeline_steps: int) -> Program:
-    return lambda model, parameter_bytes, compute: pipesgd(model, parameter_bytes, compute, pipeline_steps)
+def _of(sent_rank: int | None) -> Program:
+    return lambda model, parameter_bytes, compute: pipesgd(model, parameter_bytes, compute, 1, sent_rank)
 
 
-VARIANTS = (Variant("Pipe-SGD(1)", "--algorithm pipesgd", _of(1), demand=35.0),)
+VARIANTS = (
+    Variant("Pipe-SGD(1), damped", "--algorithm pipesgd", _of(None), demand=2.5),
+    Variant("Pipe-SGD(1), damped, rank 8", "--algorithm pipesgd --sent-rank 8", _of(8), demand=4.0),
+    Variant("Pipe-SGD(1)", "--algorithm pipesgd --damped-rank 0", _of(None), demand=35.0),
+)

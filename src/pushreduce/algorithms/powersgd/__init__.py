@@ -4,18 +4,16 @@ from collections.abc import Sequence
 from math import prod
 
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
-from pushreduce.algorithms.room import AlgorithmRoom, Quantity
+from pushreduce.algorithms.room import AlgorithmRoom, Quantity, num_factor_elements
 
 
 def _payload_model_sizes(settings: PowerSGDSettings, shapes: Sequence[Sequence[int]]) -> float:
     """P and Q, or the gradient itself where they are no smaller; and the rest, if that travels."""
-    num_sent = 0
-    for shape in shapes:
-        in_full, of_factors = prod(shape), settings.matrix_rank * (prod(shape[:1]) + prod(shape[1:]))
-        num_sent += min(in_full, of_factors)
-        if of_factors < in_full and settings.gradient_rest == "late":
-            num_sent += in_full
-    return num_sent / sum(map(prod, shapes))
+    rank, is_late = settings.matrix_rank, settings.gradient_rest == "late"
+    num_late = sum(
+        prod(shape) for shape in shapes if is_late and num_factor_elements(rank, shape) < prod(shape)
+    )
+    return (sum(num_factor_elements(rank, shape) for shape in shapes) + num_late) / sum(map(prod, shapes))
 
 
 ROOM = AlgorithmRoom(

@@ -7,14 +7,19 @@ distributed: they are given, [iterations, workers].
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 import numpy as np
 
 from pushreduce.communication.virtual.cluster.average_queue import AverageQueue
 from pushreduce.communication.virtual.cluster.model import ClusterModel
-from pushreduce.communication.virtual.cluster.time_line import Program, Seconds, TimeLine, Variant
+from pushreduce.communication.virtual.cluster.time_line import (
+    Program,
+    Seconds,
+    TimeLine,
+    Variant,
+    factor_bytes,
+)
 from pushreduce.communication.virtual.cluster.weight_averages import TALLY_BYTES
 
 _BYTES_PER_ELEMENT = 4
@@ -57,10 +62,10 @@ def _message_bytes(parameter_bytes: Sequence[int], matrix_rank: int) -> tuple[in
     told = TALLY_BYTES + _BYTES_PER_ELEMENT * num_contributions
     left_bytes, right_bytes, rest_bytes = told, 0, 0
     for num_bytes in parameter_bytes:
-        factor_bytes = _BYTES_PER_ELEMENT * matrix_rank * round(math.sqrt(num_bytes / _BYTES_PER_ELEMENT))
-        if 2 * factor_bytes < num_bytes:
-            left_bytes += factor_bytes
-            right_bytes += factor_bytes
+        of_factor = factor_bytes(num_bytes, matrix_rank)
+        if 2 * of_factor < num_bytes:
+            left_bytes += of_factor
+            right_bytes += of_factor
             rest_bytes += num_bytes
         else:
             left_bytes += num_bytes

@@ -126,6 +126,11 @@ def draw_compute_seconds(
     return model.step_seconds * slowness * draws
 
 
+def factor_bytes(matrix_bytes: int, rank: int) -> int:
+    """Of one factor of that rank, of a matrix in float32 whose shape is not known: it is taken for square."""
+    return 4 * rank * round(math.sqrt(matrix_bytes / 4))
+
+
 def host_compute_seconds(model: ClusterModel, compute_seconds: Seconds, num_model_bytes: int) -> Seconds:
     """Compute times [iterations, hosts] of whole hosts as workers from those of their ranks, [iterations, ranks].
 
