@@ -5,6 +5,7 @@ Owns the arithmetic only: no messages, no clock. `tests/unit/test_screening.py` 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 
 import numpy as np
@@ -67,24 +68,28 @@ class AveragedGradients:
     def _take_step(self) -> None:
         self._optimizer.step()
 
+    def _larger_than_factors(self, rank: int) -> dict[int, Tensor]:
+        """Those gradients of the one row, by the parameter's index."""
+        return {
+            index: each[0]
+            for index, each in enumerate(self.by_parameter(self.gradients))
+            if each[0].dim() == 2 and rank * sum(each[0].shape) < each.numel()
+        }
+
+    def _normal(self, length: int, rank: int, *key: int) -> Tensor:
+        """Where a power iteration begins, [length, rank]."""
+        random = np.random.default_rng([self.settings.seed, *key])
+        return self.points.new_tensor(random.standard_normal((length, rank)))
+
 
 class PowerSGD(AveragedGradients):
     """All that a worker does to its gradient is linear: the mean of the rests is the rest of the mean."""
 
     def _begin(self) -> None:
         rank = self._own.matrix_rank
-        self._matrices = {
-            index: each[0]
-            for index, each in enumerate(self.by_parameter(self.gradients))
-            if each[0].dim() == 2 and rank * sum(each[0].shape) < each.numel()
-        }
+        self._matrices = self._larger_than_factors(rank)
         self._rests = {index: torch.zeros_like(each) for index, each in self._matrices.items()}
-        self._factors = {
-            index: each.new_tensor(
-                np.random.default_rng([self.settings.seed, index]).standard_normal((each.shape[1], rank))
-            )
-            for index, each in self._matrices.items()
-        }
+        self._factors = {i: self._normal(each.shape[1], rank, i) for i, each in self._matrices.items()}
 
     def _take_step(self) -> None:
         is_late = self._own.gradient_rest == "late"
@@ -144,6 +149,64 @@ class _GivenGradients(nn.Module):
 
     def forward(self, gradient: Tensor) -> Tensor:
         return nn.utils.parameters_to_vector(self.weights) @ gradient
+
+
+class PipeSGD(AveragedGradients):
+    """Its factors are linear in the gradients, as PowerSGD's.
+
+    Args:
+        is_late: False: SGD-AR with the same damping, which the program does not have.
+    """
+
+    def __init__(
+        self, parameters: Sequence[Tensor], num_workers: int, settings: Settings, is_late: bool = True
+    ) -> None:
+        super().__init__(parameters, num_workers, settings)
+        own, self._under_way = self._own, deque[tuple[Tensor, float]]()
+        self._length = own.pipeline_steps if is_late else 0
+        self._rights = {
+            index: self._normal(shape[1], min(own.damped_rank, min(shape) // 4), index)
+            for index, shape in enumerate(self._shapes)
+            if len(shape) == 2 and own.damped_rank
+        }
+        self._factored = self._larger_than_factors(own.sent_rank) if own.sent_rank else {}
+        self._rests = {index: torch.zeros_like(each) for index, each in self._factored.items()}
+        first = {
+            i: (self._normal(len(each), own.sent_rank, i, 1), self._normal(each.shape[1], own.sent_rank, i))
+            for i, each in self._factored.items()
+        }
+        self._factors = deque(dict(first) for _ in range(self._length + 1))  # the next round's first
+
+    def _take_step(self) -> None:
+        for index, gradient in self._factored.items():
+            left, right = (torch.linalg.qr(each).Q for each in self._factors[0][index])
+            matrix = gradient + self._rests[index]
+            self._factors[0][index] = matrix @ right, matrix.T @ left
+            rest = matrix - left @ (left.T @ matrix)
+            self._rests[index] = rest - rest @ right @ right.T
+            torch.sub(matrix, self._rests[index], out=gradient)
+        self._factors.rotate(-1)
+        self._under_way.append((self.gradients.clone(), self._optimizer.param_groups[0]["lr"]))
+        if len(self._under_way) > self._length:
+            self._update()
+
+    def _update(self) -> None:
+        gradients, self._optimizer.param_groups[0]["lr"] = self._under_way.popleft()
+        self.gradients.copy_(gradients)
+        before = self.points.clone()
+        self._optimizer.step()
+        points, updates = self.by_parameter(self.points), self.by_parameter(self.points - before)
+        for index, right in self._rights.items():
+            left = torch.linalg.qr(updates[index][0] @ right).Q
+            self._rights[index] = updates[index][0].T @ left
+            points[index][0].addmm_(left, self._rights[index].T, alpha=self._own.damped_share - 1.0)
+
+    def consensus(self) -> Tensor:
+        """After what is under way and an empty round, as `finish()` has them."""
+        while self._under_way:
+            self._update()
+        self._factors.rotate(-1)
+        return super().consensus()
 
 
 class LASGD(AveragedGradients):
@@ -232,6 +295,7 @@ def _refuse_what_is_left_out(settings: Settings) -> None:
     """ValueError where the program would train by something that the rules here do not know."""
     known = {"matrix_rank", "gradient_rest", "gradient_point", "momentum_correction"}
     known |= {"local_steps", "outer_lr", "outer_momentum"}
+    known |= {"pipeline_steps", "damped_rank", "damped_share", "sent_rank"}
     own = settings.of_algorithm
     allowed = {name: [default] for name, default in leaves(type(own)()) if name not in known}
     allowed |= {"tau": [0, 1], "tau_max": range(1, 1000), "outer": ["nesterov"], "optimizer": ["sgd"]}
@@ -245,6 +309,7 @@ def _refuse_what_is_left_out(settings: Settings) -> None:
 RULES: dict[str, type[AveragedGradients]] = {
     "allreduce": AveragedGradients,
     "powersgd": PowerSGD,
+    "pipesgd": PipeSGD,
     "lasgd": LASGD,
     "sgp": SGP,
     "localsgd": DiLoCo,

@@ -28,6 +28,16 @@ variants:
   DiLoCo(4), outer rate 0.7: --algorithm localsgd --outer nesterov --local-steps 4 --outer-lr 0.7 --base-lr 0.0015625
   DiLoCo(8), outer rate 0.7: --algorithm localsgd --outer nesterov --outer-lr 0.7 --base-lr 0.0015625
   DiLoCo(8), outer rate 1.4: --algorithm localsgd --outer nesterov --outer-lr 1.4 --base-lr 0.0015625
+  Pipe-SGD(1): --algorithm pipesgd --damped-rank 0
+  Pipe-SGD(1), damped: --algorithm pipesgd
+  Pipe-SGD(1), damped, half the rate: --algorithm pipesgd --base-lr 0.003125
+  Pipe-SGD(1), damped in 2 directions: --algorithm pipesgd --damped-rank 2
+  Pipe-SGD(1), damped in 8 directions: --algorithm pipesgd --damped-rank 8
+  Pipe-SGD(1), damped to a fifth: --algorithm pipesgd --damped-share 0.2
+  Pipe-SGD(1), damped, rank 4: --algorithm pipesgd --sent-rank 4
+  Pipe-SGD(1), damped, rank 8: --algorithm pipesgd --sent-rank 8
+  Pipe-SGD(2), damped to a twentieth: --algorithm pipesgd --pipeline-steps 2 --damped-share 0.05
+  SGD-AR, damped: {options: --algorithm pipesgd, is_late: false}
 groups:
   16 workers:
     num_workers: 16
@@ -40,7 +50,10 @@ groups:
       - PowerSGD(4), feedback
       - DDP, PowerSGD(2)
       - DDP, PowerSGD(4)
-    with_more_seeds: [SGD-AR, "PowerSGD(4), feedback", "DDP, PowerSGD(4)"]
+      - Pipe-SGD(1), damped
+      - Pipe-SGD(1), damped, rank 8
+      - SGD-AR, damped
+    with_more_seeds: [SGD-AR, "PowerSGD(4), feedback", "DDP, PowerSGD(4)", &damped "Pipe-SGD(1), damped", &factored "Pipe-SGD(1), damped, rank 8"]
   8 workers:
     num_workers: 8
     options: --evaluate-every-epochs 0.25
@@ -53,7 +66,11 @@ groups:
       - DDP, PowerSGD(2)
       - DDP, PowerSGD(4)
       - DDP, PowerSGD(8)
-    with_more_seeds: [SGD-AR, "PowerSGD(4), feedback", "DDP, PowerSGD(4)", "PowerSGD(8), feedback", "DDP, PowerSGD(8)"]
+      - Pipe-SGD(1), damped
+      - Pipe-SGD(1), damped, rank 8
+      - SGD-AR, damped
+    with_more_seeds:
+      [SGD-AR, "PowerSGD(4), feedback", "DDP, PowerSGD(4)", "PowerSGD(8), feedback", "DDP, PowerSGD(8)", *damped, *factored]
   32 workers:
     num_workers: 32
     variants:
@@ -75,12 +92,26 @@ groups:
       - DiLoCo(4), outer rate 0.7
       - DiLoCo(8), outer rate 0.7
       - DiLoCo(8), outer rate 1.4
+      - Pipe-SGD(1)
+      - Pipe-SGD(1), damped
+      - Pipe-SGD(1), damped, half the rate
+      - Pipe-SGD(1), damped in 2 directions
+      - Pipe-SGD(1), damped in 8 directions
+      - Pipe-SGD(1), damped to a fifth
+      - Pipe-SGD(1), damped, rank 4
+      - Pipe-SGD(1), damped, rank 8
+      - Pipe-SGD(2), damped to a twentieth
+      - SGD-AR, damped
+  32 workers, a tenth of the rate:
+    {num_workers: 32, options: --base-lr 0.000625, variants: [Pipe-SGD(1), *damped]}
   32 workers, 27 epochs:
     num_workers: 32
     options: --epochs 27 --warmup-epochs 1.5 --decay-epochs 9 18 24 --evaluate-every-epochs 3
     variants: &survivors
       - LASGD, point 0.5, half the rate
       - PowerSGD(4), feedback
+      - Pipe-SGD(1), damped
+      - Pipe-SGD(1), damped, rank 8
   32 workers, width 128: {num_workers: 32, width: 128, variants: *survivors}
   32 workers, 64 images:  # at the rate of 16 images
     {num_workers: 32, options: --batch-size-per-rank 64 --reference-batch-size 64, variants: *survivors}
@@ -88,4 +119,4 @@ groups:
   8 workers, skewed:
     num_workers: 8
     options: --shards dirichlet --dirichlet-alpha 0.1
-    variants: [SGP, "SGP, corrected", "SGP, gradient tracking"]
+    variants: [SGP, "SGP, corrected", "SGP, gradient tracking", *damped, *factored]

@@ -50,6 +50,8 @@ def screened(settings: Settings) -> AveragedGradients:
                 "allreduce",
                 "powersgd",
                 "powersgd --gradient-rest feedback --matrix-rank 2",
+                "pipesgd",
+                "pipesgd --pipeline-steps 2 --damped-share 0.2 --sent-rank 2",
                 "lasgd --gradient-point 1",
                 "lasgd --gradient-point 0.5",
                 "sgp --momentum-correction 0.2",

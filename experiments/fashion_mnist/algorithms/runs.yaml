@@ -24,7 +24,7 @@ variants:
   DiLoCo(8): --algorithm localsgd --outer nesterov --outer-lr 0.7 --outer-momentum 0.5
   CO2(8): --algorithm localsgd --delay-steps 8
   post-local SGD(8): --algorithm localsgd --averaged-steps 470
-  Pipe-SGD(1): --algorithm pipesgd
+  Pipe-SGD(1): --algorithm pipesgd --damped-rank 0
   EASGD(4): --algorithm easgd
   EASGD(4), synchronous: --algorithm easgd --centre-update synchronous
   D-PSGD: --algorithm dpsgd
@@ -34,3 +34,5 @@ variants:
   P-Reduce(2): --algorithm preduce
   PowerSGD(4): --algorithm powersgd
   PowerSGD(4), feedback: --algorithm powersgd --gradient-rest feedback
+  Pipe-SGD(1), damped: --algorithm pipesgd
+  Pipe-SGD(1), damped, rank 8: --algorithm pipesgd --sent-rank 8

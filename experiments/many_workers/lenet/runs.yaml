@@ -15,3 +15,5 @@ variants:
   LASGD, point 0.65: --algorithm lasgd --gradient-point 0.65
   PowerSGD(4), feedback: --algorithm powersgd --gradient-rest feedback
   LASGD, default point, not clipped: --algorithm lasgd --max-grad-norm None
+  Pipe-SGD(1), damped: --algorithm pipesgd
+  Pipe-SGD(1), damped, rank 8: --algorithm pipesgd --sent-rank 8
