@@ -25,6 +25,8 @@ NUM_LAYERS = 5
 RULES = (
     "lasgd --gradient-point 1",
     "lasgd --gradient-point 0.65",
+    "pipesgd",
+    "pipesgd --sent-rank 8",
     "powersgd --gradient-rest late",
     "powersgd --gradient-rest feedback",
     "sgp --tau 1 --momentum-correction 0.1",

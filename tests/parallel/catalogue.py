@@ -60,7 +60,7 @@ MORE = {
         SLOWMO,
         DILOCO,
     ],
-    "pipesgd": [PipeSGDSettings(pipeline_steps=3)],
+    "pipesgd": [PipeSGDSettings(pipeline_steps=3, sent_rank=2)],
     "sgp": [SGPSettings(tau=1), SGPSettings(average_rounds=7)],
 }
 FORMS = {

@@ -204,6 +204,15 @@ def test_pipesgd(num_ranks: int, pipeline_steps: int, weights_seconds: float) ->
     assert_same(line, run_pages(model, compute, lambda *arguments: PipeSGD(*arguments, settings)))
 
 
+@pytest.mark.parametrize("sent_rank", [3, 20])
+def test_pipesgd_with_factors(sent_rank: int) -> None:
+    """Of a matrix that is square, as the time line has them; those of rank 20 would be larger than it."""
+    model, compute = replace(MODEL, link_bits_per_second=8 * 4 * 32 * 32 / 4.0), compute_seconds(4, 0)
+    line = pipesgd(model, [4 * 32 * 32], compute, 1, sent_rank)
+    build = partial(build_with, PipeSGD, PipeSGDSettings(sent_rank=sent_rank))
+    assert_same(line, run_pages(model, compute, build, shape=(32, 32)))
+
+
 @pytest.mark.parametrize("num_ranks", [2, 8])
 @pytest.mark.parametrize("gradient_rest", ["late", "feedback"])
 @pytest.mark.parametrize("rest_seconds", [0.1, 2.0])

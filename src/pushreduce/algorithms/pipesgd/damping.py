@@ -1,7 +1,7 @@
 """Updates that are shorter in their largest directions, so that late gradients do not overshoot. Not in the paper.
 
 Along a direction of curvature h, SGD with Nesterov momentum 0.9 converges up to a rate of 1.36 / h, and with gradients
-that are a step old up to 0.11 / h (`tests/unit/test_pipesgd_stability.py`). Few directions of a network are that steep,
+that are a step old up to 0.25 / h (`tests/unit/test_pipesgd_stability.py`). Few directions of a network are that steep,
 and one that begins to swing is soon among the largest of the update. So of each matrix's update U [rows, columns],
 whatever the optimizer, one power iteration that begins where the last one ended finds the largest part of rank r:
 
@@ -9,7 +9,7 @@ whatever the optimizer, one power iteration that begins where the last one ended
     Q <- U^T P                                  (3)
     x <- x + U - (1 - share) P Q^T              (4)
 
-With a tenth of the rate these directions bear what SGD-AR does, and all others keep the whole rate. Nothing is sent:
+With a share of a tenth these directions bear more than in SGD-AR, and all others keep the whole rate. Nothing is sent:
 workers have the same U, and so compute the same, up to how their processors round.
 """
 

@@ -1,0 +1,253 @@
+"""Pipe-SGD where parameters are matrices: updates that are damped, and gradients that travel as factors."""
+
+from __future__ import annotations
+
+import io
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from linear_map import NUM_INPUTS, NUM_OUTPUTS, SGD, gradient, linear, set_gradient, train, vector
+from torch import nn
+
+from pushreduce.algorithms import global_view
+from pushreduce.algorithms.pipesgd import ROOM
+from pushreduce.algorithms.pipesgd.oracle import replay
+from pushreduce.algorithms.pipesgd.page import PipeSGD
+from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
+from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.settings.section import SettingsError, check
+
+DAMPED, FACTORED = PipeSGDSettings(), PipeSGDSettings(sent_rank=3)
+both = pytest.mark.parametrize("settings", [DAMPED, FACTORED], ids=["damped", "factored"])
+NUM_WEIGHTS = NUM_OUTPUTS * NUM_INPUTS
+
+
+def build(communicator: Any, settings: PipeSGDSettings, sgd: dict[str, Any] = SGD, **more: Any) -> PipeSGD:
+    model = linear()
+    return PipeSGD(model, torch.optim.SGD(model.parameters(), **sgd), communicator, settings, seed=5, **more)
+
+
+def assert_equal_to_oracle(
+    run: Any, settings: PipeSGDSettings, lengths: list[list[int]], is_adam: bool
+) -> None:
+    """Every rank has another number of samples, and takes so many steps before each `finish()`."""
+
+    def body(communicator):
+        model, rank = linear(), communicator.rank
+        events: list[dict[str, Any]] = []
+        parameters = model.parameters()
+        optimizer = torch.optim.Adam(parameters, 0.02) if is_adam else torch.optim.SGD(parameters, **SGD)
+        algorithm = PipeSGD(
+            model, optimizer, communicator, settings, seed=5, recorder=events.append, max_grad_norm=2.0
+        )
+        first = 0
+        for length in lengths[rank]:
+            train(algorithm, range(first, first + length), 4 + rank)
+            algorithm.finish()
+            first += length
+        return vector(model), events
+
+    ends, traces = zip(*run(body), strict=True)
+    sgd = global_view.SGD(momentum=0.9, nesterov=True, weight_decay=1e-3, max_grad_norm=2.0)
+    rule = global_view.Adam(max_grad_norm=2.0) if is_adam else sgd
+    expected = replay(
+        vector(linear()),
+        traces,
+        lambda rank, step, x: gradient(rank, step, x, 4 + rank),
+        rule,
+        settings,
+        seed=5,
+    )
+    np.testing.assert_allclose(ends, expected, rtol=1e-8, atol=1e-10)
+    assert all(np.array_equal(ends[0], other) for other in ends)
+    if len(ends) > 1:
+        assert len(traces[0][0]["damped"]) == (settings.damped_rank > 0)
+        assert len(traces[0][0]["factored"]) == (settings.sent_rank is not None)
+
+
+@pytest.mark.parametrize("is_adam", [False, True], ids=["sgd", "adam"])
+@both
+def test_equals_its_oracle(ranks, settings, is_adam):
+    assert_equal_to_oracle(ranks.run, settings, [[7, 3 + 3 * rank] for rank in range(ranks.size)], is_adam)
+
+
+@pytest.mark.filterwarnings("ignore")
+@given(
+    settings=st.builds(
+        PipeSGDSettings, st.integers(1, 3), st.integers(0, 2), sent_rank=st.none() | st.integers(1, 3)
+    ),
+    lengths=st.lists(st.lists(st.integers(1, 5), min_size=2, max_size=2), min_size=2, max_size=3),
+    seed=st.integers(0, 1000),
+)
+def test_whenever_ranks_end_and_messages_come_all_take_the_same_bases(settings, lengths, seed):
+    assert_equal_to_oracle(
+        SimulatedCluster(len(lengths), jitter=3.0, seed=seed).run, settings, lengths, False
+    )
+
+
+def test_the_largest_directions_of_an_update_are_shortened_and_no_others(ranks):
+    """Two of this matrix, which has ten rows; none of the bias, and none of a worker that is alone."""
+    random = np.random.default_rng(0)
+    left, right = (
+        np.linalg.qr(random.standard_normal((length, 4)))[0] for length in (NUM_OUTPUTS, NUM_INPUTS)
+    )
+    sizes, shares = np.array([9.0, 8.0, 1.0, 0.5]), [0.1, 0.1, 1.0, 1.0] if ranks.size > 1 else 1.0
+    values, expected = (
+        np.append(left * each @ right.T, np.ones(NUM_OUTPUTS)) for each in (sizes, sizes * shares)
+    )
+
+    def body(communicator):
+        algorithm = build(communicator, DAMPED, {"lr": 1.0})
+        for _ in range(10):
+            before = vector(algorithm.model)
+            set_gradient(algorithm.model, values)
+            algorithm.step(1)
+        moved = before - vector(algorithm.model)
+        algorithm.finish()
+        return moved
+
+    for moved in ranks.run(body):
+        np.testing.assert_allclose(moved, expected, atol=1e-10)
+
+
+def test_all_of_every_mean_gradient_is_applied_or_kept(ranks):
+    """Also where the first ones are zero, after which factors would find nothing for ever; and most is applied."""
+    gradients = np.random.default_rng(0).standard_normal((30, ranks.size, NUM_WEIGHTS + NUM_OUTPUTS)) + 1.0
+    gradients[:4] = 0.0
+
+    def body(communicator):
+        algorithm = build(communicator, replace(FACTORED, damped_rank=0), {"lr": 1.0})
+        before = vector(algorithm.model)
+        for values in gradients[:, communicator.rank]:
+            set_gradient(algorithm.model, values.copy())
+            algorithm.step(3)
+        algorithm.finish()
+        kept = np.zeros_like(before)
+        for rest in algorithm.state_dict().get("rests", {}).values():
+            kept[:NUM_WEIGHTS] = communicator.average(rest, "kept").flatten().numpy()
+        return before - vector(algorithm.model), kept
+
+    for moved, kept in ranks.run(body):
+        np.testing.assert_allclose(moved + kept, gradients.mean(axis=1).sum(axis=0), rtol=1e-11, atol=1e-11)
+        assert np.linalg.norm(kept) < 0.1 * np.linalg.norm(moved)
+
+
+@both
+def test_a_matrix_without_a_gradient_stays_where_it_is(ranks, settings):
+    def body(communicator):
+        algorithm = build(communicator, settings)
+        train(algorithm, range(3), 12)
+        algorithm.finish()
+        before, algorithm.model.weight.grad = vector(algorithm.model), None
+        algorithm.model.bias.grad = torch.ones_like(algorithm.model.bias)
+        algorithm.step(1)
+        algorithm.finish()
+        return before != vector(algorithm.model)
+
+    for has_moved in ranks.run(body):
+        assert has_moved.tolist() == [False] * NUM_WEIGHTS + [True] * NUM_OUTPUTS
+
+
+@both
+def test_neither_autocast_around_the_loop_nor_the_order_of_memory_changes_anything(ranks, settings):
+    def run(communicator, memory_format, is_cast):
+        torch.manual_seed(3)
+        model = nn.Conv2d(4, 12, 3).to(memory_format=memory_format)
+        algorithm = PipeSGD(model, torch.optim.SGD(model.parameters(), **SGD), communicator, settings)
+        for step in range(4):
+            random = torch.Generator().manual_seed(10 * step + communicator.rank)
+            for each in model.parameters():
+                each.grad = torch.empty_like(each).copy_(torch.randn(each.shape, generator=random))
+            with torch.autocast("cpu", enabled=is_cast):
+                algorithm.step(1)
+        algorithm.finish()
+        return model.weight.detach()
+
+    def body(communicator):
+        plain = run(communicator, torch.contiguous_format, False)
+        torch.testing.assert_close(run(communicator, torch.channels_last, True), plain, rtol=0, atol=1e-5)
+
+    ranks.run(body)
+
+
+@both
+def test_a_resumed_run_goes_on_as_one_that_only_finished(ranks, settings):
+    """Bit for bit, but where Horovod adds up several ranks' numbers in an order of its own."""
+
+    def body(communicator):
+        finished, resumed = build(communicator, settings), build(communicator, settings)
+        train(finished, range(6), 3)
+        finished.finish()
+        file = io.BytesIO()
+        torch.save([part.state_dict() for part in (finished.model, finished.optimizer, finished)], file)
+        file.seek(0)
+        parts = (resumed.model, resumed.optimizer, resumed)
+        for part, state in zip(parts, torch.load(file, weights_only=True), strict=True):
+            part.load_state_dict(state)
+        for algorithm in (finished, resumed):
+            train(algorithm, range(6, 11), 3)
+            algorithm.finish()
+        return vector(finished.model), vector(resumed.model)
+
+    for finished, resumed in ranks.run(body):
+        np.testing.assert_allclose(resumed, finished, rtol=0, atol=1e-13 if ranks.real else 0)
+
+
+def test_other_settings_go_on_with_what_is_kept_or_are_refused():
+    def body(communicator):
+        algorithm = build(communicator, FACTORED)
+        train(algorithm, range(3), 12)
+        algorithm.finish()
+        state = algorithm.state_dict()
+        other = build(communicator, PipeSGDSettings(pipeline_steps=2, damped_rank=1, sent_rank=2))
+        other.load_state_dict(state)
+        assert other.state_dict()["rests"][0].equal(state["rests"][0])
+        train(other, range(4), 12)
+        other.finish()
+        for settings in (DAMPED, replace(FACTORED, sent_rank=6)):
+            with pytest.raises(ValueError, match="go on with the --sent-rank of before"):
+                build(communicator, settings).load_state_dict(state)
+        assert state["rests"][0].any()
+        algorithm.begin_at(100)
+        assert not algorithm.state_dict()["rests"][0].any()
+
+    SimulatedCluster(2).run(body)
+
+
+@both
+def test_workers_that_round_otherwise_do_not_come_apart(settings):
+    """Each computes the directions by itself; here one's parameters are off by float32's rounding after every step."""
+
+    def body(communicator):
+        algorithm, random = build(communicator, settings), torch.Generator().manual_seed(0)
+        for step in range(300):
+            train(algorithm, range(step, step + 1), 8)
+            weight = algorithm.model.weight.detach()
+            weight *= 1 + 1e-7 * communicator.rank * torch.randn(weight.shape, generator=random).double()
+        algorithm.finish()
+        return vector(algorithm.model)
+
+    np.testing.assert_allclose(*SimulatedCluster(2).run(body), rtol=0, atol=2e-6)
+
+
+@both
+def test_its_room_states_what_is_sent(settings):
+    def body(communicator):
+        algorithm = build(communicator, settings)
+        train(algorithm, range(1), 3)
+        num_bytes = algorithm.stats.bytes_sent
+        algorithm.finish()
+        return num_bytes
+
+    stated = 130 * ROOM.payload_model_sizes(settings, [(NUM_OUTPUTS, NUM_INPUTS), (NUM_OUTPUTS,)])
+    assert 0 < SimulatedCluster(2).run(body)[0] / 8 - stated < 15  # the counts behind it
+
+
+def test_a_share_of_no_directions_is_refused():
+    with pytest.raises(SettingsError, match="--damped-share has no effect with --damped-rank 0"):
+        check(PipeSGDSettings(damped_rank=0, damped_share=0.2))
