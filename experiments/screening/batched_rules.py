@@ -76,9 +76,9 @@ class AveragedGradients:
             if each[0].dim() == 2 and rank * sum(each[0].shape) < each.numel()
         }
 
-    def _normal(self, length: int, rank: int, *key: int) -> Tensor:
+    def _normal(self, length: int, rank: int, index: int) -> Tensor:
         """Where a power iteration begins, [length, rank]."""
-        random = np.random.default_rng([self.settings.seed, *key])
+        random = np.random.default_rng([self.settings.seed, index])
         return self.points.new_tensor(random.standard_normal((length, rank)))
 
 
@@ -172,16 +172,16 @@ class PipeSGD(AveragedGradients):
         self._factored = self._larger_than_factors(own.sent_rank) if own.sent_rank else {}
         self._rests = {index: torch.zeros_like(each) for index, each in self._factored.items()}
         first = {
-            i: (self._normal(len(each), own.sent_rank, i, 1), self._normal(each.shape[1], own.sent_rank, i))
+            i: (each.new_zeros(len(each), own.sent_rank), self._normal(each.shape[1], own.sent_rank, i))
             for i, each in self._factored.items()
         }
         self._factors = deque(dict(first) for _ in range(self._length + 1))  # the next round's first
 
     def _take_step(self) -> None:
         for index, gradient in self._factored.items():
-            left, right = (torch.linalg.qr(each).Q for each in self._factors[0][index])
+            left, right = (torch.linalg.qr(each).Q * each.any(dim=0) for each in self._factors[0][index])
             matrix = gradient + self._rests[index]
-            self._factors[0][index] = matrix @ right, matrix.T @ left
+            self._factors[0][index] = matrix @ right, matrix.T @ left if left.any() else right
             rest = matrix - left @ (left.T @ matrix)
             self._rests[index] = rest - rest @ right @ right.T
             torch.sub(matrix, self._rests[index], out=gradient)

@@ -154,11 +154,31 @@ def test_a_matrix_without_a_gradient_stays_where_it_is(ranks, settings):
 
 
 @both
+def test_rows_without_gradients_stay_and_a_head_of_two_classes_has_the_whole_rate(settings):
+    def body(communicator):
+        model = nn.ParameterList(torch.zeros(shape, dtype=torch.float64) for shape in ((40, 12), (2, 12)))
+        algorithm = PipeSGD(model, torch.optim.SGD(model, lr=1.0), communicator, settings)
+        for _ in range(6):
+            model[0].grad, model[1].grad = torch.randn_like(model[0]), torch.ones_like(model[1])
+            model[0].grad[20:] = 0.0
+            algorithm.step(1)
+        algorithm.finish()
+        return model
+
+    embedding, head = SimulatedCluster(2).run(body)[0]
+    assert embedding[:20].all()
+    assert not embedding[20:].any()
+    assert (head == -6.0).all()
+
+
+@both
 def test_neither_autocast_around_the_loop_nor_the_order_of_memory_changes_anything(ranks, settings):
     def run(communicator, memory_format, is_cast):
         torch.manual_seed(3)
         model = nn.Conv2d(4, 12, 3).to(memory_format=memory_format)
-        algorithm = PipeSGD(model, torch.optim.SGD(model.parameters(), **SGD), communicator, settings)
+        algorithm = PipeSGD(
+            model, torch.optim.SGD(model.parameters(), **SGD, fused=True), communicator, settings
+        )
         for step in range(4):
             random = torch.Generator().manual_seed(10 * step + communicator.rank)
             for each in model.parameters():
@@ -210,9 +230,10 @@ def test_other_settings_go_on_with_what_is_kept_or_are_refused():
         train(other, range(4), 12)
         other.finish()
         for settings in (DAMPED, replace(FACTORED, sent_rank=6)):
-            with pytest.raises(ValueError, match="go on with the --sent-rank of before"):
+            with pytest.raises(ValueError, match="go on with the run's own --sent-rank"):
                 build(communicator, settings).load_state_dict(state)
-        assert state["rests"][0].any()
+        algorithm.load_state_dict(state)  # the tensors that are in use
+        assert algorithm.state_dict()["rests"][0].any()
         algorithm.begin_at(100)
         assert not algorithm.state_dict()["rests"][0].any()
 

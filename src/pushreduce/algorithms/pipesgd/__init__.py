@@ -31,7 +31,7 @@ ROOM = AlgorithmRoom(
     traffic_model_sizes=2.0,
     payload_model_sizes=_payload_model_sizes,
     memory_model_sizes=_memory_model_sizes,
-    exact="workers stay identical, and give every mean gradient to the optimizer once",
+    exact="workers of one processor type stay identical, and give every mean gradient to the optimizer once",
     straggler="all wait for it, `--pipeline-steps` steps later",
     choose_when="SGD-AR's accuracy is wanted without its waiting, also of many workers or unlike data; "
     "`--sent-rank 8`: averaging takes several steps",

@@ -30,17 +30,17 @@ class Damping:
     """Of all matrices of a model; memory: one copy of them.
 
     Args:
-        rank: r, at most: a matrix has a quarter of its shorter side or less, but 1 at least. One of a single row or
-            column is a vector, and no vector is damped. 0: nothing is.
+        rank: r, but at most a quarter of a matrix's shorter side. So neither vectors are damped nor the head
+            of a classifier of two or three classes. 0: nothing is.
         share: what is left of an update in those directions.
         seed: of the first Q.
     """
 
     def __init__(self, parameters: FlatParameters, rank: int, share: float, seed: int) -> None:
         ranks = {
-            index: min(rank, max(1, min(shape) // _DIRECTIONS_PER_DAMPED))
+            index: own
             for index, shape in matrix_shapes(parameters.parameters).items()
-            if rank > 0 and min(shape) > 1
+            if (own := min(rank, min(shape) // _DIRECTIONS_PER_DAMPED)) > 0
         }
         self.matrices, _ = new_matrices(parameters.parameters, ranks, seed, parameters.payload_dtype)
         self._share = share

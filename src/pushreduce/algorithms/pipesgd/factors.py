@@ -10,7 +10,8 @@ orthonormal P [rows, r] and Q [columns, r] that all know from an earlier round. 
     P, Q <- orthonormal columns that span A, and B      (9)
 
 Round k takes the P and Q that round k - K - 1 has left, whose slot of the pipeline it has: that one is over on all
-ranks, and later ones on some. What is no matrix, or no larger than its factors, travels in full.
+ranks, and later ones on some. The first Q is random and the first P zero, so that rows which never have a gradient, as
+an embedding's padding, get none. What is no matrix, or no larger than its factors, travels in full.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-import numpy as np
 import torch
 
 from pushreduce.algorithms.contract import Algorithm
@@ -100,7 +100,7 @@ class KeptGradients:
 
     Args:
         rank: r.
-        seed: of the first P and Q, which span standard normal columns.
+        seed: of the first Q, which spans standard normal columns.
     """
 
     def __init__(self, algorithm: Algorithm, rank: int, num_slots: int, seed: int) -> None:
@@ -108,8 +108,7 @@ class KeptGradients:
         self.matrices, self.rests = find_matrices(flat.parameters, rank, seed, flat.payload_dtype)
         self.first_bases = []
         for matrix in self.matrices:
-            normal = np.random.default_rng([seed, matrix.index, 1]).standard_normal((len(matrix.rest), rank))
-            self.first_bases += [torch.from_numpy(normal).to(self.rests), matrix.first_right]
+            self.first_bases += [self.rests.new_zeros(len(matrix.rest), rank), matrix.first_right]
         self.slots = [FactorPayload(algorithm, self) for _ in range(num_slots)]
 
     def state(self) -> dict[str, Any]:
@@ -121,10 +120,11 @@ class KeptGradients:
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Where r or K were others until now, P and Q begin anew; what travelled in full has no R_i."""
-        self.rests.zero_()
         for matrix in self.matrices:
             if matrix.index in state["rests"]:
                 matrix.rest.copy_(state["rests"][matrix.index])
+            else:
+                matrix.rest.zero_()
         shapes = [[each.shape for each in bases] for bases in state["bases"]]
         fits = shapes == [[each.shape for each in self.first_bases]] * len(self.slots)
         for number, slot in enumerate(self.slots):

@@ -35,7 +35,7 @@ def replay(
 
     Args:
         x0, events, gradient, rule: see `global_view.py`.
-        seed: of the first Q of parameter i, which is `default_rng([seed, i])`'s, and its first P, `[seed, i, 1]`'s.
+        seed: of the first Q of parameter i, which is `default_rng([seed, i])`'s.
 
     Returns:
         The workers' parameters at the end, float64 [n, d]; all rows are equal.
@@ -78,7 +78,7 @@ class _Damped:
     def __init__(self, place: Sequence[int], settings: PipeSGDSettings, seed: int) -> None:
         index, first, rows, columns = place
         self.own, self._shape = slice(first, first + rows * columns), (rows, columns)
-        rank = np.clip(min(rows, columns) // 4, 1, settings.damped_rank)
+        rank = min(min(rows, columns) // 4, settings.damped_rank)
         self._first_right = self._right = np.random.default_rng([seed, index]).standard_normal(
             (columns, rank)
         )
@@ -100,10 +100,8 @@ class _Factored:
         self.own = slice(first, first + rows * columns)
         self._kept: Vector = np.zeros((num_workers, rows, columns))
         assert settings.sent_rank is not None
-        self._first = [
-            np.random.default_rng(key).standard_normal((length, settings.sent_rank))
-            for key, length in (([seed, index, 1], rows), ([seed, index], columns))
-        ]
+        right = np.random.default_rng([seed, index]).standard_normal((columns, settings.sent_rank))
+        self._first = [np.zeros((rows, settings.sent_rank)), right]
         self._spans = [self._first] * (settings.pipeline_steps + 1)
 
     def send(self, round_number: int, gradients: Vector, samples: Vector) -> Vector:

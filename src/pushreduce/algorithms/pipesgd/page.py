@@ -175,8 +175,8 @@ class PipeSGD(GradientAveraging):
         state = {"damping": {}, "rests": {}, "bases": []} | state  # of other settings
         if state["rests"].keys() - (self._kept.state()["rests"] if self._kept else ()):
             raise ValueError(
-                "workers keep a rest of gradients that would travel in full now: go on with the --sent-rank of before, "
-                "or start a new run"
+                "workers keep a rest of gradients that would travel in full now: go on with the run's own "
+                "--sent-rank or a lower one, or start a new run"
             )
         super()._restore(state)
         self._damping.restore(state["damping"])
