@@ -51,9 +51,7 @@ FOR_SLOW_NETWORKS = (BFLOAT16, FLOAT16, *TORCH_POWER_SGD, TORCH_LOCAL_SGD)
 """What PyTorch itself has against them."""
 DILOCO = "torchft's DiLoCo(8)"
 """Of a package that the environment does not have by itself."""
-OF_RANK_8 = ("PowerSGD(8), feedback", "DDP, PowerSGD(8)")
-"""For where rank 4 does not end as accurate as SGD-AR."""
-PYTORCH = ("DDP", ONE_BUCKET, *FOR_SLOW_NETWORKS, DILOCO, "DDP, PowerSGD(8)")
+PYTORCH = ("DDP", ONE_BUCKET, *FOR_SLOW_NETWORKS, DILOCO)
 """Over gloo."""
 SAME_REPLICAS = (
     *SAME_UPDATES,
@@ -66,7 +64,6 @@ SAME_REPLICAS = (
     FACTORED,
     "PowerSGD(4)",
     "PowerSGD(4), feedback",
-    *OF_RANK_8,
 )
 """A block leaves the same model on all ranks."""
 PERIODS = {

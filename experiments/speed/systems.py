@@ -202,7 +202,6 @@ SYSTEMS: dict[str, Callable[[Communicator, EmulationSettings], Worker]] = {
     pieces.FACTORED: partial(Ours, algorithm="pipesgd", sent_rank=8),
     "PowerSGD(4)": partial(Ours, algorithm="powersgd"),
     "PowerSGD(4), feedback": partial(Ours, algorithm="powersgd", gradient_rest="feedback"),
-    "PowerSGD(8), feedback": partial(Ours, algorithm="powersgd", gradient_rest="feedback", matrix_rank=8),
     "EASGD(4), synchronous": partial(Ours, algorithm="easgd", centre_update="synchronous"),
     "EASGD(4), 4 shards": partial(Ours, algorithm="easgd", communication_period=4, centre_shards=4),
     "Parameter server, 4 ranks": partial(Ours, algorithm="parameter-server", servers=4),
@@ -212,7 +211,6 @@ SYSTEMS: dict[str, Callable[[Communicator, EmulationSettings], Worker]] = {
     pieces.BFLOAT16: partial(DDP, hook=(None, bf16_compress_hook)),
     pieces.FLOAT16: partial(DDP, hook=(None, fp16_compress_hook)),
     **{name: partial(_power_sgd, rank=rank) for name, rank in pieces.TORCH_POWER_SGD.items()},
-    "DDP, PowerSGD(8)": partial(_power_sgd, rank=8),
     pieces.TORCH_LOCAL_SGD: partial(TorchLocalSGD, period=8),
     pieces.DILOCO: partial(TorchftDiLoCo, period=8),
 }

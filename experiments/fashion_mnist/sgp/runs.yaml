@@ -17,3 +17,4 @@ variants:
   # SGD-AR for three quarters of the first epoch; then the workers' momenta learn from what comes (docs/algorithms.md).
   hybrid-corrected: >-
     --algorithm sgp --average-rounds 176 --momentum-correction 0.4 --momentum 0.95 --base-lr 0.05
+  pipesgd-damped: --algorithm pipesgd

@@ -26,7 +26,7 @@ import measure  # noqa: E402
 import screen  # noqa: E402
 from accuracy_times import epochs_to  # noqa: E402
 from blocks import read  # noqa: E402
-from pieces import NETWORKS, NUM_LAYERS, OF_RANK_8, PYTORCH, WIDTH, Piece  # noqa: E402
+from pieces import DAMPED, FACTORED, NETWORKS, NUM_LAYERS, PYTORCH, WIDTH, Piece  # noqa: E402
 from tables import summarise  # noqa: E402
 
 from pushreduce.communication.virtual.cluster.model import load_cluster_model  # noqa: E402
@@ -36,9 +36,7 @@ from pushreduce.simulation.planning import Interval, Prediction, predict  # noqa
 from pushreduce.simulation.recommendation import choose, speed_up_to_accuracy  # noqa: E402
 from pushreduce.training.settings.run import load  # noqa: E402
 
-BASELINE, OF_RANK_4 = "SGD-AR", ("PowerSGD(4), feedback", "DDP, PowerSGD(4)")
-NEVER_WAITS = "LASGD(1)"
-TRAINED_AS = {NEVER_WAITS: "LASGD, point 1"}
+BASELINE, PEER, FEEDBACK = "SGD-AR", "DDP, PowerSGD(4)", "PowerSGD(4), feedback"
 PLACE = ("hosts", "network", "jitter")
 MARGIN = 0.1
 """Points of top-1 below the baseline's final accuracy that count as having it."""
@@ -59,17 +57,17 @@ PIECES = [
     replace(
         _NETWORKS[network],
         num_hosts=num_hosts,
-        systems=(BASELINE, *systems),
+        systems=(BASELINE, PEER, *systems),
         stretch=stretch,
         speed_up=speed_up,
     )
     for num_hosts, network, stretch, speed_up, systems in (
-        (8, "1 Gbit/s", 4.0, 1.0, (*OF_RANK_4, *OF_RANK_8)),
-        (8, "10 Gbit/s", 1.0, 1.0, (*OF_RANK_8, OF_RANK_4[1], NEVER_WAITS)),
-        (8, "25 Gbit/s", 1.0, 2.0, (*OF_RANK_8, OF_RANK_4[1], NEVER_WAITS)),
-        (16, "1 Gbit/s", 8.0, 1.0, OF_RANK_4),
-        (16, "10 Gbit/s", 2.5, 1.0, OF_RANK_4),
-        (16, "25 Gbit/s", 2.0, 2.0, OF_RANK_4),
+        (8, "1 Gbit/s", 4.0, 1.0, (FEEDBACK, FACTORED)),
+        (8, "10 Gbit/s", 1.0, 1.0, (DAMPED,)),
+        (8, "25 Gbit/s", 1.0, 2.0, (DAMPED,)),
+        (16, "1 Gbit/s", 8.0, 1.0, (FEEDBACK, FACTORED)),
+        (16, "10 Gbit/s", 2.5, 1.0, (DAMPED,)),
+        (16, "25 Gbit/s", 2.0, 2.0, (DAMPED,)),
     )
 ]
 
@@ -150,8 +148,7 @@ def time_rows(blocks: Sequence[Block], epochs: Epochs, tolerant_epochs: Epochs) 
 def _times(piece: Piece, systems: Mapping[str, Sequence[Block]], epochs: Epochs) -> dict[str, np.ndarray]:
     """Epochs times milliseconds of an iteration, [rounds] of each system."""
     return {
-        name: epochs[piece.num_hosts, TRAINED_AS.get(name, name)].value
-        * np.array([row["iteration_ms"] for row in rows])
+        name: epochs[piece.num_hosts, name].value * np.array([row["iteration_ms"] for row in rows])
         for name, rows in systems.items()
     }
 
@@ -172,7 +169,7 @@ def epoch_rows(epochs: Epochs) -> Iterator[list[str]]:
 
 def iteration_rows(blocks: Sequence[Block]) -> Iterator[list[str]]:
     """In computations of the rank that is slowest in a block."""
-    names = (BASELINE, *OF_RANK_4, *OF_RANK_8, NEVER_WAITS)
+    names = (BASELINE, PEER, FEEDBACK, DAMPED, FACTORED)
     yield [*PLACE, *names]
     for piece, jitter, systems in cells(blocks):
         shown = {
