@@ -128,7 +128,7 @@ def test_all_of_every_mean_gradient_is_applied_or_kept(ranks):
             algorithm.step(3)
         algorithm.finish()
         kept = np.zeros_like(before)
-        for rest in algorithm.state_dict().get("rests", {}).values():
+        for rest in algorithm.state_dict()["rests"].values():
             kept[:NUM_WEIGHTS] = communicator.average(rest, "kept").flatten().numpy()
         return before - vector(algorithm.model), kept
 
@@ -169,6 +169,46 @@ def test_rows_without_gradients_stay_and_a_head_of_two_classes_has_the_whole_rat
     assert embedding[:20].all()
     assert not embedding[20:].any()
     assert (head == -6.0).all()
+
+
+@both
+def test_matrices_of_one_shape_are_treated_as_each_alone(settings):
+    """The second of three has a gradient in every other step only; alone, the others are too small for anything."""
+
+    def run(communicator, large):
+        shapes = [(10, 12) if index in large else (1,) for index in range(3)]
+        model = nn.ParameterList(torch.zeros(shape, dtype=torch.float64) for shape in shapes)
+        algorithm = PipeSGD(model, torch.optim.SGD(model, **SGD), communicator, settings)
+        for step in range(8):
+            for index, each in enumerate(model):
+                values = np.random.default_rng([communicator.rank, step, index]).standard_normal(each.shape)
+                each.grad = (
+                    None if index == 1 and (step + communicator.rank) % 2 else torch.from_numpy(values)
+                )
+            algorithm.step(1)
+        algorithm.finish()
+        return model
+
+    def body(communicator):
+        for index, together in enumerate(run(communicator, (0, 1, 2))):
+            torch.testing.assert_close(together, run(communicator, (index,))[index], rtol=1e-9, atol=1e-12)
+
+    SimulatedCluster(2).run(body)
+
+
+def test_what_a_rank_keeps_waits_while_it_has_no_gradient():
+    def body(communicator):
+        algorithm = build(communicator, FACTORED)
+        train(algorithm, range(3), 12)
+        algorithm.finish()
+        before = [rest.clone() for rest in algorithm.state_dict()["rests"].values()]
+        algorithm.model.weight.grad = None
+        algorithm.step(1)
+        algorithm.leave_out()
+        algorithm.finish()
+        torch.testing.assert_close(list(algorithm.state_dict()["rests"].values()), before, rtol=0, atol=0)
+
+    SimulatedCluster(2).run(body)
 
 
 @both

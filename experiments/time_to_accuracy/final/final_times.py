@@ -62,10 +62,10 @@ PIECES = [
         speed_up=speed_up,
     )
     for num_hosts, network, stretch, speed_up, systems in (
-        (8, "1 Gbit/s", 4.0, 1.0, (FEEDBACK, FACTORED)),
+        (8, "1 Gbit/s", 8.0, 1.0, (FEEDBACK, FACTORED)),
         (8, "10 Gbit/s", 1.0, 1.0, (DAMPED,)),
         (8, "25 Gbit/s", 1.0, 2.0, (DAMPED,)),
-        (16, "1 Gbit/s", 8.0, 1.0, (FEEDBACK, FACTORED)),
+        (16, "1 Gbit/s", 12.0, 1.0, (FEEDBACK, FACTORED)),
         (16, "10 Gbit/s", 2.5, 1.0, (DAMPED,)),
         (16, "25 Gbit/s", 2.0, 2.0, (DAMPED,)),
     )

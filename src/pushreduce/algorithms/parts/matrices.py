@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate
 
 import numpy as np
@@ -15,7 +15,7 @@ what is left of the next column may be no more than that: so it must be above th
 
 
 class Matrix:
-    """The gradient or the update of one parameter: a row for each index of its first dimension.
+    """The gradient of one parameter: a row for each index of its first dimension.
 
     Args:
         parameter: and its `index` among all that are trained.
@@ -27,17 +27,17 @@ class Matrix:
         self, parameter: nn.Parameter, index: int, rest: torch.Tensor, first_right: torch.Tensor
     ) -> None:
         self.parameter, self.index, self.rest = parameter, index, rest
-        self.right = self.first_right = first_right
+        self.right = self._first_right = first_right
         """Q of the last round, the same on all workers."""
 
     def begin(self) -> torch.Tensor:
         """The Q that the next round begins with."""
-        return without_empty_columns(self.right, self.first_right)
+        return without_empty_columns(self.right, self._first_right)
 
 
 def without_empty_columns(factor: torch.Tensor, first: torch.Tensor) -> torch.Tensor:
     """Columns that found nothing begin anew, as in `first`: after a gradient of zeros all would stay empty for ever."""
-    return torch.where(factor.any(dim=0), factor, first)
+    return torch.where(factor.any(dim=-2, keepdim=True), factor, first)
 
 
 def orthonormalise(matrices: Sequence[torch.Tensor]) -> list[torch.Tensor]:
@@ -45,24 +45,33 @@ def orthonormalise(matrices: Sequence[torch.Tensor]) -> list[torch.Tensor]:
 
     Of such a column rounding alone is left: scaled up, another direction on every type of processor.
     """
-    if not matrices:
-        return []
     of_shape: dict[torch.Size, list[int]] = {}  # those that one call can do
     for index, matrix in enumerate(matrices):
         of_shape.setdefault(matrix.shape, []).append(index)
+    stacks = [torch.stack([matrices[index] for index in indices]) for indices in of_shape.values()]
     bases: dict[int, torch.Tensor] = {}
-    are_independent = []
-    for indices in of_shape.values():
-        basis, triangle = torch.linalg.qr(torch.stack([matrices[index] for index in indices]))
+    for indices, stack in zip(of_shape.values(), orthonormalise_stacks(stacks), strict=True):
+        bases |= zip(indices, stack.unbind(), strict=True)
+    return [bases[index] for index in range(len(matrices))]
+
+
+def orthonormalise_stacks(stacks: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """The same of tensors [matrices, rows, r]."""
+    if not stacks:
+        return []
+    bases, are_independent = [], []
+    for stack in stacks:
+        basis, triangle = torch.linalg.qr(stack)
         diagonal = triangle.diagonal(dim1=-2, dim2=-1)
         is_new = diagonal.abs() > _NOTHING_NEW * torch.linalg.vector_norm(triangle, dim=-2)
         are_independent.append(is_new.all(dim=-1))
-        bases |= zip(indices, (basis * diagonal.sign().unsqueeze(-2)).unbind(), strict=True)  # as below
+        bases.append(basis * diagonal.sign().unsqueeze(-2))  # as below
+    places = [(number, i) for number, stack in enumerate(stacks) for i in range(len(stack))]
     # A device is waited for once, here.
-    for index, is_independent in zip(bases, torch.cat(are_independent).tolist(), strict=True):
+    for (number, i), is_independent in zip(places, torch.cat(are_independent).tolist(), strict=True):
         if not is_independent:
-            bases[index] = _without_dependent_columns(matrices[index])
-    return [bases[index] for index in range(len(matrices))]
+            bases[number][i] = _without_dependent_columns(stacks[number][i])
+    return bases
 
 
 def _without_dependent_columns(matrix: torch.Tensor) -> torch.Tensor:
@@ -87,37 +96,36 @@ def matrix_shapes(parameters: Sequence[nn.Parameter]) -> dict[int, tuple[int, in
     }
 
 
+def larger_than_factors(parameters: Sequence[nn.Parameter], rank: int) -> dict[int, tuple[int, int]]:
+    """Those of `matrix_shapes` that have more elements than their two factors of that rank."""
+    shapes = matrix_shapes(parameters)
+    return {index: each for index, each in shapes.items() if rank * sum(each) < each[0] * each[1]}
+
+
+def first_right(index: int, num_columns: int, rank: int, seed: int) -> torch.Tensor:
+    """The first Q of a parameter, float64 [num_columns, rank]: standard normal, and the same on all workers."""
+    return torch.from_numpy(np.random.default_rng([seed, index]).standard_normal((num_columns, rank)))
+
+
 def find_matrices(
     parameters: Sequence[nn.Parameter], rank: int, seed: int, dtype: torch.dtype
 ) -> tuple[list[Matrix], torch.Tensor]:
-    """`new_matrices` of the gradients that are larger than their two factors of that rank."""
-    shapes = matrix_shapes(parameters)
-    ranks = {index: rank for index, each in shapes.items() if rank * sum(each) < each[0] * each[1]}
-    return new_matrices(parameters, ranks, seed, dtype)
-
-
-def new_matrices(
-    parameters: Sequence[nn.Parameter], ranks: Mapping[int, int], seed: int, dtype: torch.dtype
-) -> tuple[list[Matrix], torch.Tensor]:
-    """Of the parameters that `ranks` has an r for, by index; and all their `rest`, zeros, as one [num_elements].
-
-    Args:
-        seed: of the first Q, which are standard normal; the same on all workers.
-    """
-    shapes, sizes = matrix_shapes(parameters), [parameters[index].numel() for index in ranks]
+    """The gradients that are larger than their two factors of that rank; and all their `rest` as one [num_elements]."""
+    shapes = larger_than_factors(parameters, rank)
+    sizes = [rows * columns for rows, columns in shapes.values()]
     rests = torch.zeros(sum(sizes), dtype=dtype, device=parameters[0].device)
-    matrices = []
-    for (index, rank), rest in zip(ranks.items(), rests.split(sizes), strict=True):
-        normal = np.random.default_rng([seed, index]).standard_normal((shapes[index][1], rank))
-        first_right = torch.from_numpy(normal).to(rests)
-        matrices.append(Matrix(parameters[index], index, rest.view(shapes[index]), first_right))
+    matrices = [
+        Matrix(parameters[index], index, rest.view(shape), first_right(index, shape[1], rank, seed).to(rests))
+        for (index, shape), rest in zip(shapes.items(), rests.split(sizes), strict=True)
+    ]
     return matrices, rests
 
 
-def places_of(matrices: Sequence[Matrix], parameters: Sequence[nn.Parameter]) -> list[list[int]]:
-    """Of each matrix its parameter's index, its first element among those of all parameters, rows and columns."""
+def places_of(indices: Iterable[int], parameters: Sequence[nn.Parameter]) -> list[list[int]]:
+    """Of each of these matrices its index, its first element among those of all parameters, rows and columns."""
     begins = list(accumulate((parameter.numel() for parameter in parameters), initial=0))
-    return [[matrix.index, begins[matrix.index], *matrix.rest.shape] for matrix in matrices]
+    shapes = matrix_shapes(parameters)
+    return [[index, begins[index], *shapes[index]] for index in indices]
 
 
 def as_gradient_of(parameter: nn.Parameter, gradient: torch.Tensor) -> torch.Tensor:

@@ -15,11 +15,12 @@ workers have the same U, and so compute the same, up to how their processors rou
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Sequence
 
 import torch
 
-from pushreduce.algorithms.parts.matrices import matrix_shapes, new_matrices, orthonormalise
+from pushreduce.algorithms.parts.matrices import matrix_shapes, orthonormalise_stacks, without_empty_columns
+from pushreduce.algorithms.pipesgd.stacks import stacks_of, times, where_they_fit
 from pushreduce.communication.contract.flat import FlatParameters
 
 _DIRECTIONS_PER_DAMPED = 4
@@ -42,33 +43,31 @@ class Damping:
             for index, shape in matrix_shapes(parameters.parameters).items()
             if (own := min(rank, min(shape) // _DIRECTIONS_PER_DAMPED)) > 0
         }
-        self.matrices, _ = new_matrices(parameters.parameters, ranks, seed, parameters.payload_dtype)
-        self._share = share
+        self.indices = list(ranks)
+        """Of the parameters that are damped."""
+        self._stacks, self._share = stacks_of(parameters, ranks, seed), share
+        self.rights = [stack.first_right for stack in self._stacks]
+        """Q, by stack."""
 
+    @torch.no_grad()
     def before_update(self) -> None:
         """Notes where the parameters are."""
-        for matrix in self.matrices:
-            matrix.rest.view(matrix.parameter.shape).copy_(matrix.parameter.detach())
+        for stack in self._stacks:
+            torch._foreach_copy_(stack.views, list(stack.parameters))
 
     @torch.no_grad()
     def after_update(self) -> None:
         """Takes back most of the largest part of what they have moved since."""
-        for matrix in self.matrices:
-            before = matrix.rest.view(matrix.parameter.shape)
-            torch.sub(matrix.parameter, before, out=before)  # U, in `rest`
-        lefts = orthonormalise([matrix.rest @ matrix.begin() for matrix in self.matrices])  # (2)
-        for matrix, left in zip(self.matrices, lefts, strict=True):
-            matrix.right = matrix.rest.T @ left  # (3)
-            largest = torch.mm(left, matrix.right.T, out=matrix.rest).view(matrix.parameter.shape)
-            matrix.parameter.sub_(largest, alpha=1.0 - self._share)  # (4)
+        products = []
+        for stack, right in zip(self._stacks, self.rights, strict=True):
+            torch._foreach_sub_(stack.views, list(stack.parameters))  # -U, in `memory`
+            products.append(times(stack.memory, without_empty_columns(right, stack.first_right)))
+        lefts = orthonormalise_stacks(products)  # (2)
+        self.rights = [times(each.memory.mT, p) for each, p in zip(self._stacks, lefts, strict=True)]  # (3)
+        for stack, left, right in zip(self._stacks, lefts, self.rights, strict=True):
+            torch.bmm(left, right.mT, out=stack.memory)
+            torch._foreach_add_(list(stack.parameters), stack.views, alpha=1.0 - self._share)  # (4)
 
-    def state(self) -> dict[int, torch.Tensor]:
-        """Q, by the parameter's index."""
-        return {matrix.index: matrix.right for matrix in self.matrices}
-
-    def restore(self, state: Mapping[int, torch.Tensor]) -> None:
+    def restore(self, rights: Sequence[torch.Tensor]) -> None:
         """Where r was another until now, the power iteration begins anew."""
-        for matrix in self.matrices:
-            right = state.get(matrix.index, matrix.first_right)
-            fits = right.shape == matrix.first_right.shape
-            matrix.right = right.to(matrix.rest) if fits else matrix.first_right
+        self.rights = where_they_fit(rights, [stack.first_right for stack in self._stacks])

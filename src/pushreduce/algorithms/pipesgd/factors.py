@@ -16,8 +16,7 @@ an embedding's padding, get none. What is no matrix, or no larger than its facto
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
 
 import torch
 
@@ -25,10 +24,11 @@ from pushreduce.algorithms.contract import Algorithm
 from pushreduce.algorithms.parts.averaged_gradients import Contributions, dense_gradient
 from pushreduce.algorithms.parts.matrices import (
     as_gradient_of,
-    find_matrices,
-    orthonormalise,
+    larger_than_factors,
+    orthonormalise_stacks,
     without_empty_columns,
 )
+from pushreduce.algorithms.pipesgd.stacks import Stack, stacks_of, times, where_they_fit
 
 
 class FactorPayload:
@@ -42,13 +42,12 @@ class FactorPayload:
         self._algorithm, self._parameters, self._kept = algorithm, algorithm.parameters.parameters, kept
         self._finite = algorithm.new_finite_check()
         self.contributions = Contributions(self._parameters, algorithm.optimizer)
-        indices = {matrix.index for matrix in kept.matrices}
-        self._in_full = {i: each for i, each in enumerate(self._parameters) if i not in indices}
+        self._in_full = {i: each for i, each in enumerate(self._parameters) if i not in kept.rests}
         self._shapes = [each.shape for each in (*self._in_full.values(), *kept.first_bases)]
         self._sizes = [shape.numel() for shape in self._shapes]
         self.num_elements = sum(self._sizes) + self.contributions.num_elements
-        self.bases = orthonormalise(kept.first_bases)
-        """P and Q of every matrix in turn."""
+        self.bases = kept.first_bases
+        """P and Q of every stack in turn."""
 
     def write(self, num_samples: int, payload: torch.Tensor) -> None:
         """Writes b times this rank's part. Where it has no gradient that is zeros, and what it keeps waits.
@@ -61,14 +60,8 @@ class FactorPayload:
             for parameter, part in zip(self._in_full.values(), in_full, strict=True):
                 if parameter.grad is not None:
                     part.copy_(dense_gradient(parameter))
-            for matrix, (p, q), (a, b) in zip(
-                self._kept.matrices, _pairs(self.bases), _pairs(factors), strict=True
-            ):
-                if matrix.parameter.grad is not None:
-                    m = matrix.rest.add_(dense_gradient(matrix.parameter).reshape(matrix.rest.shape))  # (5)
-                    torch.mm(m, q, out=a)  # (6)
-                    torch.mm(m.T, p, out=b)
-                    m.addmm_(*_as_two_factors(p, q, a, b), alpha=-1)  # (7)
+            for stack, bases, own in zip(self._kept.stacks, _pairs(self.bases), _pairs(factors), strict=True):
+                _split(stack, *bases, *own)
             payload.mul_(num_samples)
             payload[sum(self._sizes) :] = payload.new_tensor(self.contributions.own(num_samples))
         if not self._algorithm.leaves_out_non_finite:
@@ -80,16 +73,15 @@ class FactorPayload:
         in_full, factors = self._parts(payload)
         payload[: sum(self._sizes)].div_(told[-1])
         means = dict(zip(self._in_full, in_full, strict=True))
-        for matrix, (p, q), (a, b) in zip(
-            self._kept.matrices, _pairs(self.bases), _pairs(factors), strict=True
-        ):
-            means[matrix.index] = torch.mm(*_as_two_factors(p, q, a, b))  # (8)
+        for stack, bases, mean in zip(self._kept.stacks, _pairs(self.bases), _pairs(factors), strict=True):
+            means |= zip(stack.indices, torch.bmm(*_as_two_factors(*bases, *mean)), strict=True)  # (8)
         gradients = [as_gradient_of(parameter, means[i]) for i, parameter in enumerate(self._parameters)]
         self.contributions.place(gradients, told, num_samples)
-        self.bases = orthonormalise(list(map(without_empty_columns, factors, self._kept.first_bases)))  # (9)
+        spans = list(map(without_empty_columns, factors, self._kept.first_bases))
+        self.bases = orthonormalise_stacks(spans)  # (9)
 
     def _parts(self, payload: torch.Tensor) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-        """Views: of the gradients that travel in full, and of A and B of every matrix in turn."""
+        """Views: of the gradients that travel in full, and of A and B of every stack in turn."""
         flat = payload[: sum(self._sizes)].split(self._sizes)
         parts = [part.view(shape) for part, shape in zip(flat, self._shapes, strict=True)]
         return parts[: len(self._in_full)], parts[len(self._in_full) :]
@@ -105,38 +97,52 @@ class KeptGradients:
 
     def __init__(self, algorithm: Algorithm, rank: int, num_slots: int, seed: int) -> None:
         flat = algorithm.parameters
-        self.matrices, self.rests = find_matrices(flat.parameters, rank, seed, flat.payload_dtype)
+        self.stacks = stacks_of(flat, dict.fromkeys(larger_than_factors(flat.parameters, rank), rank), seed)
+        self.rests = {
+            index: rest for each in self.stacks for index, rest in zip(each.indices, each.memory, strict=True)
+        }
+        """R_i [rows, columns], by the parameter's index."""
         self.first_bases = []
-        for matrix in self.matrices:
-            self.first_bases += [self.rests.new_zeros(len(matrix.rest), rank), matrix.first_right]
+        for stack in self.stacks:
+            left = stack.memory.new_zeros(*stack.memory.shape[:2], rank)
+            self.first_bases += [left, *orthonormalise_stacks([stack.first_right])]
         self.slots = [FactorPayload(algorithm, self) for _ in range(num_slots)]
 
-    def state(self) -> dict[str, Any]:
-        """R_i by the parameter's index, and every slot's P and Q."""
-        return {
-            "rests": {matrix.index: matrix.rest for matrix in self.matrices},
-            "bases": [slot.bases for slot in self.slots],
-        }
+    def restore(self, rests: Mapping[int, torch.Tensor], bases: Sequence[Sequence[torch.Tensor]]) -> None:
+        """What travelled in full has no R_i; where r was another, or a slot is new, P and Q begin anew.
 
-    def restore(self, state: Mapping[str, Any]) -> None:
-        """Where r or K were others until now, P and Q begin anew; what travelled in full has no R_i."""
-        for matrix in self.matrices:
-            if matrix.index in state["rests"]:
-                matrix.rest.copy_(state["rests"][matrix.index])
+        Args:
+            bases: of every slot.
+        """
+        for index, rest in self.rests.items():
+            if index in rests:
+                rest.copy_(rests[index])
             else:
-                matrix.rest.zero_()
-        shapes = [[each.shape for each in bases] for bases in state["bases"]]
-        fits = shapes == [[each.shape for each in self.first_bases]] * len(self.slots)
+                rest.zero_()
         for number, slot in enumerate(self.slots):
-            bases = state["bases"][number] if fits else orthonormalise(self.first_bases)
-            slot.bases = [each.to(self.rests) for each in bases]
+            slot.bases = where_they_fit(bases[number] if number < len(bases) else (), self.first_bases)
+
+
+def _split(stack: Stack, p: torch.Tensor, q: torch.Tensor, a: torch.Tensor, b: torch.Tensor) -> None:
+    """Writes this rank's A and B, and keeps what they leave."""
+    m, missing = stack.memory, []
+    for i, (view, parameter) in enumerate(zip(stack.views, stack.parameters, strict=True)):
+        if parameter.grad is None:
+            missing.append(i)
+        else:
+            view.add_(dense_gradient(parameter))  # (5)
+    a.copy_(times(m, q))  # (6)
+    b.copy_(times(m.mT, p))
+    if missing:
+        a[missing] = b[missing] = 0.0
+    m.baddbmm_(*_as_two_factors(p, q, a, b), alpha=-1)  # (7)
 
 
 def _as_two_factors(
     p: torch.Tensor, q: torch.Tensor, a: torch.Tensor, b: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """[rows, 2 r] and [2 r, columns], whose product is P B^T + (I - P P^T) A Q^T: one pass over a matrix."""
-    return torch.cat([p, torch.addmm(a, p, p.T @ a, alpha=-1)], dim=1), torch.cat([b, q], dim=1).T
+    """Of rank 2 r, whose product is P B^T + (I - P P^T) A Q^T: one pass over the matrices."""
+    return torch.cat([p, a.baddbmm(p, p.mT @ a, alpha=-1)], dim=-1), torch.cat([b, q], dim=-1).mT
 
 
 def _pairs(tensors: list[torch.Tensor]) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:

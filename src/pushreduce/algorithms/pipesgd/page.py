@@ -164,24 +164,28 @@ class PipeSGD(GradientAveraging):
         """What a trace says with round 0: where the matrices lie that are damped, and that travel as factors."""
         if number > 0:
             return {}
-        of_kind = {"damped": self._damping.matrices, "factored": self._kept.matrices if self._kept else []}
-        return {kind: places_of(matrices, self.parameters.parameters) for kind, matrices in of_kind.items()}
+        of_kind = {"damped": self._damping.indices, "factored": list(self._rests)}
+        return {kind: places_of(indices, self.parameters.parameters) for kind, indices in of_kind.items()}
+
+    @property
+    def _rests(self) -> dict[int, torch.Tensor]:
+        return self._kept.rests if self._kept else {}
 
     def _state(self) -> dict[str, Any]:
-        kept = self._kept.state() if self._kept else {}
-        return {**super()._state(), "damping": self._damping.state(), **kept}
+        bases = [slot.bases for slot in self._kept.slots] if self._kept else []
+        return {**super()._state(), "rights": self._damping.rights, "rests": self._rests, "bases": bases}
 
     def _restore(self, state: dict[str, Any]) -> None:
-        state = {"damping": {}, "rests": {}, "bases": []} | state  # of other settings
-        if state["rests"].keys() - (self._kept.state()["rests"] if self._kept else ()):
+        state = {"rights": [], "rests": {}, "bases": []} | state  # none: all begin anew
+        if state["rests"].keys() - self._rests.keys():
             raise ValueError(
                 "workers keep a rest of gradients that would travel in full now: go on with the run's own "
                 "--sent-rank or a lower one, or start a new run"
             )
         super()._restore(state)
-        self._damping.restore(state["damping"])
+        self._damping.restore(state["rights"])
         if self._kept:
-            self._kept.restore(state)
+            self._kept.restore(state["rests"], state["bases"])
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)

@@ -217,7 +217,7 @@ class PowerSGD(GradientAveraging):
     def _record_round(self, num_samples: int) -> None:
         facts: dict[str, Any] = {"num_samples": num_samples, "learning_rate": self._learning_rate}
         if self._round == 0:
-            facts["matrices"] = places_of(self._matrices, self.parameters.parameters)
+            facts["matrices"] = places_of([each.index for each in self._matrices], self.parameters.parameters)
         self._record("round", round=self._round, **facts)
 
     # -- what travels ----------------------------------------------------------------------------------------------
