@@ -26,7 +26,7 @@ import measure  # noqa: E402
 import screen  # noqa: E402
 from accuracy_times import epochs_to  # noqa: E402
 from blocks import read  # noqa: E402
-from pieces import DAMPED, FACTORED, NETWORKS, NUM_LAYERS, PYTORCH, WIDTH, Piece  # noqa: E402
+from pieces import DAMPED, FACTORED, NETWORKS, NUM_LAYERS, WIDTH, Piece  # noqa: E402
 from tables import summarise  # noqa: E402
 
 from pushreduce.communication.virtual.cluster.model import load_cluster_model  # noqa: E402
@@ -129,28 +129,31 @@ def cells(blocks: Sequence[Block]) -> Iterator[tuple[Piece, float, dict[str, lis
 
 
 def time_rows(blocks: Sequence[Block], epochs: Epochs, tolerant_epochs: Epochs) -> Iterator[list[str]]:
-    """Of our systems and of PyTorch's the one that is first, a ratio a round; and the plan's choice."""
+    """Of our systems the one that is first, a ratio a round, also as if all took as many epochs; the plan's choice."""
     of_plan = ("`scripts/plan` takes", "for a speed-up of", f"measured, until {TOLERANCE} below")
-    yield [*PLACE, f"{BASELINE} / ours", "DDP + PowerSGD / ours", *of_plan]
+    of_others = (f"{BASELINE} / ours", "by iterations alone", "DDP + PowerSGD / ours", "by iterations alone")
+    yield [*PLACE, *of_others, *of_plan]
     for piece, jitter, systems in cells(blocks):
         times, tolerant = (_times(piece, systems, each) for each in (epochs, tolerant_epochs))
-        ours = min((times[name] for name in times if name not in (BASELINE, *PYTORCH)), key=np.median)
-        peer = min((times[name] for name in times if name in PYTORCH), key=np.median)
+        ours = min(times.keys() - {BASELINE, PEER}, key=lambda name: np.median(times[name]))
+        iterations = {name: _milliseconds(rows) for name, rows in systems.items()}
+        ratios = [_spread(of[other] / of[ours]) for other in (BASELINE, PEER) for of in (times, iterations)]
         chosen = planned(piece, jitter)
         name = chosen.variant.name
         measured = _spread(tolerant[BASELINE] / tolerant[name]) if name in tolerant else "not timed"
         gain = (
             ("", "") if name == BASELINE else (f"{speed_up_to_accuracy(chosen, Accuracies()):.2f}", measured)
         )
-        yield [*_place(piece, jitter), _spread(times[BASELINE] / ours), _spread(peer / ours), name, *gain]
+        yield [*_place(piece, jitter), *ratios, name, *gain]
 
 
 def _times(piece: Piece, systems: Mapping[str, Sequence[Block]], epochs: Epochs) -> dict[str, np.ndarray]:
     """Epochs times milliseconds of an iteration, [rounds] of each system."""
-    return {
-        name: epochs[piece.num_hosts, name].value * np.array([row["iteration_ms"] for row in rows])
-        for name, rows in systems.items()
-    }
+    return {name: epochs[piece.num_hosts, name].value * _milliseconds(rows) for name, rows in systems.items()}
+
+
+def _milliseconds(rows: Sequence[Block]) -> np.ndarray:
+    return np.array([row["iteration_ms"] for row in rows])
 
 
 def planned(piece: Piece, jitter: float) -> Prediction:

@@ -20,4 +20,4 @@ variants:
   PowerSGD(4), feedback: --algorithm powersgd --gradient-rest feedback
   PowerSGD(16): --algorithm powersgd --matrix-rank 16
   Pipe-SGD(1), damped: --algorithm pipesgd
-  Pipe-SGD(1), damped, rank 16: --algorithm pipesgd --sent-rank 16
+  Pipe-SGD(1), damped, rate 0.005: --algorithm pipesgd --base-lr 0.005
