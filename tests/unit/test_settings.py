@@ -240,6 +240,8 @@ OTHER_VALUES = {
     "mixing": "after",
     "correction": "d2",
     "gradient_rest": "feedback",
+    "damped_share": 0.2,
+    "sent_rank": 8,
     "centre_update": "synchronous",
     "centre_shards": 2,
     "moving_rate": 0.5,
