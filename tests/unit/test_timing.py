@@ -56,7 +56,11 @@ from pushreduce.communication.contract.topology import build_topology
 from pushreduce.communication.virtual import averages
 from pushreduce.communication.virtual.cluster.gossip import gossip
 from pushreduce.communication.virtual.cluster.model import ClusterModel
-from pushreduce.communication.virtual.cluster.time_line import TimeLine, host_compute_seconds
+from pushreduce.communication.virtual.cluster.time_line import (
+    TimeLine,
+    draw_compute_seconds,
+    host_compute_seconds,
+)
 from pushreduce.communication.virtual.cluster.transport import simulated_cluster
 from pushreduce.communication.virtual.cluster.weight_averages import weight_averages
 
@@ -202,6 +206,20 @@ def test_pipesgd(num_ranks: int, pipeline_steps: int, weights_seconds: float) ->
     line = pipesgd(model, [4 * NUM_PARAMETERS], compute, pipeline_steps)
     settings = PipeSGDSettings(pipeline_steps=pipeline_steps)
     assert_same(line, run_pages(model, compute, lambda *arguments: PipeSGD(*arguments, settings)))
+
+
+@pytest.mark.parametrize(("average_steps", "computations"), [(0.11, 1.025), (0.28, 1.03)])
+def test_pipesgd_hardly_waits_for_32_workers_whose_steps_vary_by_a_tenth(
+    average_steps: float, computations: float
+) -> None:
+    num_bytes = 10**8
+    rate = 2 * 31 / 32 * 8 * num_bytes / average_steps
+    model = ClusterModel(
+        num_hosts=32, link_bits_per_second=rate, latency_seconds=5e-5, step_seconds=1.0, step_jitter=0.1
+    )
+    compute = draw_compute_seconds(model, 3000, 32, np.random.default_rng(0))
+    line = pipesgd(model, [num_bytes], compute, 1)
+    assert line.iteration_seconds(20) / compute.mean() == pytest.approx(computations, abs=0.001)
 
 
 @pytest.mark.parametrize("sent_rank", [3, 20])
