@@ -4,6 +4,7 @@ What a user's own loop needs is here, and imported when it is first used; so `im
 nothing:
 
     init, rank, size, local_rank, mean   this process's place among the ranks
+    allreduce, broadcast, barrier, ...   further collective calls, under Horovod's names
     DistributedOptimizer                 a torch optimizer whose step is an algorithm's
     integrations                         Lightning and Transformers
 
@@ -25,17 +26,55 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from pushreduce.integrations.horovod_style import (
+        Average,
+        Max,
+        Min,
+        Product,
+        Sum,
+        allgather,
+        allgather_object,
+        allreduce,
+        barrier,
+        broadcast,
+        broadcast_object,
+        broadcast_optimizer_state,
+        broadcast_parameters,
+    )
     from pushreduce.integrations.optimizer import DistributedOptimizer
-    from pushreduce.integrations.process import init, local_rank, mean, rank, size
+    from pushreduce.integrations.process import init, local_rank, local_size, mean, rank, size
 
-__all__ = ["DistributedOptimizer", "init", "local_rank", "mean", "rank", "size"]
+__all__ = [
+    "Average",
+    "DistributedOptimizer",
+    "Max",
+    "Min",
+    "Product",
+    "Sum",
+    "allgather",
+    "allgather_object",
+    "allreduce",
+    "barrier",
+    "broadcast",
+    "broadcast_object",
+    "broadcast_optimizer_state",
+    "broadcast_parameters",
+    "init",
+    "local_rank",
+    "local_size",
+    "mean",
+    "rank",
+    "size",
+]
 
 
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    room = "optimizer" if name == "DistributedOptimizer" else "process"
-    value = getattr(import_module(f"pushreduce.integrations.{room}"), name)
+    modules = (
+        import_module(f"pushreduce.integrations.{each}") for each in ("process", "optimizer", "horovod_style")
+    )
+    value = next(getattr(module, name) for module in modules if hasattr(module, name))
     globals()[name] = value
     return value
 

@@ -318,8 +318,7 @@ def test_state_restores_the_run(ranks, name, settings, is_consensus):
         model, optimizer = build(communicator, name, settings)
         train(model, optimizer, communicator.rank, range(6))
         if communicator.size > 1 and name != "allreduce":
-            with pytest.raises(RuntimeError, match="finish"):
-                optimizer.state_dict()
+            assert optimizer.state_dict()["pushreduce"]["own"] is None  # messages are in flight
         if is_consensus:
             with optimizer.consensus():
                 saved = communicator.allgather(save())[0]
@@ -362,13 +361,14 @@ def test_a_plain_optimizers_state_and_another_algorithms(ranks):
         optimizer.load_state_dict(inner.state_dict())
         optimizer.finish()
         assert torch.equal(model.weight, plain.weight)  # and not where the optimizer was made
-        with pytest.raises(ValueError, match=r"sgp does not fit lasgd.*consensus"):
-            build(communicator, "lasgd")[1].load_state_dict(optimizer.state_dict())
         least_squares.backward(model, communicator.rank, 0)
         optimizer.step()
-        with pytest.raises(RuntimeError, match="in flight"):
-            optimizer.load_state_dict(inner.state_dict())
+        model.load_state_dict(plain.state_dict())
+        optimizer.load_state_dict(inner.state_dict())  # with messages in flight
         optimizer.finish()
+        assert torch.equal(model.weight, plain.weight)
+        with pytest.raises(ValueError, match=r"sgp does not fit lasgd.*consensus"):
+            build(communicator, "lasgd")[1].load_state_dict(optimizer.state_dict())
         optimizer.close()
 
     ranks.run(body)

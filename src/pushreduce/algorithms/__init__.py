@@ -83,6 +83,7 @@ def build(
     *,
     worker: str = "process",
     seed: int = 0,
+    drop_in: bool = False,
     **shared: Unpack[Shared],
 ) -> Algorithm:
     """The algorithm of that name, among ranks or among hosts. Collective.
@@ -91,12 +92,13 @@ def build(
         settings: its section; None: its defaults.
         worker: "process" or "host": what counts as one worker.
         seed: of what the algorithm draws at random; the same on all ranks.
+        drop_in: take the implementation for other people's loops, if the algorithm has a separate one.
         shared: as for `Algorithm`.
 
     Raises:
         ValueError: no such algorithm, or as for `Algorithm` and `HostWorker`.
     """
-    page = load(room(name).page)
+    page = load((drop_in and room(name).drop_in) or room(name).page)
 
     def build_among(workers: Communicator) -> Algorithm:
         algorithm: Algorithm = page(model, optimizer, workers, settings, seed=seed, **shared)

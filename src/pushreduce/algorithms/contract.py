@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from inspect import Parameter, signature
 from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 import torch
 from torch import nn
 
+from pushreduce.algorithms.assisting import Assisting
 from pushreduce.algorithms.consensus_buffers import average_buffers
-from pushreduce.algorithms.local_update import LocalUpdate
 from pushreduce.algorithms.progress import Progress
 from pushreduce.algorithms.several import company_of
 from pushreduce.algorithms.trainable_set import TrainableSet
@@ -43,9 +43,11 @@ class Shared(TypedDict, total=False):
     the scale. In SGD-AR gradients are averaged before, so all ranks leave out the same steps; else each its own."""
     recorder: Recorder | None
     """Receives the events of a trace; None, the default: no trace."""
+    parameters: Sequence[nn.Parameter] | None
+    """The parameters to synchronise; None, the default: all of the model's."""
 
 
-class Algorithm(LocalUpdate, ABC):
+class Algorithm(Assisting, ABC):
     """One worker of a decentralised algorithm, around a model and its optimizer.
 
     The constructor is collective: it broadcasts rank 0's parameters and buffers, so that all ranks begin at the same
@@ -70,6 +72,8 @@ class Algorithm(LocalUpdate, ABC):
 
     trains_alone = False
     """See `several.Member`."""
+    replicas_are_identical = False
+    """Whether all ranks apply the same mean gradients, so that weights are never averaged."""
 
     def __init__(
         self,
@@ -92,7 +96,7 @@ class Algorithm(LocalUpdate, ABC):
         super().__init__(
             optimizer,
             communicator,
-            FlatParameters(model.parameters()),
+            FlatParameters(shared.get("parameters") or model.parameters()),
             max_grad_norm=shared.get("max_grad_norm"),
             skip_non_finite=shared.get("skip_non_finite", False),
             scaler=shared.get("scaler"),
@@ -177,6 +181,12 @@ class Algorithm(LocalUpdate, ABC):
         (`consensus_buffers.py`).
         """
         self.finish()
+        with self.consensus_after_finish():
+            yield
+
+    @contextmanager
+    def consensus_after_finish(self) -> Iterator[None]:
+        """`consensus()` for a caller that has just finished the algorithm. Collective."""
         # Not by name: an evaluation may put others in their place, such as the tables of longer texts.
         own_buffers = [(buffer, buffer.clone()) for buffer in self.model.buffers()]
         with self._parameters_averaged():
@@ -256,9 +266,14 @@ class Algorithm(LocalUpdate, ABC):
     def _restore(self, state: dict[str, Any]) -> None:  # of most there is something
         """Restores `_state()`, from all of `state_dict()`."""
 
+    @property
+    def is_in_flight(self) -> bool:
+        """Whether what others know of this rank may not be in its state."""
+        return self._unfinished.has_steps
+
     def refuse_in_flight(self) -> None:
-        """Raises RuntimeError where what others know of this rank is not in its state."""
-        if self._unfinished.has_steps:
+        """Raises RuntimeError if `is_in_flight`."""
+        if self.is_in_flight:
             raise RuntimeError("the last steps may be in flight: call finish() first")
 
     @abstractmethod
@@ -268,6 +283,10 @@ class Algorithm(LocalUpdate, ABC):
     @abstractmethod
     def _finish(self) -> Waits[None]:
         """`finish()`, as what it waits for."""
+
+    def _finishing(self) -> Waits[None]:
+        self._apply_deferred()
+        yield from self._finish()
 
     def _end_finish(self) -> None:
         """Nobody waits for this rank any more."""
@@ -297,6 +316,10 @@ class Algorithm(LocalUpdate, ABC):
             self._run(until(handle.done))
         return handle.wait()
 
+    def name_of(self, parameter: torch.Tensor) -> str:
+        """A parameter's name, for a message."""
+        return self._trainable_set.name(parameter)
+
     def _name(self, what: str) -> str:
         """Of an average: other algorithms of this process may have one under way of the same things."""
         return f"{what}.{self.number}"
@@ -306,6 +329,7 @@ class Algorithm(LocalUpdate, ABC):
         self._refuse_unready()
         self._trainable_set.check(self.parameters)
         self._company.begin_step(self)
+        self._apply_deferred()
 
     def _refuse_unready(self) -> None:
         if self._in_consensus:

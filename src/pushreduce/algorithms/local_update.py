@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 
@@ -34,10 +34,17 @@ class LocalUpdate:
         self.optimizer, self.communicator, self.parameters = optimizer, communicator, parameters
         self.max_grad_norm, self.skip_non_finite, self.scaler = max_grad_norm, skip_non_finite, scaler
         self.stats = Stats()
+        self.step_optimizer: Callable[[], object] = lambda: optimizer.step()
+        """Runs the optimizer for one update. A caller may replace it, to add checks around it."""
         self._finite_checks: list[FiniteCheck] = []
         self._finite = self.new_finite_check()
         self._num_steps = 0
         """That this rank has taken with a gradient."""
+
+    @property
+    def updating(self) -> LocalUpdate:
+        """The object that runs the optimizer: this one, unless it delegates to another algorithm."""
+        return self
 
     def _local_update(self) -> None:
         """The optimizer's step on the gradients as they are in `.grad`, clipped and unscaled if asked."""
@@ -48,13 +55,19 @@ class LocalUpdate:
     def _take_optimizer_step(self) -> None:
         if self.scaler is not None:
             self.scaler.unscale_(self.optimizer)
-        if self.max_grad_norm is not None:
-            torch.nn.utils.clip_grad_norm_(self.parameters.parameters, self.max_grad_norm)
+        self._clip()
         if self.scaler is not None:
             self.scaler.step(self.optimizer)
             self.scaler.update()
         elif not self.skip_non_finite or self._gradients_are_finite():
-            self.optimizer.step()
+            self.step_optimizer()
+
+    def _clip(self) -> None:
+        # These are the two halves of clip_grad_norm_, which `DistributedOptimizer` may intercept in a script.
+        if self.max_grad_norm is not None:
+            parameters = self.parameters.parameters
+            norm = torch.nn.utils.get_total_norm([each.grad for each in parameters if each.grad is not None])
+            torch.nn.utils.clip_grads_with_norm_(parameters, self.max_grad_norm, norm)
 
     @property
     def leaves_out_non_finite(self) -> bool:

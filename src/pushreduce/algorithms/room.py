@@ -53,6 +53,8 @@ class AlgorithmRoom:
     """What a slow worker costs the others, for people."""
     choose_when: str
     """For people."""
+    drop_in: str | None = None
+    """A subclass of `page` and of `early_average.EarlyAverage` for `DistributedOptimizer`; None: it uses `page`."""
     settings: type[Section] | None = None
     """Its section; None: it has no settings."""
     defaults_of_run: Callable[[Any, int, float], dict[str, Any]] | None = None

@@ -8,9 +8,10 @@ parameters: ranks take the steps of their algorithms in one order, but one may b
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import threading
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
 from pushreduce.algorithms.waiting import Questions, Wait, Waits, run, run_together
@@ -28,7 +29,7 @@ class Member(Protocol):
 
     def _refuse_unready(self) -> None: ...
 
-    def _finish(self) -> Waits[None]: ...
+    def _finishing(self) -> Waits[None]: ...
 
     def _end_finish(self) -> None: ...
 
@@ -46,9 +47,12 @@ class Company:
     """By number: those that have taken steps since they were finished last."""
     finished_along: set[int] = field(default_factory=set)
     """Numbers of those that were finished in another's `finish()`, and have taken no step since."""
+    _finished: list[Member] = field(default_factory=list)
     hosts: HostSplit | None = None
     """Which ranks are on which host, once an algorithm has hosts as workers. All such algorithms share it, and with it
     the leaders' communicator: so what they run among the leaders is one company, too."""
+    lock: Any = field(default_factory=threading.RLock)
+    """Held by the thread that runs the algorithms, where a background thread may assist other ranks."""
 
     def join(self) -> int:
         """The number of one more, the same on all ranks where all make theirs in the same order."""
@@ -85,14 +89,27 @@ class Company:
         if member.number in self.finished_along:
             self.finished_along.remove(member.number)
             return
-        members = {**self.unfinished, member.number: member}
-        for each in members.values():
+        self.finish_with(communicator, {member.number: self.finishing(member)})
+
+    def finish_with(self, communicator: Communicator, chosen: Mapping[int, Waits[None]]) -> None:
+        """Runs `chosen`, the ways in which some members finish by their numbers, and finishes all that took steps."""
+        others = {number: each for number, each in self.unfinished.items() if number not in chosen}
+        for each in others.values():
             each._refuse_unready()
-        run_together(communicator, [members[number]._finish() for number in sorted(members)])
-        for number in sorted(members):
-            members[number]._end_finish()
-        self.unfinished.clear()
-        self.finished_along |= members.keys() - {member.number}
+        all_waits = {**chosen, **{number: self.finishing(each) for number, each in others.items()}}
+        with self.lock:
+            run_together(communicator, [all_waits[number] for number in sorted(all_waits)])
+            finished, self._finished = self._finished, []
+            for each in finished:  # this may raise, so no rank must be waiting for this one
+                each._end_finish()
+        self.finished_along |= others.keys()
+
+    def finishing(self, member: Member) -> Waits[None]:
+        """Finishes one member, inside `finish_with`."""
+        member._refuse_unready()
+        yield from member._finishing()
+        self.unfinished.pop(member.number, None)
+        self._finished.append(member)
 
 
 def _answering(communicator: Communicator, waits: Waits[T], others: Sequence[Member]) -> Waits[T]:

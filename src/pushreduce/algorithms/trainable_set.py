@@ -11,6 +11,7 @@ from typing import NoReturn
 import torch
 from torch import nn
 
+from pushreduce.communication.contract.errors import UsageError
 from pushreduce.communication.contract.flat import FlatParameters
 
 _REMEDY = "finish() on all ranks and make the algorithm anew after such a change"
@@ -38,7 +39,7 @@ class TrainableSet:
         self._others = [parameter for parameter in self._in_optimizer if id(parameter) not in ids_travelling]
         for parameter in self._others:
             if parameter.requires_grad:
-                raise ValueError(
+                raise UsageError(
                     f"{self.name(parameter)} is trained by the optimizer, but is none of the model's parameters: it "
                     "would differ by rank; make it one"
                 )
@@ -55,20 +56,20 @@ class TrainableSet:
     def _refuse(self, travelling: FlatParameters) -> NoReturn:
         for moved, address in zip(travelling.parameters, travelling.addresses, strict=True):
             if moved.data_ptr() != address:
-                raise ValueError(
+                raise UsageError(
                     f"{self.name(moved)} no longer lies in the memory that travels (model.to() or .half(), or its "
                     f".data was replaced): {_REMEDY}"
                 )
         for parameter in self._others:
             if parameter.requires_grad:
-                raise ValueError(f"{self.name(parameter)} was frozen and is to be trained now: {_REMEDY}")
+                raise UsageError(f"{self.name(parameter)} was frozen and is to be trained now: {_REMEDY}")
         now = self._find_in_optimizer()
         new = [parameter for parameter in now if id(parameter) not in self._ids]
         if new:
-            raise ValueError(f"{self.name(new[0])} has come into the optimizer: {_REMEDY}")
+            raise UsageError(f"{self.name(new[0])} has come into the optimizer: {_REMEDY}")
         gone = [each for each in self._in_optimizer if id(each) not in map(id, now)]
         what = self.name(gone[0]) if gone else "a parameter"
-        raise ValueError(f"{what} has left its place in the optimizer: {_REMEDY}")
+        raise UsageError(f"{what} has left its place in the optimizer: {_REMEDY}")
 
     def _find_in_optimizer(self) -> list[torch.Tensor]:
         return [parameter for group in self._optimizer.param_groups for parameter in group["params"]]

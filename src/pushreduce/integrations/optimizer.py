@@ -1,16 +1,16 @@
 """An algorithm in the form that every trainer knows: a torch optimizer, whose step is the algorithm's.
 
-Owns what a trainer does with an optimizer: closures, overflows that `GradScaler` finds, groups, hooks and state. What a
-step does is the algorithm's, what an update does the wrapped optimizer's.
+This file handles what a trainer does with an optimizer: closures, overflows that `GradScaler` finds, groups, hooks and
+state. The algorithm and the checks around it are in `worker/`.
 """
 
 from __future__ import annotations
 
-import sys
+import hashlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from typing import Any, Literal
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Literal, NoReturn
 
 import torch
 from torch import nn
@@ -20,35 +20,32 @@ from pushreduce import algorithms
 from pushreduce.algorithms.contract import Algorithm
 from pushreduce.communication.contract.agreement import agree, build_on_all
 from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.contract.errors import UsageError
 from pushreduce.integrations import process
 from pushreduce.integrations.choice import settings_of
+from pushreduce.integrations.collectives.coordinator import apart_from_gradients, coordinator_of
+from pushreduce.integrations.worker import state as algorithm_state
+from pushreduce.integrations.worker.combined_optimizer import CombinedOptimizer, parts_of
+from pushreduce.integrations.worker.consensus import consensus
+from pushreduce.integrations.worker.parameters import layout_of, parameters_of, refuse_sharded
+from pushreduce.integrations.worker.restart import LoadedState
+from pushreduce.integrations.worker.worker import Worker
 
-
-@contextmanager
-def apart_from_gradients() -> Iterator[None]:
-    """Neither gradients nor inference mode, in which trainers evaluate: what is made there can't be changed outside."""
-    # In this order: leaving inference mode turns gradients on.
-    with torch.inference_mode(False), torch.no_grad():
-        yield
-
-
-_KEY = "pushreduce"
-"""Of the algorithm's part in a state dictionary, beside torch's "state" and "param_groups"."""
+__all__ = ["DistributedOptimizer", "apart_from_gradients"]
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
     """`optimizer`, stepping together with the other ranks' by an algorithm. The constructor is collective.
 
-    Groups, state and defaults are those of `optimizer`. All ranks begin at rank 0's model. Make it after
-    `model.to(device)`, as the parameters move into one flat buffer. Between `backward()` and `step()` gradients are
-    the rank's own, so that a trainer may accumulate, unscale and clip them.
+    Groups, state, defaults and any further attributes are those of `optimizer`. All ranks begin with rank 0's model and
+    optimizer state. Make it after `model.to(device)`, because the parameters move into one flat buffer.
 
-    A step that `GradScaler` leaves out is left out on this rank only, and no rank waits for it. `GradScaler` hands such
-    steps to this optimizer, as to torch's fused ones.
+    Under all-reduce SGD, gradients are averaged when `backward()` ends, as under DDP. Under the other algorithms they
+    are the rank's own until `step()`, and a step that `GradScaler` skips is skipped on this rank only.
 
     Args:
-        optimizer: any torch optimizer over parameters of `model`.
-        model: all of its trainable parameters travel.
+        optimizer: any torch optimizer over parameters of `model`, or a list of optimizers that share them out.
+        model: its trainable parameters are synchronised.
         algorithm: a name of `--algorithm`.
         samples_per_step: what a step counts as where `step` is not told; 1: progress is counted in steps.
         worker: "process", or "host" after `init(worker="host")`.
@@ -59,15 +56,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
         settings: the algorithm's own, by their names on the command line (`tau_max=5`).
 
     Raises:
-        ValueError: in one line, on all ranks alike: settings that are wrong or differ between ranks, or as for
-            `Algorithm`.
+        ValueError: in one line, on all ranks alike: settings that are wrong, settings or models that differ between
+            ranks, a sharded model, or as for `Algorithm`.
     """
-
-    _step_supports_amp_scaling = True  # GradScaler then calls step() at an overflow, too
 
     def __init__(
         self,
-        optimizer: torch.optim.Optimizer,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
         model: nn.Module,
         algorithm: str = algorithms.DEFAULT,
         *,
@@ -79,46 +74,68 @@ class DistributedOptimizer(torch.optim.Optimizer):
         communicator: Communicator | None = None,
         **settings: Any,
     ) -> None:
-        self.communicator = communicator or process.own_communicator()
+        self.communicator = ranks = communicator or process.own_communicator()
+        coordinator = coordinator_of(ranks)
+        coordinator.meet("DistributedOptimizer()")
+        self.wrapped = wrapped = build_on_all(
+            ranks, lambda: CombinedOptimizer(optimizer) if isinstance(optimizer, list | tuple) else optimizer
+        )
 
         def choose() -> tuple[Any, ...]:
-            if isinstance(optimizer, DistributedOptimizer):
+            if any(isinstance(each, DistributedOptimizer) for each in parts_of(wrapped)):
                 raise ValueError("the optimizer is a DistributedOptimizer already: wrap its own, once")
             if samples_per_step < 1:
                 raise ValueError(f"samples_per_step is {samples_per_step}: a step has at least one")
-            own = settings_of(algorithm, settings)
-            return algorithm, own, worker, seed, max_grad_norm, skip_non_finite
+            refuse_sharded(model, *parts_of(wrapped))
+            layout = hashlib.sha256(repr(layout_of(model, wrapped)).encode()).digest()
+            return (
+                layout,
+                settings_of(algorithm, settings),
+                algorithm,
+                worker,
+                seed,
+                max_grad_norm,
+                skip_non_finite,
+            )
 
-        chosen = agree(self.communicator, choose)
-        if any(each != chosen[0] for each in chosen):
-            raise ValueError("DistributedOptimizer's arguments differ between ranks: give all the same")
-        self.wrapped = optimizer
-        groups, state, defaults = optimizer.param_groups, optimizer.state, optimizer.defaults
-        # Torch's constructor makes hooks and names, and what it makes of the rest goes again.
+        chosen = agree(ranks, choose)
+        if any(each[1:] != chosen[0][1:] for each in chosen):
+            raise UsageError("DistributedOptimizer's arguments differ between ranks: give all the same")
+        if any(each[0] != chosen[0][0] for each in chosen):
+            raise UsageError(
+                "the ranks' models or optimizers differ in their tensors' shapes, types or requires_grad, or in their "
+                "groups: build the same on all ranks"
+            )
+        groups, state, defaults = wrapped.param_groups, wrapped.state, wrapped.defaults
+        # Torch's constructor makes hooks and names. It also replaces groups, state and defaults, which are put back.
         super().__init__([{"params": []}], {})
         self.param_groups, self.state, self.defaults = groups, state, defaults
         self.samples_per_step = samples_per_step
         self.name = algorithm
-        self.algorithm: Algorithm = build_on_all(
-            self.communicator,
-            lambda: algorithms.build(
+        self.trainer_unscales = False
+        """A trainer sets this while it unscales gradients by itself, to be told that this optimizer does not."""
+
+        def build(parameters: list[nn.Parameter]) -> Algorithm:
+            return algorithms.build(
                 algorithm,
                 model,
-                optimizer,
-                self.communicator,
+                wrapped,
+                ranks,
                 chosen[0][1],
                 worker=worker,
                 seed=seed,
+                drop_in=True,
+                parameters=parameters,
                 max_grad_norm=max_grad_norm,
                 skip_non_finite=skip_non_finite,
-            ),
-        )
-        self._held = ExitStack()
-        # For good: a trainer may clip or unscale after backward(), which must reach what is sent.
-        self._held.enter_context(self.algorithm.accumulating())
-        self._in_consensus = False
-        self._begin_at: int | None = None  # global samples, once a state has been loaded
-        process.use(self)
+            )
+
+        self._worker = Worker(coordinator, model, wrapped, build)
+
+    @property
+    def algorithm(self) -> Algorithm:
+        """The algorithm, with its `progress` and `stats`."""
+        return self._worker.algorithm
 
     # -- what is the wrapped optimizer's ---------------------------------------------------------------------------
 
@@ -154,16 +171,36 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.wrapped.zero_grad(set_to_none)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Refused: what travels was laid out when this optimizer was made.
+        """Refused, because the communication buffer was laid out when this optimizer was made.
 
         Raises:
             ValueError: always.
         """
-        if not hasattr(self, "algorithm"):  # torch's constructor
-            return
-        raise ValueError(
-            "add_param_group after DistributedOptimizer was made: the new parameters would not travel; give the "
-            "wrapped optimizer all groups before, or call finish() and close() and make another DistributedOptimizer"
+        if "_worker" in vars(self):  # else it is torch's constructor that calls
+            raise UsageError(
+                "add_param_group after DistributedOptimizer was made: the new parameters would not travel; give the "
+                "wrapped optimizer all groups before, or call finish() and close() and make another "
+                "DistributedOptimizer"
+            )
+
+    def __getattr__(self, name: str) -> Any:
+        """Further public methods and attributes are the wrapped optimizer's."""
+        if name.startswith("_") or name in ("wrapped", "found_inf", "grad_scale"):
+            raise AttributeError(f"DistributedOptimizer has no attribute {name!r}")
+        value = getattr(self.wrapped, name)
+        return self._worker.refusing_own_steps(name, value) if callable(value) else value
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        is_own = name.startswith("_") or name in vars(self) or hasattr(type(self), name)
+        if not is_own and "_worker" in vars(self) and name in vars(self.wrapped):
+            setattr(self.wrapped, name, value)
+        else:
+            super().__setattr__(name, value)
+
+    def __reduce_ex__(self, protocol: Any) -> NoReturn:
+        raise TypeError(
+            "a DistributedOptimizer cannot be copied or pickled, because it is connected to the other ranks: save or "
+            "copy its state_dict()"
         )
 
     # -- steps -----------------------------------------------------------------------------------------------------
@@ -182,12 +219,31 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        self._begin()
         if self._overflows():
-            self._leave_out()
+            for parameter in parameters_of(self):
+                parameter.grad = None
+            self._worker.step(None)
         else:
-            self.algorithm.step(self.samples_per_step if num_samples is None else num_samples)
+            self._worker.step(self.samples_per_step if num_samples is None else num_samples)
         return loss
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """As DDP's: inside it, `backward()` sends nothing. It saves time under all-reduce SGD, and is never needed."""
+        return self._worker.no_sync()
+
+    def synchronize(self) -> None:
+        """As Horovod's: under all-reduce SGD, `.grad` holds the mean over ranks afterwards. Collective."""
+        self._worker.average_gradients()
+
+    def skip_synchronize(self) -> AbstractContextManager[None]:
+        """Horovod scripts call `step()` inside it. It does nothing, since gradients are not averaged twice anyway."""
+        return nullcontext()
+
+    @property
+    def _step_supports_amp_scaling(self) -> bool:
+        """Makes `GradScaler` call `step` even after an overflow, unless all ranks see that overflow and skip it."""
+        early = self._worker.early_average
+        return not self.trainer_unscales and not (early is not None and early.is_averaged)
 
     def _overflows(self) -> bool:
         """Whether `GradScaler`, which calls `step`, found an overflow; divides by its scale if that is to be done."""
@@ -200,113 +256,68 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 gradient.mul_(inverse.to(gradient.device))
         return False
 
-    def _leave_out(self) -> None:
-        """Takes part in what the others wait for, without a gradient."""
-        for group in self.param_groups:
-            for parameter in group["params"]:
-                parameter.grad = None
-        self.algorithm.leave_out()
-
     def _gradients(self) -> Iterator[torch.Tensor]:
-        for group in self.param_groups:
-            for parameter in group["params"]:
-                if parameter.grad is not None:
-                    yield parameter.grad
+        return (parameter.grad for parameter in parameters_of(self) if parameter.grad is not None)
 
-    # -- together --------------------------------------------------------------------------------------------------
+    # -- collective calls ------------------------------------------------------------------------------------------
 
-    @contextmanager
-    def consensus(self) -> Iterator[None]:
-        """Inside it the model is the mean of all workers'; afterwards the worker's own. Collective; drains first."""
-        visit = self.algorithm.consensus()
-        self._begin()
-        with apart_from_gradients():
-            visit.__enter__()
-        self._in_consensus = True
-        try:
-            yield
-        finally:
-            self._in_consensus = False
-            with apart_from_gradients():
-                visit.__exit__(*sys.exc_info())
+    def consensus(self) -> AbstractContextManager[None]:
+        """Inside it the model is the mean of all workers', and afterwards the worker's own. Collective; drains first.
+
+        If the parameters are changed inside, as by `load_state_dict`, they stay as they are.
+        """
+        return consensus(self._worker)
 
     def finish(self) -> None:
-        """Drains all that is under way, answering ranks that still step. Collective, idempotent; `step` may follow."""
-        self._begin()
-        with apart_from_gradients():
-            self.algorithm.finish()
+        """Drains all that is in flight, answering ranks that still step. Collective, idempotent; `step` may follow."""
+        self._worker.finish()
 
     def drain(self) -> None:
-        """`finish`, or nothing inside `consensus()`, where nothing is under way."""
-        if not self._in_consensus:
+        """`finish`, or nothing inside `consensus()`, where nothing is in flight."""
+        if not self._worker.is_in_consensus:
             self.finish()
 
     def begin_anew(self) -> None:
-        """Goes on from the model's present parameters, which are equal on all ranks. Nothing may be under way."""
-        self._begin_at = self.algorithm.progress.samples
+        """Restarts the algorithm at the next step, from the parameters as they are then. All ranks call it."""
+        self._worker.loaded = LoadedState(self.algorithm.progress.samples)
 
     def close(self) -> None:
         """Gives back what the algorithm holds of the cluster, after `finish()`. Collective, idempotent.
 
-        Only for a process that goes on: its end does so, too.
+        Only a process that goes on needs it: the end of the process does so, too.
         """
-        self.algorithm.close()
-        self._held.close()
-        process.release(self)
-
-    def _begin(self) -> None:
-        if self._begin_at is not None:
-            samples, self._begin_at = self._begin_at, None
-            with apart_from_gradients():
-                self.algorithm.begin_at(samples)
+        self._worker.close()
 
     # -- state -----------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """The wrapped optimizer's, and the algorithm's state. Local.
+        """The wrapped optimizer's state, and the algorithm's. Local, and allowed at any time.
 
-        Outside `consensus()`, after `finish()`: this rank's, which every rank saves beside its own model. Inside: what
-        goes with the consensus model, for all ranks to begin at; rank 0's is enough.
-
-        Raises:
-            RuntimeError: outside, while anything is in flight.
+        Straight after `finish()` it includes this rank's own state: if every rank saves it beside its own model, the
+        run resumes exactly. At any other time one rank's is enough, and all ranks resume from the model saved with it.
         """
-        return (
-            self.consensus_state_dict()
-            if self._in_consensus
-            else self._state_dict(self.algorithm.state_dict())
-        )
+        return self._state_dict(with_own=not self._worker.is_in_consensus)
 
     def consensus_state_dict(self) -> dict[str, Any]:
         """What `state_dict` gives inside `consensus()`. Local."""
-        return self._state_dict(None)
+        return self._state_dict(with_own=False)
 
-    def _state_dict(self, own: dict[str, Any] | None) -> dict[str, Any]:
-        part = {"algorithm": self.name, "samples": self.algorithm.progress.samples, "own": own}
-        return {**self.wrapped.state_dict(), _KEY: part}
+    def _state_dict(self, *, with_own: bool) -> dict[str, Any]:
+        part = algorithm_state.save(self._worker, self.name, with_own=with_own)
+        return {**self.wrapped.state_dict(), algorithm_state.KEY: part}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restores `state_dict()`, or a state of the wrapped optimizer alone. Local; the model is restored beside it.
+        """Restores `state_dict()`, or a state of the wrapped optimizer alone. All ranks call it.
 
-        After the state of a consensus model, or the wrapped optimizer's alone, the algorithm begins at the model as it
-        is at the next step: all ranks must have loaded the same.
+        The model may be loaded before or after it: the algorithm restarts at the next step, from the model as it is.
 
         Raises:
-            ValueError: a rank's own state under another algorithm.
-            RuntimeError: something is in flight, or the algorithm has taken steps and can't go back.
+            ValueError: a rank's own state under another algorithm, or a state from a later release.
         """
-        part = state_dict.get(_KEY, {"samples": 0, "own": None})
-        if part["own"] is not None:
-            if part["algorithm"] != self.name:
-                raise ValueError(
-                    f"a rank's own state of {part['algorithm']} does not fit {self.name}: load a state that was taken "
-                    "inside consensus()"
-                )
-            self.algorithm.load_state_dict(part["own"])
-        else:
-            self.algorithm.refuse_in_flight()
-            self._begin_at = part["samples"]
-        self.wrapped.load_state_dict({key: value for key, value in state_dict.items() if key != _KEY})
+        algorithm_state.load(self._worker, self.name, state_dict.get(algorithm_state.KEY))
+        self.wrapped.load_state_dict(
+            {key: each for key, each in state_dict.items() if key != algorithm_state.KEY}
+        )
 
     # Their hooks get the wrapped optimizer, which saves and loads.
 

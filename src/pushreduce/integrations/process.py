@@ -1,17 +1,16 @@
-"""This process's place among the ranks, for scripts that know one communicator: all ranks, over Horovod and MPI.
-
-Owns that communicator, and which distributed optimizers use which communicator: a rank that waits for the others in the
-middle of a loop must first drain them all.
-"""
+"""This process's place among the ranks, for scripts that use one communicator: all ranks, over Horovod and MPI."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 import torch
 
 from pushreduce.communication.contract.communicator import Communicator
 from pushreduce.communication.real import startup
+from pushreduce.integrations.collectives import tensors
+from pushreduce.integrations.collectives.coordinator import coordinator_of
+from pushreduce.integrations.worker import ddp
 
 if TYPE_CHECKING:
     N = TypeVar("N", float, torch.Tensor)
@@ -20,24 +19,13 @@ _communicator: Communicator | None = None
 _worker = "process"
 
 
-class Drains(Protocol):
-    """Something that may have messages under way."""
-
-    communicator: Communicator
-
-    def drain(self) -> None:
-        """As `DistributedOptimizer.finish`, and nothing inside its `consensus()`. Collective."""
-
-
-_in_use: list[Drains] = []
-"""In the order in which they were made, the same on all ranks; strongly, since ranks collect garbage when they like."""
-
-
-def init(*, worker: Literal["process", "host"] = "process") -> None:
-    """Starts MPI and Horovod. Collective; again, it does nothing. Afterwards an uncaught exception ends all ranks.
+def init(*, worker: Literal["process", "host"] = "process", process_group: bool = True) -> None:
+    """Starts MPI and Horovod. Collective; a second call does nothing. Afterwards an uncaught exception ends all ranks.
 
     Args:
         worker: "host" where hosts are to be an algorithm's workers (`DistributedOptimizer(..., worker="host")`).
+        process_group: also start torch.distributed's default process group, so that trainers and libraries see all
+            ranks.
 
     Raises:
         ValueError: started already with another `worker`.
@@ -46,6 +34,12 @@ def init(*, worker: Literal["process", "host"] = "process") -> None:
     global _communicator, _worker
     if _communicator is None:
         _communicator, _worker = startup.connect(worker=worker), worker
+        coordinator = coordinator_of(_communicator)
+        if process_group and torch.distributed.is_available():
+            from pushreduce.integrations.collectives.process_group import start
+
+            start(coordinator)
+        ddp.watch_wrappers()
     elif worker != _worker:
         raise ValueError(f"init() was called with worker={_worker!r} before: call it once, with {worker!r}")
 
@@ -76,11 +70,16 @@ def local_rank() -> int:
     return own_communicator().local_rank
 
 
+def local_size() -> int:
+    """Number of ranks on this host."""
+    return own_communicator().local_size
+
+
 def mean(value: N, *, communicator: Communicator | None = None) -> N:
     """The mean of `value` over ranks, the same on all. Collective: all ranks call it equally often, in one order.
 
-    Drains every `DistributedOptimizer` first, since others may wait for this rank's messages: call it where ranks meet
-    anyway (an evaluation), not at every step.
+    It may be called at any point of a step, and does not affect training. Only if the ranks have taken different
+    numbers of steps does it drain their algorithms first, as `finish()` does.
 
     Args:
         value: a number, or a tensor of one shape on all ranks; integers become float64.
@@ -89,28 +88,18 @@ def mean(value: N, *, communicator: Communicator | None = None) -> N:
     Returns:
         A float for a number; for a tensor one of its shape and device, without a gradient.
     """
-    ranks = communicator or own_communicator()
-    drain_all(ranks)
+    coordinator = coordinator_of(communicator or own_communicator())
     if not isinstance(value, torch.Tensor):
-        return ranks.average(torch.tensor([float(value)], dtype=torch.float64), "pushreduce.mean").item()
-    tensor = value.detach()
-    if not tensor.is_floating_point():
-        tensor = tensor.double()
-    return ranks.average(tensor.reshape(-1), "pushreduce.mean").view(value.shape)
+        return tensors.reduce(
+            coordinator, "mean()", torch.tensor(float(value), dtype=torch.float64), "mean"
+        ).item()
+    return tensors.reduce(
+        coordinator, "mean()", value if value.is_floating_point() else value.double(), "mean"
+    )
 
 
 def drain_all(communicator: Communicator) -> None:
-    """Brings in all that is under way among the ranks of `communicator`, in one order. Collective."""
-    for each in _in_use:
-        if each.communicator is communicator:
-            each.drain()
-
-
-def use(user: Drains) -> None:
-    """From now on `mean` drains `user` first. All ranks in one order."""
-    _in_use.append(user)
-
-
-def release(user: Any) -> None:
-    """The end of `use`; again, it does nothing."""
-    _in_use[:] = [each for each in _in_use if each is not user]
+    """`finish()` of all distributed optimizers on `communicator`, except those inside `consensus()`. Collective."""
+    coordinator = coordinator_of(communicator)
+    numbers = [number for number, member in coordinator.members.items() if not member.is_in_consensus]
+    coordinator.meet("finish()", drains=numbers)

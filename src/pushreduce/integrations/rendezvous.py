@@ -14,7 +14,9 @@ from typing import Any
 from torch import nn
 
 from pushreduce.communication.contract.communicator import Communicator
-from pushreduce.integrations.optimizer import DistributedOptimizer, apart_from_gradients
+from pushreduce.communication.contract.errors import CoordinationError
+from pushreduce.integrations.collectives.coordinator import apart_from_gradients, coordinator_of
+from pushreduce.integrations.optimizer import DistributedOptimizer
 
 _END = "the end of training"
 
@@ -36,17 +38,14 @@ class Rendezvous:
     def meet(self, purpose: str, value: Any = None) -> list[Any] | None:
         """Every rank's `value`, once all have come for the same; None: others have ended. Collective.
 
-        Drains first: ranks that still train need this one's answers until they are here. Values are small, and can be
-        pickled.
+        Values must be picklable.
 
         Raises:
             RuntimeError: on all ranks alike, which have come for different things and would wait for ever.
         """
         if self.others_ended:
             return None
-        for optimizer in self._optimizers:
-            optimizer.drain()
-        told = self.communicator.allgather((purpose, value))
+        told = coordinator_of(self.communicator).meet("a trainer's call", (purpose, value), detail=purpose)
         purposes = [each for each, _ in told]
         if len(set(purposes)) == 1:
             return [each for _, each in told]
@@ -54,7 +53,7 @@ class Rendezvous:
             self.others_ended = purpose != _END
             return None
         came = "; ".join(f"rank {rank}: {each}" for rank, each in enumerate(purposes))
-        raise RuntimeError(
+        raise CoordinationError(
             f"the ranks' trainers have come to different points ({came}): give all the same intervals"
         )
 
@@ -88,9 +87,9 @@ class Rendezvous:
         with apart_from_gradients():
             tensors = [*model.named_parameters(), *model.named_buffers()]
             kept = [tensor.detach().clone() for _, tensor in tensors]
+            for optimizer in self._optimizers:
+                optimizer.begin_anew()
             self.leave_consensus()
             for (name, tensor), value in zip(tensors, kept, strict=True):
                 tensor.copy_(value)
                 self.communicator.broadcast(tensor.data, f"kept.{name}")
-        for optimizer in self._optimizers:
-            optimizer.begin_anew()

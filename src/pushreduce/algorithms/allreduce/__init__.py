@@ -8,6 +8,7 @@ ROOM = AlgorithmRoom(
     title="SGD-AR",
     summary="gradients averaged before every step, while backward still runs",
     page="pushreduce.algorithms.allreduce.page:AllReduceSGD",
+    drop_in="pushreduce.algorithms.allreduce.drop_in:DropInAllReduce",
     settings=AllReduceSettings,
     oracle="pushreduce.algorithms.allreduce.oracle:replay",
     timing="pushreduce.algorithms.allreduce.timing:VARIANTS",

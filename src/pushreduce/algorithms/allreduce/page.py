@@ -51,6 +51,8 @@ class AllReduceSGD(Algorithm):
         settings: how gradients are rounded; by default they are not.
     """
 
+    replicas_are_identical = True
+
     def __init__(
         self,
         model: nn.Module,
@@ -178,21 +180,34 @@ class AllReduceSGD(Algorithm):
 
     def _begin_round(self, num_samples: int, *, finishing: bool = False) -> Handle:
         """All that this rank gives to a round of all ranks. Returns the average of what they tell beside gradients."""
+        handle = self._post_counters(num_samples, finishing=finishing)
+        self._post_gradients()
+        return handle
+
+    def _post_counters(self, num_samples: int, *, finishing: bool = False) -> Handle:
         with self._timed("communication_seconds"):
             divisor = self._loss_divisor if num_samples > 0 else 0
             counts = [num_samples**2, num_samples > 0, finishing, self._stop_wanted, divisor]
             tally = torch.tensor([*counts, *self._contributions.own(num_samples)], dtype=torch.float64)
-            handle = self.communicator.average_async(tally, self._name("tally"))
+            return self.communicator.average_async(tally, self._name("tally"))
+
+    def _post_gradients(self) -> None:
+        with self._timed("communication_seconds"):
             for index, parameter in enumerate(self._trainable):
                 is_missing = parameter.grad is None
                 if is_missing:
                     parameter.grad = torch.zeros_like(parameter)
                 if index not in self._handles:
                     self._post(index, is_missing=is_missing)
-        return handle
 
     def _complete_round(self, tally: Handle, num_samples: int) -> bool:
         """The averages, then the same update everywhere. Returns whether all ranks were finishing."""
+        samples, num_finishing, num_stopping = self._place_means(tally, num_samples)
+        self._end_round(num_samples, samples, stop_wanted=num_stopping > 0)
+        return num_finishing == self.communicator.size
+
+    def _place_means(self, tally: Handle, num_samples: int) -> tuple[int, int, int]:
+        """Leaves the mean gradients in `.grad`. Returns the samples, and how many ranks finish and want to stop."""
         self._versions.clear()
         with self._timed("blocked_seconds"):
             sums = self._wait(tally) * self.communicator.size
@@ -218,8 +233,7 @@ class AllReduceSGD(Algorithm):
             self._contributions.place(averages, told, num_samples)
             if self.parameters.device.type == "cuda":
                 self._own_sums.append((self._step_number, self._sum_of_own()))
-        self._end_round(num_samples, samples, stop_wanted=num_stopping > 0)
-        return num_finishing == self.communicator.size
+        return samples, num_finishing, num_stopping
 
     def _end_round(self, num_samples: int, samples: int, *, stop_wanted: bool) -> None:
         """The update, with the mean gradient in `.grad`; of `samples` of all ranks, this rank's among them."""
@@ -278,9 +292,13 @@ class AllReduceSGD(Algorithm):
     def _parameters_averaged(self) -> Iterator[None]:
         yield  # all workers hold the same parameters
 
-    def refuse_in_flight(self) -> None:
+    @property
+    def is_in_flight(self) -> bool:
         """A step leaves nothing in flight."""
-        if self._handles:
+        return bool(self._handles)
+
+    def refuse_in_flight(self) -> None:
+        if self.is_in_flight:
             raise RuntimeError("gradients are in flight: call step() first")
 
     def _state(self) -> dict[str, Any]:

@@ -84,6 +84,22 @@ class LASGD(WeightAveraging):
         super()._send(finishing=finishing)
         self._tau = 0
 
+    @property
+    def awaited(self) -> int | None:
+        """The number of all-reduces posted. With tau_max above 1, it differs between ranks at the same step."""
+        return self._round + len(self._under_way) if self.settings.tau_max > 1 else None
+
+    def can_assist(self, awaited: int) -> bool:
+        return bool(self._under_way) and self._round + 1 < awaited and self._under_way[0].handle.done()
+
+    def assist(self) -> None:
+        """Lines 4.1 to 4.3 before the next local step, because another rank waits for this rank's message."""
+        tau = self._tau
+        with self._deferring_changes():
+            self._synchronise()
+            self._send()
+        self._tau = tau
+
     def _take_snapshot(self, fragment: Fragment) -> None:
         super()._take_snapshot(fragment)
         if self._beyond is not None:

@@ -215,3 +215,4 @@ class LocalSGD(WeightAveraging):
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)
         self._begin_blocks(samples)
+        self._outer_momentum.zero_()

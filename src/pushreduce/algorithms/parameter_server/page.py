@@ -83,6 +83,17 @@ class ParameterServer(Exchanging):
             with self._timed("blocked_seconds"):
                 yield from tally.wait(lambda: tally.min_rounds_begun >= needed)
 
+    @property
+    def awaited(self) -> int | None:
+        """With a staleness bound, a step waits until it hears how far the slowest worker is."""
+        return None if self.settings.staleness_bound is None else 0
+
+    def can_assist(self, awaited: int) -> bool:
+        return not self._tally.in_flight or self._tally.has_news()
+
+    def assist(self) -> None:
+        self._tally.advance(asks=True)
+
     def _begin(self) -> Sequence[Change]:
         """y <- y + (s - the last y) / n, shard by shard, while this worker goes on."""
         sent, pulled, last_pulled = self._sent, self._pulled, self._last_pulled

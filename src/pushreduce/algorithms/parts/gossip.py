@@ -52,6 +52,7 @@ class Gossip(LooselyCoupled):
     def _leave_out(self) -> None:
         """Counts as a round: the others' needs what this rank passes on."""
         if self._push_sum:
+            self._push_sum.take_written()
             self._tally.rounds_begun = self._round + 2
             self._run(self._take_round(0))
             self._tally.advance()
@@ -64,6 +65,8 @@ class Gossip(LooselyCoupled):
         def has_round_to_take() -> bool:
             return self._round + 1 < tally.max_rounds_begun
 
+        if push_sum:
+            push_sum.take_written()
         wait = push_sum.wait if push_sum else tally.wait
         while True:
             yield from wait(lambda: has_round_to_take() or tally.all_finishing)

@@ -30,6 +30,8 @@ class GradientAveraging(Algorithm):
         ValueError: more ranks than a `Tally` counts.
     """
 
+    replicas_are_identical = True
+
     def __init__(
         self,
         model: nn.Module,
@@ -51,9 +53,8 @@ class GradientAveraging(Algorithm):
         if self.communicator.size == 1:
             super()._take_optimizer_step()
             return
-        if self.max_grad_norm is not None:
-            torch.nn.utils.clip_grad_norm_(self.parameters.parameters, self.max_grad_norm)
-        self.optimizer.step()
+        self._clip()
+        self.step_optimizer()
 
     def _take_alone(self, num_samples: int) -> None:
         """The step of one worker, which waits for nobody: plain SGD."""

@@ -21,6 +21,7 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.contract import Algorithm, Shared
+from pushreduce.algorithms.local_update import LocalUpdate
 from pushreduce.algorithms.parts.averaged_gradients import GradientPayload
 from pushreduce.algorithms.parts.host_exchange import HostExchange, exchange_for
 from pushreduce.algorithms.parts.tally import Tally
@@ -71,6 +72,10 @@ class HostWorker(Algorithm):
         own = self.worker_of_rank[communicator.rank]
         ranks = [rank for rank, worker in enumerate(self.worker_of_rank) if worker == own]
         self._record("worker", ranks=ranks)
+
+    @property
+    def updating(self) -> LocalUpdate:
+        return self._inner or self
 
     def _make_exchange(self) -> None:
         """For payloads of gradients and tallies, and the leader's parameters."""
@@ -186,6 +191,17 @@ class HostWorker(Algorithm):
         with self._timed("blocked_seconds"):
             num_bytes = sum(buffer.nbytes for buffer in self.parameters.buffers)
             self._host.barrier(num_bytes)  # from here on the leader's are its own again
+
+    @property
+    def awaited(self) -> int | None:
+        return self._inner.awaited if self._inner else None
+
+    def can_assist(self, awaited: int) -> bool:
+        return self._inner is not None and self._inner.can_assist(awaited)
+
+    def assist(self) -> None:
+        assert self._inner is not None
+        self._inner.assist()
 
     def withdraw_stop(self) -> None:
         """See `Algorithm.withdraw_stop`."""

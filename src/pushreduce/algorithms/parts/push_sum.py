@@ -77,12 +77,28 @@ class PushSum:
 
     @contextmanager
     def adding_step(self) -> Iterator[None]:
-        """x <- x + (z_after - z_before) of the update inside, as (x - z_before) + z_after: exact where w is 1."""
+        """x <- x + (z_after - z_before) of the update inside, as (x - z_before) + z_after: exact where w is 1.
+
+        z_before is computed from x and not read from the model, so that what the user has written into the parameters
+        since the last round becomes part of the step.
+        """
         with self._busy():
-            self._parameters.add_to(self.x, alpha=-1.0)
+            if self._divisor == 1.0 and all(b.dtype == self.x.dtype for b in self._parameters.buffers):
+                self.x[:-1] = 0.0
+            else:
+                self._parameters.subtract_as_written(self.x, divisor=self._divisor)
         yield
         with self._busy():
             self._parameters.add_to(self.x)
+
+    def take_written(self) -> None:
+        """Adds to x what the user has written into the parameters, before rounds that have no step."""
+        with self._busy():
+            self._parameters.add_changes_to(self.x, divisor=self._divisor)
+
+    @property
+    def _divisor(self) -> float:
+        return 1.0 if self._biased else self.weight
 
     def debias(self) -> None:
         """z <- x / w"""
@@ -91,12 +107,12 @@ class PushSum:
                 f"the weight of PushSum is {self.weight} in sending round {self.sending_round}"
             )
         with self._busy():
-            self._parameters.copy_from(self.x, divisor=1.0 if self._biased else self.weight)
+            self._parameters.copy_from(self.x, divisor=self._divisor)
 
     def subtract_model(self) -> None:
         """z <- z - x / w, what receiving has taken from the parameters; `debias` is to follow."""
         with self._busy():
-            self._parameters.add_(self.x, alpha=-1.0 if self._biased else -1.0 / self.weight)
+            self._parameters.add_(self.x, alpha=-1.0 / self._divisor)
 
     # -- sending ---------------------------------------------------------------------------------------------------
 

@@ -108,6 +108,22 @@ class PReduce(AtOwnPace):
             if self.settings.group_steps == 0:
                 yield from self._take()
 
+    @property
+    def awaited(self) -> int | None:
+        """A step waits for any ranks that fill its group."""
+        return None if self._forming is None else 0
+
+    def can_assist(self, awaited: int) -> bool:
+        return self._membership is None or self._has_averaged()
+
+    def assist(self) -> None:
+        """Joins the group that is forming, without a local step since the last one."""
+        assert self._forming is not None
+        with self._deferring_changes():
+            if self._membership is not None:
+                self._run(self._take())
+            self._run(self._join(self._forming))
+
     # -- a group ---------------------------------------------------------------------------------------------------
 
     def _join(self, forming: FormingGroup) -> Waits[None]:

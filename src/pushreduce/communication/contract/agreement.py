@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TypeVar, cast
 
 from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.contract.errors import UsageError
 from pushreduce.settings.mistakes import in_one_line
 
 T = TypeVar("T")
@@ -18,7 +19,7 @@ _NO_MEMORY = re.compile("can't allocate memory|out of memory|Storage size calcul
 """In torch's RuntimeErrors."""
 
 
-class AgreedError(ValueError):
+class AgreedError(UsageError):
     """What the user can put right, in one line, raised on all ranks alike."""
 
 

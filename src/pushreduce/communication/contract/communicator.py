@@ -17,6 +17,7 @@ import torch
 
 from pushreduce.communication.contract.locked_vectors import LockedVectors
 from pushreduce.communication.contract.mailbox import Mailbox
+from pushreduce.communication.contract.side_channel import SideChannel
 from pushreduce.communication.contract.topology import Topology
 
 
@@ -211,6 +212,13 @@ class Communicator(ABC):
         Raises:
             ValueError: as of `open_mailbox`.
         """
+
+    def open_side_channel(self) -> SideChannel:
+        """A channel for the collective calls of a user's own script. Collective; call it once.
+
+        Algorithms do not use it, so a communicator that serves only them need not implement it.
+        """
+        raise NotImplementedError(f"{type(self).__name__} must implement open_side_channel for this use")
 
     @abstractmethod
     def split_by_host(self) -> HostSplit:

@@ -7,7 +7,8 @@ float16 models are averaged in float32). A fragment of a payload holds those fro
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import accumulate
 
 import torch
@@ -67,12 +68,22 @@ class FlatParameters:
         """Moves the parameters into other memory, which they alias from then on; `buffers` are like the own ones."""
         for ours, theirs in zip(self._buffers, buffers, strict=True):
             theirs.copy_(ours)
+            offset = 0
             for parameter in self.parameters:
                 if parameter.dtype == ours.dtype:
-                    offset = theirs.storage_offset() + parameter.storage_offset() - ours.storage_offset()
-                    parameter.data = theirs.as_strided(parameter.size(), parameter.stride(), offset)
+                    parameter.data = _view(theirs, offset, parameter)
+                    offset += parameter.numel()
         self._buffers = list(buffers)
         self.addresses = [p.data_ptr() for p in self.parameters]
+
+    @contextmanager
+    def redirected_to(self, payload: torch.Tensor) -> Iterator[None]:
+        """Inside it, all methods read and write `payload` [num_elements], and the model's parameters stay unchanged."""
+        buffers, self._buffers = self._buffers, [payload]
+        try:
+            yield
+        finally:
+            self._buffers = buffers
 
     def new_payload(self, num_extra: int = 0) -> torch.Tensor:
         """An uninitialised payload [num_elements + num_extra]."""
@@ -130,13 +141,32 @@ class FlatParameters:
         for buffer, part in self._parts(payload, first):
             buffer.add_(part, alpha=alpha)
 
+    def subtract_as_written(self, payload: torch.Tensor, *, divisor: float) -> None:
+        """Subtracts from `payload` the values that `copy_from(payload, divisor=divisor)` would write, as rounded."""
+        for ours, theirs in self._pieces(payload):
+            theirs.sub_((theirs / divisor).to(ours.dtype))
+
+    def add_changes_to(self, payload: torch.Tensor, *, divisor: float) -> None:
+        """Adds to `payload` how far the parameters have moved since `copy_from(payload, divisor=divisor)`."""
+        for ours, theirs in self._pieces(payload):
+            theirs.add_(ours.to(theirs.dtype) - (theirs / divisor).to(ours.dtype))
+
+    def checksum(self) -> int:
+        """A number that changes with the bits of any parameter."""
+        integers = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+        sums = [
+            piece.view(integers.get(piece.element_size(), torch.uint8)).sum()
+            for buffer in self._buffers
+            for piece in buffer.split(_PIECE_ELEMENTS)
+        ]
+        return hash(tuple(torch.stack(sums).tolist()))
+
     def swap(self, payload: torch.Tensor) -> None:
         """Exchanges the parameters with the first `num_elements` of `payload`, in pieces that take no memory."""
-        for buffer, part in self._parts(payload):
-            for ours, theirs in zip(buffer.split(_PIECE_ELEMENTS), part.split(_PIECE_ELEMENTS), strict=True):
-                kept = ours.clone()
-                ours.copy_(theirs)
-                theirs.copy_(kept)
+        for ours, theirs in self._pieces(payload):
+            kept = ours.clone()
+            ours.copy_(theirs)
+            theirs.copy_(kept)
 
     def are_finite(self) -> bool:
         """Whether no parameter is NaN or infinite."""
@@ -149,11 +179,15 @@ class FlatParameters:
     def squared_distance(self, payload: torch.Tensor, first: int = 0) -> float:
         """||payload - parameters from element `first` on||^2, accumulated in float64."""
         square = 0.0
-        for buffer, part in self._parts(payload, first):
-            for ours, theirs in zip(buffer.split(_PIECE_ELEMENTS), part.split(_PIECE_ELEMENTS), strict=True):
-                difference = theirs - ours  # torch makes a float64 copy of what it sums, too
-                square += float(torch.linalg.vector_norm(difference, dtype=torch.float64)) ** 2
+        for ours, theirs in self._pieces(payload, first):
+            difference = theirs - ours  # torch makes a float64 copy of what it sums, too
+            square += float(torch.linalg.vector_norm(difference, dtype=torch.float64)) ** 2
         return square
+
+    def _pieces(self, payload: torch.Tensor, first: int = 0) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
+        """`_parts` in pieces, so that temporary results take little memory."""
+        for buffer, part in self._parts(payload, first):
+            yield from zip(buffer.split(_PIECE_ELEMENTS), part.split(_PIECE_ELEMENTS), strict=True)
 
     def _parts(self, payload: torch.Tensor, first: int = 0) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
         """The parts of the buffers that `payload` holds, which may be longer than what is left from `first` on."""
@@ -174,8 +208,19 @@ def _alias(parameters: list[nn.Parameter]) -> torch.Tensor:
     for parameter in parameters:
         # preserve_format is the layout of a copy: dense, and the parameter's own strides wherever those are dense.
         layout = torch.empty_like(parameter, memory_format=torch.preserve_format, device="meta")
-        view = buffer.as_strided(layout.size(), layout.stride(), offset)
+        view = _view(buffer, offset, layout)
         view.copy_(parameter.data)
         parameter.data = view
         offset += parameter.numel()
     return buffer
+
+
+def _view(buffer: torch.Tensor, offset: int, layout: torch.Tensor) -> torch.Tensor:
+    """The elements of `buffer` from `offset` on, with the size and the dense strides of `layout`.
+
+    The view has a storage object of its own over the same memory. Savers such as safetensors take tensors that share a
+    storage object for tied weights, and drop all but one.
+    """
+    part = buffer[offset : offset + layout.numel()]
+    own = torch.from_dlpack(part) if part.numel() > 0 else part.clone()
+    return own.as_strided(layout.size(), layout.stride())

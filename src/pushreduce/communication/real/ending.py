@@ -18,6 +18,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, NoReturn
 
+from pushreduce.communication.contract.errors import UsageError
 from pushreduce.communication.real import emulated_host, heartbeat
 from pushreduce.communication.real.last_meeting import LastMeeting
 from pushreduce.communication.real.mpi_start import rank_without_horovod, read_launch, start_mpi
@@ -28,6 +29,9 @@ BAD_INPUT = 2
 _SECONDS_TO_FORWARD = 0.5
 """Before an abort: MPICH's launcher drops what it has not yet read from a rank, such as the traceback."""
 _SECONDS_TO_COME = 3.0
+_SECONDS_FOR_RANK_0 = 2.0
+"""Most usage errors are raised on all ranks. The others give rank 0 this long to report it, so that it appears once."""
+_first_at_shut_down: list[Callable[[], object]] = []
 _before_shut_down: list[Callable[[], object]] = []
 _left_undone: list[Callable[[], str]] = []
 _exit_code: object = None
@@ -93,9 +97,18 @@ def _tell_launcher(exit_code: int) -> None:
 
 
 def install_exception_hook() -> None:
-    """From now on an uncaught exception in any thread prints its traceback and ends all ranks with code 1."""
+    """From now on an uncaught exception in any thread prints its traceback and ends all ranks with code 1.
+
+    A `UsageError` prints one line instead, and the code is 2.
+    """
 
     def end(kind: type[BaseException], value: BaseException | None, trace: TracebackType | None) -> None:
+        # torch.distributed wraps this hook and collects standard error until it returns, which it never does.
+        sys.stderr = sys.__stderr__ or sys.stderr
+        if isinstance(value, UsageError):
+            if rank_without_horovod() > 0:
+                time.sleep(_SECONDS_FOR_RANK_0)
+            abort(f"error: {value}", BAD_INPUT)
         name = f"[rank {rank_without_horovod()} on {socket.gethostname()}] "
         lines = "".join(traceback.format_exception(kind, value, trace)).rstrip().split("\n")
         abort("\n".join(name + line for line in lines), 1)
@@ -120,9 +133,13 @@ def _exit(status: Any = None, /) -> NoReturn:
     _python_exit(status)
 
 
-def before_shut_down(action: Callable[[], object]) -> None:
-    """Has `shut_down` call `action` before it stops anything, the latest first. Collective, as `action` may be."""
-    _before_shut_down.append(action)
+def before_shut_down(action: Callable[[], object], *, first: bool = False) -> None:
+    """Has `shut_down` call `action` before it stops anything, the latest first. Collective, as `action` may be.
+
+    Args:
+        first: call it before all other actions, because it stops a thread that uses what they free.
+    """
+    (_first_at_shut_down if first else _before_shut_down).append(action)
 
 
 def at_end(left_undone: Callable[[], str]) -> None:
@@ -134,8 +151,9 @@ def shut_down() -> None:
     """Stops Horovod; MPI is finalised later, when the interpreter ends. Collective, idempotent."""
     if _meeting is not None:
         _wait_for_all()
-    while _before_shut_down:
-        _before_shut_down.pop()()
+    for actions in (_first_at_shut_down, _before_shut_down):
+        while actions:
+            actions.pop()()
     _stop_horovod()
     heartbeat.say_farewell()
 
@@ -145,14 +163,15 @@ def _wait_for_all() -> None:
     global _meeting
     meeting, _meeting = _meeting, None
     assert meeting is not None
-    left_undone = ""
-    if not _exit_code:  # else there is another error, which has been said
-        left_undone = next(filter(None, (say_what() for say_what in _left_undone)), "")
+
+    def left_undone() -> str:
+        return next(filter(None, (say_what() for say_what in _left_undone)), "")
+
     meeting.wait_for_all(
-        left_undone,
+        "" if _exit_code else left_undone(),  # with a code there is another error, which has been reported
         seconds_to_come(),
         when_alone=_stop_horovod,
-        when_awaited=lambda: abort(f"error: rank {rank_without_horovod()} {left_undone}", BAD_INPUT),
+        when_awaited=lambda: abort(f"error: rank {rank_without_horovod()} {left_undone()}", BAD_INPUT),
     )
 
 

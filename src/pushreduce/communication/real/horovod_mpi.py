@@ -8,6 +8,7 @@ polls instead.
 from __future__ import annotations
 
 import math
+import os
 import pickle
 import time
 from collections.abc import Callable, Iterable
@@ -28,12 +29,15 @@ from pushreduce.communication.contract.communicator import (
     HostSplit,
     dtype_of_sum,
 )
+from pushreduce.communication.contract.errors import CoordinationError, RankEndedError
 from pushreduce.communication.contract.locked_vectors import LockedVectors
 from pushreduce.communication.contract.mailbox import Mailbox
 from pushreduce.communication.contract.rounding import split_rounded
 from pushreduce.communication.contract.topology import Topology
 from pushreduce.communication.real import ending, host_leaders, one_sided
 from pushreduce.communication.real.host_memory import HostMemory
+from pushreduce.communication.real.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
+from pushreduce.communication.real.side_channel import MPISideChannel
 from pushreduce.communication.real.two_stage_averages import TwoStageAverages
 
 mpi4py.rc.initialize = False  # `mpi_start.py` starts MPI, with what it needs in the environment
@@ -139,6 +143,9 @@ class HorovodMPI(Communicator):
     def open_vectors(self, own: torch.Tensor) -> LockedVectors:
         return one_sided.open_vectors(self, self._ranks, own)
 
+    def open_side_channel(self) -> MPISideChannel:
+        return MPISideChannel(self._ranks)
+
     def split_by_host(self) -> HostSplit:
         in_host = cast(MPI.Intracomm, self._ranks.Split_type(MPI.COMM_TYPE_SHARED, key=self.rank))
         colour = 0 if in_host.rank == 0 else MPI.UNDEFINED
@@ -203,6 +210,7 @@ class HorovodHandle:
     ) -> None:
         self._communicator, self._name, self._is_done, self._take = communicator, name, is_done, take
         self._result: torch.Tensor | None = None
+        self._posted_at = time.perf_counter()
 
     def done(self) -> bool:
         return self._result is not None or self._is_done()
@@ -213,12 +221,22 @@ class HorovodHandle:
             try:
                 self._result = self._take()
             except HorovodInternalError as error:
-                raise RuntimeError(
-                    f"'{self._name}' failed on rank {self._communicator.rank}, since another rank ended or failed: "
-                    f"look for the first error among the other ranks' output ({error})"
-                ) from error
+                raise self._explain(error) from error
             self._communicator._outstanding.discard(self._name)
         return self._result
+
+    def _explain(self, error: HorovodInternalError) -> RuntimeError:
+        """Horovod reports a time limit and a rank that has ended in the same words."""
+        rank, limit = self._communicator.rank, time_limit_seconds(os.environ)
+        if 0 < limit <= time.perf_counter() - self._posted_at:
+            return CoordinationError(
+                f"rank {rank} has waited more than {limit} s for the other ranks: if one of them works alone for "
+                f"that long, for example to evaluate or save, raise {TIME_LIMIT_VARIABLE} (0 means no limit)"
+            )
+        return RankEndedError(
+            f"'{self._name}' failed on rank {rank}, since another rank ended or failed: "
+            f"look for the first error among the other ranks' output ({error})"
+        )
 
 
 class MeanOfOne:
@@ -246,7 +264,7 @@ def _wait_until(predicate: Callable[[], bool], timeout_seconds: float = math.inf
             if has_lost_a_rank:  # and what it sent before has had its time to arrive
                 has_called = ending.call_lost_ranks()
                 if not has_called:
-                    raise RuntimeError(
+                    raise RankEndedError(
                         "another rank has ended, and is waited for: look for the first error among the other ranks' "
                         "output"
                     )

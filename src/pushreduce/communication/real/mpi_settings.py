@@ -27,6 +27,12 @@ CROWDED_CYCLE_MILLISECONDS = 5.0
 STALL_SHUTDOWN_SECONDS = 600
 """A collective that some ranks have not entered for so long ends the job instead of hanging for ever."""
 
+TIME_LIMIT_VARIABLE = "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"
+"""Sets that limit; 0 turns it off."""
+
+SIZE_OF_TORCHRUN = "WORLD_SIZE"
+"""Set together with RANK by torchrun, `accelerate launch` and other launchers that start ranks without MPI."""
+
 SIZE_OF_GLOO = "HOROVOD_SIZE"
 """Set by `horovodrun --gloo`, which starts ranks without MPI."""
 
@@ -71,6 +77,11 @@ def read_launch(environment: Mapping[str, str], *, on_terminal: bool) -> Launch:
 
     variable, num_ranks = first(_SIZE_VARIABLES)
     rank = first(_RANK_VARIABLES)[1]
+    if variable is None or (num_ranks == 1 and "TORCHELASTIC_RUN_ID" in environment):
+        # The second case is `srun torchrun` with one task, whose own variables say that it is alone.
+        (name, size), (_, torchrun_rank) = first((SIZE_OF_TORCHRUN,)), first(("RANK",))
+        if size is not None and torchrun_rank is not None:
+            return Launch(size, first(("LOCAL_WORLD_SIZE",))[1] or size, torchrun_rank, name)
     num_ranks = num_ranks or 1
     return Launch(
         num_ranks,
@@ -79,6 +90,12 @@ def read_launch(environment: Mapping[str, str], *, on_terminal: bool) -> Launch:
         variable,
         0 if rank is None else first((_LOCAL_RANK_VARIABLE,))[1] or 0,  # else it is an outer launcher's
     )
+
+
+def time_limit_seconds(environment: Mapping[str, str]) -> int:
+    """How long a collective may wait for ranks that have not entered it; 0 means that there is no limit."""
+    value = environment.get(TIME_LIMIT_VARIABLE, "")
+    return int(value) if value.isdigit() else STALL_SHUTDOWN_SECONDS
 
 
 def library_name(library_version: str) -> str:
@@ -120,7 +137,7 @@ def before_mpi(
         "HOROVOD_CPU_OPERATIONS": "MPI",
         # Else Horovod would put the segments together again, in a buffer of its own.
         "HOROVOD_FUSION_THRESHOLD": str(SEGMENT_BYTES),
-        "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS": str(STALL_SHUTDOWN_SECONDS),
+        TIME_LIMIT_VARIABLE: str(STALL_SHUTDOWN_SECONDS),
     }
     is_crowded = launch.num_local_ranks > num_cores
     if is_crowded and library.startswith("openmpi"):

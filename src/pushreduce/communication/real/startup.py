@@ -76,9 +76,14 @@ def start(
             ranks differ in settings, versions, this program's files or the time.
     """
     one_thread = os.environ.setdefault("OMP_NUM_THREADS", "1") == "1"
+    launch = read_launch()
+    if launch.variable == mpi_settings.SIZE_OF_TORCHRUN and launch.num_ranks > 1:
+        raise StartupError(
+            f"torchrun or a similar launcher started {launch.num_ranks} processes ({launch.variable}), which would "
+            f"each train alone, because pushreduce needs MPI: start it with mpirun -np {launch.num_ranks} python ..."
+        )
     mpi = start_mpi()
     world = mpi.COMM_WORLD
-    launch = read_launch()
     if world.size == 1 and launch.num_ranks > 1:
         remedy = "use mpirun or horovodrun of the activated environment"
         if launch.variable == mpi_settings.SIZE_OF_GLOO:

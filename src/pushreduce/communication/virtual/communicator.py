@@ -32,6 +32,7 @@ from pushreduce.communication.virtual.exchange import Exchange
 from pushreduce.communication.virtual.locked_vectors import SimulatedVectors
 from pushreduce.communication.virtual.mailbox import SimulatedMailbox
 from pushreduce.communication.virtual.scheduler import Deadlock, Scheduler
+from pushreduce.communication.virtual.side_channel import SimulatedSideChannel
 from pushreduce.communication.virtual.transport import JitteryTransport, Transport
 
 __all__ = ["Aborted", "Deadlock", "SimulatedCluster", "SimulatedCommunicator"]
@@ -212,6 +213,11 @@ class SimulatedCommunicator(Communicator):
         )
         vectors.connect(self._collective(f"open_vectors({own.dtype})", vectors, 0))
         return vectors
+
+    def open_side_channel(self) -> SimulatedSideChannel:
+        channel = SimulatedSideChannel(self._exchange, self.rank)
+        channel.connect(self._collective("open_side_channel", channel, 0))
+        return channel
 
     def split_by_host(self) -> HostSplit:
         exchange, first, number = self._exchange, self.rank - self.local_rank, self._num_collectives

@@ -1,0 +1,223 @@
+"""All-reduce SGD that behaves as DDP does in other people's loops: gradients are averaged when `backward()` ends.
+
+DDP requires the same number of backward passes on all ranks, and weights all ranks equally. This class requires
+neither. In every round, each rank says what it is doing:
+
+    averaging    at the end of a backward pass: the mean replaces the gradients, and there is no update
+    stepping     in `step()`: if all ranks already hold the same mean, only counters are exchanged
+    finishing    in `finish()`: it contributes zeros, and takes the others' updates
+
+If some ranks average while others step, or ranks step with different numbers of samples or loss scales, the early
+mean was the wrong one. All ranks then go back to their own gradients, and from then on average in `step()` only.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.allreduce.page import AllReduceSGD
+from pushreduce.algorithms.early_average import EarlyAverage
+from pushreduce.algorithms.waiting import Wait, Waits
+from pushreduce.communication.contract.broadcast import broadcast_tensors
+from pushreduce.communication.contract.communicator import Handle
+
+logger = logging.getLogger(__name__)
+
+_NUM_SAMPLED_TENSORS, _NUM_SAMPLED_ELEMENTS = 16, 1024
+
+
+class _Vote(NamedTuple):
+    """What a rank is doing in a round. A finishing rank says nothing."""
+
+    averages: float = 0.0
+    steps: float = 0.0
+    num_samples: float = 0.0
+    holds_mean: float = 0.0
+    sampled_norm: float = 0.0
+    """Of the mean that it holds. It shows whether all ranks have changed the mean in the same way."""
+    changed_buffers: float = 0.0
+
+
+class DropInAllReduce(AllReduceSGD, EarlyAverage):
+    """See above. The arguments are those of `AllReduceSGD`."""
+
+    def __init__(self, *arguments: Any, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
+        for hook in self._hooks:  # the loop may accumulate or change gradients after a hook has sent them
+            hook.remove()
+        self.averages_early = self._votes = self.communicator.size > 1
+        self.is_averaged = False
+        self._placed: list[tuple[int, int]] = []
+        self._placed_norm = 0.0
+        self._buffer_places = _buffers_that_affect_training(self.model)
+        self._buffer_versions = _versions(self._buffers())
+
+    def average_gradients(self) -> None:
+        if not self.averages_early:
+            return
+        self._refuse_unready()
+        self._company.begin_step(self)
+        missing = self._missing()
+        vote, counters = self._post_vote(_Vote(averages=1)), self._begin_round(1)
+        if _irregularity(self._read_votes(vote)):
+            self._discard_round(counters, missing)
+            return
+        self._place_means(counters, 1)
+        self.is_averaged = True
+        self._placed, self._placed_norm = _versions(self._gradients()), self._sampled_norm()
+
+    def before_accumulating(self) -> None:
+        # Going on from the own gradient keeps it available, should this step turn out to need other weights.
+        if self.is_averaged and (_versions(self._gradients()), self._sampled_norm()) == (
+            self._placed,
+            self._placed_norm,
+        ):
+            self._restore_own(scale=1.0)
+        self.is_averaged = False
+
+    def _step(self, num_samples: int) -> None:
+        if not self._votes:
+            super()._step(num_samples)
+            return
+        holds_mean = self.is_averaged and num_samples > 0
+        self.is_averaged = False
+        norm = self._sampled_norm() if holds_mean else 0.0
+        changed_buffers = _versions(self._buffers()) != self._buffer_versions
+        missing = self._missing()
+        # A vote must stay finite, because all ranks' votes are read from one average.
+        own = _Vote(0, 1, num_samples, holds_mean, norm if math.isfinite(norm) else -1.0, changed_buffers)
+        vote, counters = self._post_vote(own), self._post_counters(num_samples)
+        if not holds_mean:
+            self._post_gradients()
+        votes = self._read_votes(vote)
+        if all(each.holds_mean for each in votes) and not _irregularity(votes):
+            self._update_with_mean(counters, num_samples)
+        else:
+            self._average_again(votes, counters, own, missing)
+        if all(each.steps for each in votes) and any(each.changed_buffers for each in votes):
+            broadcast_tensors(self.communicator, self._buffers(), self._name("buffers"))
+        self._buffer_versions = _versions(self._buffers())
+
+    def _update_with_mean(self, counters: Handle, num_samples: int) -> None:
+        sums = self._wait(counters) * self.communicator.size
+        counts, told = sums.split(
+            [len(sums) - self._contributions.num_elements, self._contributions.num_elements]
+        )
+        self._contributions.place([parameter.grad for parameter in self._trainable], told, num_samples)
+        self._end_round(num_samples, num_samples * self.communicator.size, stop_wanted=bool(counts[3] > 0.5))
+
+    def _average_again(self, votes: list[_Vote], counters: Handle, own: _Vote, missing: list[int]) -> None:
+        """The step in which gradients are sent."""
+        if own.holds_mean:
+            if _irregularity(votes):
+                # Unscaling and clipping by norm multiply all gradients by one number.
+                is_known = self._placed_norm > 0 and own.sampled_norm >= 0
+                self._restore_own(scale=own.sampled_norm / self._placed_norm if is_known else 1.0)
+            self._post_gradients()
+        if any(each.averages for each in votes):  # they will send again, in their own step()
+            self._discard_round(counters, missing)
+            self._step(round(own.num_samples))
+        else:
+            self._complete_round(counters, round(own.num_samples))
+
+    def _finish(self) -> Waits[None]:
+        if not self._votes:
+            yield from super()._finish()
+            return
+        while True:
+            self._contributions.withdraw()
+            missing = self._missing()
+            vote, counters = self._post_vote(_Vote()), self._begin_round(0, finishing=True)
+            with self._timed("blocked_seconds"):
+                yield Wait(vote.done)
+            if any(each.averages for each in self._read_votes(vote)):
+                self._discard_round(counters, missing)
+            elif self._complete_round(counters, 0):
+                break
+        self.is_averaged = False  # the rounds above have reused the memory of this rank's own gradients
+
+    def _stop_averaging_early(self, cause: str) -> None:
+        if self.averages_early and self.communicator.rank == 0:
+            logger.warning(
+                "%s, so gradients are averaged in step() from now on: code before step(), such as clipping, sees "
+                "each rank's own gradients; give DistributedOptimizer max_grad_norm to clip their mean",
+                cause,
+            )
+        self.averages_early = False
+
+    def _restore_own(self, *, scale: float) -> None:
+        """Puts this rank's own gradients back in place of the mean."""
+        if self._rounded:  # the residual of rounding has been sent with the mean, and would be lost
+            return
+        for index, parameter in enumerate(self._trainable):
+            own = self._averages[index]
+            if parameter.grad is not None and own is not None:
+                self._averages[index] = parameter.grad
+                parameter.grad = own if scale == 1.0 else own.mul_(scale)
+
+    def _discard_round(self, counters: Handle, missing: list[int]) -> None:
+        self._wait(counters)
+        while self._handles:
+            self._wait(self._handles.popitem()[1])
+        for index in missing:
+            self._trainable[index].grad = None
+
+    def _post_vote(self, own: _Vote) -> Handle:
+        rows = torch.zeros(self.communicator.size, len(own), dtype=torch.float64)
+        rows[self.communicator.rank] = torch.tensor(own, dtype=torch.float64)
+        return self.communicator.average_async(rows, self._name("vote"))
+
+    def _read_votes(self, vote: Handle) -> list[_Vote]:
+        with self._timed("blocked_seconds"):
+            votes = [_Vote(*row) for row in (self._wait(vote) * self.communicator.size).tolist()]
+        if cause := _irregularity(votes):
+            self._stop_averaging_early(cause)
+        return votes
+
+    def _missing(self) -> list[int]:
+        return [index for index, parameter in enumerate(self._trainable) if parameter.grad is None]
+
+    def _gradients(self) -> list[torch.Tensor]:
+        return [parameter.grad for parameter in self._trainable if parameter.grad is not None]
+
+    def _buffers(self) -> list[torch.Tensor]:
+        return [module.get_buffer(name) for module, name in self._buffer_places]
+
+    def _sampled_norm(self) -> float:
+        """The norm of a few thousand elements of the gradients. `GradScaler.unscale_` leaves no other trace."""
+        gradients = self._gradients()
+        chosen = gradients[:: max(1, len(gradients) // _NUM_SAMPLED_TENSORS)]
+        parts = [each.as_strided((min(each.numel(), _NUM_SAMPLED_ELEMENTS),), (1,)) for each in chosen]
+        return float(torch.cat(parts).detach().double().norm()) if parts else 0.0
+
+
+def _irregularity(votes: list[_Vote]) -> str:
+    """Why the early mean is not the right one in this step; empty if it is, or if there is none."""
+    if any(each.averages for each in votes) and any(each.steps for each in votes):
+        return "ranks ran different numbers of backward passes before step()"
+    norms = [each.sampled_norm for each in votes if each.holds_mean]
+    if norms and len({round(each.num_samples) for each in votes} - {0}) > 1:
+        return "ranks gave step() different numbers of samples"
+    if norms and not math.isclose(min(norms), max(norms), rel_tol=1e-3):
+        return "ranks scaled or changed their gradients in different ways before step()"
+    return ""
+
+
+def _versions(tensors: list[torch.Tensor]) -> list[tuple[int, int]]:
+    return [(id(each), 0 if each.is_inference() else each._version) for each in tensors]
+
+
+def _buffers_that_affect_training(model: nn.Module) -> list[tuple[nn.Module, str]]:
+    """Saved buffers, which DDP copies from rank 0 in every step. Running statistics matter only in `consensus()`."""
+    return [
+        (module, name)
+        for module in model.modules()
+        if not isinstance(module, nn.modules.batchnorm._NormBase)
+        for name, _ in module.named_buffers(recurse=False)
+        if name not in module._non_persistent_buffers_set
+    ]

@@ -1,0 +1,22 @@
+"""The interface of an algorithm that can average gradients as soon as `backward()` ends, as DDP does."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+
+class EarlyAverage(ABC):
+    """With it, code between `backward()` and `step()`, such as clipping, sees the mean gradient of all ranks."""
+
+    averages_early: bool
+    """False on one rank, and after ranks have turned out to differ in their passes or their numbers of samples."""
+    is_averaged: bool
+    """Whether `.grad` holds the mean over ranks."""
+
+    @abstractmethod
+    def average_gradients(self) -> None:
+        """Replaces the gradients in `.grad` by their mean over ranks. Collective."""
+
+    @abstractmethod
+    def before_accumulating(self) -> None:
+        """Call it before a backward pass adds to `.grad`."""

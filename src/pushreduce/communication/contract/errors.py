@@ -1,0 +1,15 @@
+"""Errors that the user can fix. An uncaught one ends the job with one line and exit code 2. Imports no torch."""
+
+from __future__ import annotations
+
+
+class UsageError(ValueError):
+    """A mistake in the user's script or settings. Its message is one line with the cause and the remedy."""
+
+
+class CoordinationError(UsageError, RuntimeError):
+    """Ranks made different collective calls, or one of them did not come within the time limit."""
+
+
+class RankEndedError(RuntimeError):
+    """This rank waits for another one that has ended."""

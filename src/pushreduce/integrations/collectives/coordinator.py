@@ -1,0 +1,308 @@
+"""Lets a script make collective calls while algorithms have messages in flight.
+
+Every call begins with an all-gather of small headers on the side channel. The headers show whether all ranks make the
+same call, and whether they have taken the same number of steps. There are three cases:
+
+    equal steps             Nothing is drained. A rank that waits assists the others if their algorithm needs that
+                            (`algorithms/assisting.py`). A background thread does the same while the script waits in a
+                            collective of another library.
+    unequal steps           The ranks that are ahead need the others' messages, so all ranks drain their algorithms. A
+                            waiting rank begins as soon as a status shows it that another rank is ahead.
+    finish(), consensus()   The call itself asks for a drain.
+"""
+
+from __future__ import annotations
+
+import math
+import pickle
+from collections import deque
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, NamedTuple, Protocol
+
+import torch
+
+from pushreduce.algorithms.contract import Algorithm
+from pushreduce.algorithms.several import company_of
+from pushreduce.algorithms.waiting import Wait, Waits
+from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.contract.errors import CoordinationError, RankEndedError
+from pushreduce.communication.contract.side_channel import Gathering
+from pushreduce.integrations.collectives import messages
+from pushreduce.integrations.collectives.messages import Header, Position, Status
+
+RESTART = "the restart after weights or a state were loaded"
+"""The one call that a rank may make alone. The others join it at their next step or call."""
+
+_MAX_INLINE_BYTES, _MAX_TEXT_BYTES = 400, 160
+_REPORT_PROGRESS_SECONDS = 5.0
+
+
+@contextmanager
+def apart_from_gradients() -> Iterator[None]:
+    """Turns off gradients and inference mode. Tensors made in inference mode cannot be changed outside it."""
+    # The order matters, because leaving inference mode turns gradients on.
+    with torch.inference_mode(False), torch.no_grad():
+        yield
+
+
+class Member(Protocol):
+    """An algorithm, with what has to happen around a drain."""
+
+    algorithm: Algorithm
+    is_in_consensus: bool
+
+    def draining(self) -> AbstractContextManager[None]:
+        """Surrounds the algorithm's finish."""
+
+    def report(self) -> Any:
+        """What the other ranks need to know after a drain."""
+
+    def after_drain(self, reports: Sequence[Any]) -> None:
+        """Takes every rank's report. Collective."""
+
+
+class _Activity(NamedTuple):
+    """A step or a call in progress."""
+
+    report_at: float
+    """When it has lasted so long that the other ranks should be told."""
+    algorithm: Algorithm | None = None
+    call: str = ""
+
+
+class Coordinator:
+    """One rank's side of all collective calls on a communicator. The constructor is collective."""
+
+    def __init__(self, communicator: Communicator) -> None:
+        self.communicator, self._clock = communicator, communicator.clock
+        self._company = company_of(communicator)
+        self.lock = self._company.lock
+        self.members: dict[int, Member] = {}
+        """By the algorithms' numbers. They are held strongly, since ranks collect garbage at different times."""
+        self._position = Position()
+        self._activity: _Activity | None = None
+        self._status, self._status_at, self._was_urgent = Status(), -math.inf, False
+        self._step_seconds = 0.0
+        self._left_step_at: float | None = None
+        self._seconds_between_steps: deque[float] = deque(maxlen=3)
+        self._channel = communicator.open_side_channel()
+        self._channel.publish(self._own_status, self._assist_if_idle)
+        communicator.at_end(self._missed_call)
+
+    # -- steps -----------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def stepping(self, algorithm: Algorithm) -> Iterator[None]:
+        """Surrounds a step or an average of gradients, in which this rank may wait for others."""
+        with self.lock:
+            begin, steps, number = self._clock.now(), self._position.steps, algorithm.number
+            if self._left_step_at is not None:
+                self._seconds_between_steps.append(begin - self._left_step_at)
+            self._position = self._position._replace(steps={**steps, number: steps.get(number, 0) + 1})
+            # A status costs a message to every rank, so a wait of the usual length is not reported.
+            delay = max(0.02, 0.002 * self.communicator.size)
+            if algorithm.awaited is None:
+                delay = max(delay, 2 * self._step_seconds)
+            self._activity = _Activity(begin + delay, algorithm)
+            try:
+                yield
+            except RankEndedError as error:
+                raise CoordinationError(
+                    f"rank {self.communicator.rank} waits in step(){messages.call_site()} for a rank that has "
+                    "ended: if that rank reported no error, call finish() and consensus() on all ranks, not on one"
+                ) from error
+            finally:
+                self._activity, self._left_step_at = None, self._clock.now()
+                self._step_seconds = self._left_step_at - begin
+
+    def restart_is_requested(self) -> bool:
+        """Whether a rank waits in `RESTART`. One that is ahead is not joined yet, since this rank may load, too."""
+        own = self._position
+        return any(
+            status.wants_restart
+            and status.position.num_calls > own.num_calls
+            and own.has_reached(status.position)
+            for status in self._channel.statuses().values()
+        )
+
+    # -- calls -----------------------------------------------------------------------------------------------------
+
+    def meet(
+        self, name: str, value: Any = None, *, drains: Collection[int] = (), detail: str = ""
+    ) -> list[Any]:
+        """Every rank's `value` in rank order, once all ranks have made the same call. Collective.
+
+        Args:
+            name: identifies the call, with all arguments that must agree.
+            value: anything that can be pickled.
+            drains: the numbers of the algorithms to drain, together with all that have taken steps.
+            detail: describes the call in error messages; the default is its name and its place in the script.
+
+        Raises:
+            CoordinationError: the ranks make different calls, or one does not come.
+        """
+        pickled = pickle.dumps(value)
+        inline = pickled if len(pickled) <= _MAX_INLINE_BYTES else None
+        description = _shortened(detail or name + messages.call_site())
+        with self.lock, apart_from_gradients():
+            while True:
+                own = Header(_shortened(name), description, self._position.steps, frozenset(drains), inline)
+                headers = self._exchange(own)
+                names = {header.name for header in headers}
+                if len(names) == 1 or name == RESTART:
+                    break
+                if RESTART not in names:
+                    raise messages.different_calls(headers)
+            if name == RESTART:
+                return []
+            if any(header.value is None for header in headers):
+                return [pickle.loads(each) for each in self.communicator.allgather(pickled)]
+        return [pickle.loads(header.value or b"") for header in headers]
+
+    def _exchange(self, own: Header) -> list[Header]:
+        gathering = self._channel.gather_async(pickle.dumps(tuple(own)))
+        self._position = self._position._replace(num_calls=self._position.num_calls + 1)
+        is_restart = own.name == RESTART
+        delay = 0.0 if is_restart else 1.0
+        self._activity = _Activity(self._clock.now() + delay, call=RESTART if is_restart else own.description)
+        try:
+            if own.drains or self._wait_unless_needed(gathering, own) or _to_drain(_headers(gathering)):
+                self._drain(gathering, own)
+        except RankEndedError as error:
+            rank = self.communicator.rank
+            raise messages.left_alone(rank, own.description, "another rank has ended") from error
+        finally:
+            self._activity = None
+        return _headers(gathering)
+
+    def _wait_unless_needed(self, gathering: Gathering, own: Header) -> bool:
+        """Waits for all ranks. Returns True as soon as one of them is ahead, and so needs this rank to drain."""
+        # Before training, rank 0 may prepare data for any length of time.
+        limit = math.inf if self._left_step_at is None else self._channel.time_limit_seconds
+        seen, deadline = self._channel.statuses(), self._clock.now() + limit
+        while not gathering.done():
+            if self._ranks_ahead():
+                return True
+            if (algorithm := self._to_assist()) is not None:
+                algorithm.assist()
+            elif not self.communicator.wait_until(
+                lambda: gathering.done() or bool(self._ranks_ahead()) or self._to_assist() is not None,
+                max(0.0, deadline - self._clock.now()),
+            ):
+                if self._channel.statuses() == seen:
+                    raise CoordinationError(
+                        f"rank {self.communicator.rank} has waited more than {limit:g} s in {own.description}: "
+                        "all ranks must make this call; if one of them works alone for that long, raise "
+                        f"{self._channel.time_limit_setting} (0 means no limit)"
+                    )
+                seen, deadline = self._channel.statuses(), self._clock.now() + limit
+        return False
+
+    def _ranks_ahead(self) -> dict[int, Position]:
+        """The ranks that have not entered this rank's call, and have taken more steps."""
+        own = self._position
+        return {
+            rank: status.position
+            for rank, status in self._channel.statuses().items()
+            if status.position.num_calls < own.num_calls and status.position.is_ahead_of(own)
+        }
+
+    def _drain(self, gathering: Gathering, own: Header) -> None:
+        """Finishes the algorithms that any rank has stepped or asks for. Not all of them may be known yet."""
+        drained: dict[int, Member] = {}
+        final: list[set[int]] = []
+
+        def wanted() -> set[int]:
+            if not final and gathering.done():
+                final.append(_to_drain(_headers(gathering)))
+            if final:
+                return final[0]
+            ahead = (position.steps for position in self._ranks_ahead().values())
+            return {*own.drains, *own.steps}.union(*ahead)
+
+        def finish_if_wanted(number: int, member: Member) -> Waits[None]:
+            while number not in wanted():
+                if final:
+                    return
+                yield Wait(lambda: number in wanted() or bool(final))
+            if member.is_in_consensus:
+                call = f"{own.description} inside consensus()"
+                raise messages.left_alone(self.communicator.rank, call, "another rank has left consensus()")
+            with member.draining():
+                yield from self._company.finishing(member.algorithm)
+            drained[number] = member
+
+        waits = {number: finish_if_wanted(number, member) for number, member in self.members.items()}
+        self._company.finish_with(self.communicator, waits)
+        self.communicator.wait_until(gathering.done)
+        self._position = Position(self._position.num_calls, self._position.num_drains + 1)
+        reports = self.communicator.allgather({number: each.report() for number, each in drained.items()})
+        for number in sorted(drained):
+            drained[number].after_drain([each[number] for each in reports])
+
+    # -- what other ranks see, and need ----------------------------------------------------------------------------
+
+    def _own_status(self) -> Status:
+        now, activity = self._clock.now(), self._activity
+        is_instant = self._channel.is_instant
+        if activity is not None and (is_instant or now >= activity.report_at):
+            algorithm = activity.algorithm
+            mark = None if algorithm is None else algorithm.awaited
+            awaited = None if algorithm is None or mark is None else (algorithm.number, mark)
+            self._status = Status(self._position, awaited, activity.call, activity.call == RESTART)
+            self._was_urgent = True
+        elif is_instant or self._was_urgent or now >= self._status_at + _REPORT_PROGRESS_SECONDS:
+            self._status, self._status_at, self._was_urgent = Status(self._position), now, False
+        return self._status
+
+    def _to_assist(self) -> Algorithm | None:
+        """An algorithm in which a rank that is not ahead waits for this one."""
+        for status in self._channel.statuses().values():
+            if status.awaited is not None and self._position.has_reached(status.position):
+                number, mark = status.awaited
+                member = self.members.get(number)
+                if member is not None and member.algorithm.can_assist(mark):
+                    return member.algorithm
+        return None
+
+    def _assist_if_idle(self) -> None:
+        """Runs in the background. A script that has not stepped for unusually long may be waiting for other ranks."""
+        if self._left_step_at is None or not self.lock.acquire(blocking=False):
+            return
+        try:
+            usual_seconds = min(self._seconds_between_steps, default=0.0)
+            is_idle = self._clock.now() - self._left_step_at > max(0.1, 2 * usual_seconds)
+            if is_idle and (algorithm := self._to_assist()) is not None:
+                with apart_from_gradients():
+                    algorithm.assist()
+        finally:
+            self.lock.release()
+
+    def _missed_call(self) -> str:
+        for rank, status in self._channel.statuses().items():
+            if status.call and status.position.num_calls > self._position.num_calls:
+                return messages.ended_without(rank, status.call)
+        return ""
+
+
+def coordinator_of(communicator: Communicator) -> Coordinator:
+    """The coordinator of a communicator. The first call is collective."""
+    attributes = vars(communicator)  # kept there, so that both are freed together
+    if "_coordinator" not in attributes:
+        attributes["_coordinator"] = Coordinator(communicator)
+    return attributes["_coordinator"]
+
+
+def _headers(gathering: Gathering) -> list[Header]:
+    return [Header(*pickle.loads(each)) for each in gathering.result()]
+
+
+def _to_drain(headers: Sequence[Header]) -> set[int]:
+    if not any(header.drains or header.steps != headers[0].steps for header in headers):
+        return set()
+    return {number for header in headers for number in (*header.drains, *header.steps)}
+
+
+def _shortened(text: str) -> str:
+    return text.encode(errors="replace")[:_MAX_TEXT_BYTES].decode(errors="ignore")

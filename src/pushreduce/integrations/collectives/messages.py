@@ -1,0 +1,93 @@
+"""What ranks tell each other about their collective calls, and the errors when these calls do not match."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Sequence
+from types import FrameType
+from typing import NamedTuple
+
+import torch
+
+import pushreduce
+from pushreduce.communication.contract.errors import CoordinationError
+
+_LIBRARIES = tuple(os.path.dirname(str(each.__file__)) + os.sep for each in (pushreduce, torch))
+_SAME_CALLS = (
+    "every rank must make the same calls in the same order, so move the call out of any `if rank == 0`"
+)
+
+
+class Position(NamedTuple):
+    """How far a rank is. It is replaced as a whole, because a background thread reads it."""
+
+    num_calls: int = 0
+    """The collective calls that the rank has entered."""
+    num_drains: int = 0
+    steps: dict[int, int] = {}  # noqa: RUF012  # it is never changed in place
+    """For each algorithm, by its number: the steps and gradient averages begun since the last drain."""
+
+    def is_ahead_of(self, other: Position) -> bool:
+        """Whether this rank has begun a step that the other has not."""
+        return self.num_drains == other.num_drains and any(
+            count > other.steps.get(number, 0) for number, count in self.steps.items()
+        )
+
+    def has_reached(self, other: Position) -> bool:
+        """Whether this rank has begun every step that the other has."""
+        return self.num_drains == other.num_drains and not other.is_ahead_of(self)
+
+
+class Status(NamedTuple):
+    """What a rank publishes, so that others learn why they are waiting for it."""
+
+    position: Position = Position()
+    awaited: tuple[int, int] | None = None
+    """If a step is waiting: the algorithm's number, and its `awaited`."""
+    call: str = ""
+    """The collective call in which the rank is waiting, in words."""
+    wants_restart: bool = False
+
+
+class Header(NamedTuple):
+    """What a rank sends when it enters a collective call."""
+
+    name: str
+    """It must be the same on all ranks."""
+    description: str
+    """The call and its place in the script, for error messages."""
+    steps: dict[int, int]
+    drains: frozenset[int]
+    """The numbers of the algorithms that the call drains."""
+    value: bytes | None
+    """The pickled value; None if it is too large, and follows in a second message."""
+
+
+def call_site() -> str:
+    """The file and line from which the script or trainer has called us."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        path = frame.f_code.co_filename
+        if not path.startswith(_LIBRARIES) and path != contextlib.__file__:
+            return f" at {os.path.basename(path)}:{frame.f_lineno}"
+        frame = frame.f_back
+    return ""
+
+
+def different_calls(headers: Sequence[Header]) -> CoordinationError:
+    """The error for calls that do not match. It names the first rank of each kind of call."""
+    first_ranks = {header.name: rank for rank, header in reversed(list(enumerate(headers)))}
+    calls = "; ".join(f"rank {rank}: {headers[rank].description}" for rank in sorted(first_ranks.values()))
+    return CoordinationError(f"the ranks have made different collective calls ({calls}): {_SAME_CALLS}")
+
+
+def left_alone(rank: int, call: str, what_others_did: str) -> CoordinationError:
+    """The error for a call that the other ranks will never make."""
+    return CoordinationError(f"rank {rank} waits in {call}, but {what_others_did}: {_SAME_CALLS}")
+
+
+def ended_without(rank: int, call: str) -> str:
+    """What a rank says at its end, if `rank` is waiting for it in `call`."""
+    return f"has ended, but rank {rank} waits for it in {call}: {_SAME_CALLS}"

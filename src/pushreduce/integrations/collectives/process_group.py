@@ -1,0 +1,193 @@
+"""torch.distributed's default process group, carried by MPI.
+
+Trainers, torchmetrics, `DistributedSampler` and a script's own `dist.all_reduce` then work as they do under DDP. It
+opens no port, and its calls go through the coordinator, so they are checked and do not disturb an algorithm. Every
+operation has ended when it returns.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import socket
+from collections.abc import Sequence
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import _create_work_from_future
+
+from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.contract.errors import UsageError
+from pushreduce.integrations.collectives import tensors
+from pushreduce.integrations.collectives.coordinator import Coordinator
+from pushreduce.integrations.patching import replace_everywhere
+
+BACKEND = "pushreduce"
+_Tensors = Sequence[torch.Tensor]
+
+
+class ProcessGroupOverMPI(dist.ProcessGroup):
+    """A group of all ranks. The methods have the names and arguments that torch.distributed calls."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._rank, self._size = coordinator.communicator.rank, coordinator.communicator.size
+        super().__init__(self._rank, self._size)  # type: ignore[call-arg, arg-type]
+
+    def getBackendName(self) -> str:  # noqa: N802
+        return BACKEND
+
+    @property
+    def group_name(self) -> Any:
+        return dist.distributed_c10d._world.pg_names[self]
+
+    def barrier(self, opts: Any = None) -> Any:  # type: ignore[override]
+        self._coordinator.meet("barrier()")
+        return _done([])
+
+    def allreduce(self, inputs: _Tensors, opts: Any = None) -> Any:  # type: ignore[override]
+        return _fill(inputs, [self._reduce("all_reduce()", each, opts) for each in inputs])
+
+    allreduce_coalesced = allreduce
+
+    def reduce(self, inputs: _Tensors, opts: Any) -> Any:  # type: ignore[override]
+        results = [self._reduce("reduce()", each, opts) for each in inputs]
+        return _fill(inputs, results) if self._rank == opts.rootRank else _done(inputs)
+
+    def broadcast(self, inputs: _Tensors, opts: Any) -> Any:  # type: ignore[override]
+        results = [
+            tensors.broadcast(self._coordinator, "broadcast()", each, opts.rootRank) for each in inputs
+        ]
+        return _done(inputs) if self._rank == opts.rootRank else _fill(inputs, results)
+
+    def allgather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: Any = None) -> Any:  # type: ignore[override]
+        return _fill(outputs[0], self._gather("all_gather()", inputs[0]))
+
+    def all_gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Any:  # type: ignore[override]
+        return _fill([output], [torch.stack(self._gather("all_gather()", own))])
+
+    _allgather_base = all_gather_single  # its name before torch 2.14
+
+    def gather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: Any) -> Any:  # type: ignore[override]
+        parts = self._gather("gather()", inputs[0])
+        return _fill(outputs[0], parts) if self._rank == opts.rootRank else _done([])
+
+    def scatter(self, outputs: _Tensors, inputs: Sequence[_Tensors], opts: Any) -> Any:  # type: ignore[override]
+        output, root = outputs[0], opts.rootRank
+        stacked = (
+            torch.stack(list(inputs[0])) if self._rank == root else output.expand(self._size, *output.shape)
+        )
+        return _fill(outputs, [tensors.broadcast(self._coordinator, "scatter()", stacked, root)[self._rank]])
+
+    def reduce_scatter(self, outputs: _Tensors, inputs: Sequence[_Tensors], opts: Any = None) -> Any:  # type: ignore[override]
+        return _fill(
+            outputs, [[self._reduce("reduce_scatter()", each, opts) for each in inputs[0]][self._rank]]
+        )
+
+    def reduce_scatter_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Any:  # type: ignore[override]
+        return _fill([output], [self._reduce("reduce_scatter()", own, opts).view(self._size, -1)[self._rank]])
+
+    _reduce_scatter_base = reduce_scatter_single  # its name before torch 2.14
+
+    def alltoall(self, outputs: _Tensors, inputs: _Tensors, opts: Any = None) -> Any:  # type: ignore[override]
+        return _fill(outputs, [self._gather("all_to_all()", each) for each in inputs][self._rank])
+
+    def all_to_all_single(  # type: ignore[override]
+        self, output: torch.Tensor, own: torch.Tensor, _: Any, own_sizes: Sequence[int], opts: Any = None
+    ) -> Any:
+        parts = own.split(list(own_sizes)) if own_sizes else own.tensor_split(self._size)
+        return _fill(
+            [output], [torch.cat([self._gather("all_to_all()", each) for each in parts][self._rank])]
+        )
+
+    alltoall_base = all_to_all_single  # its name before torch 2.14
+
+    def send(self, *_: Any) -> NoReturn:
+        raise _not_supported("send() and recv()")
+
+    recv = recv_anysource = send
+
+    def new_group(self, ranks: Sequence[int], **_: Any) -> ProcessGroupOverMPI:
+        if len(ranks) != self._size:
+            raise _not_supported("groups of only some ranks")
+        return ProcessGroupOverMPI(self._coordinator)
+
+    def _reduce(self, name: str, tensor: torch.Tensor, opts: Any) -> torch.Tensor:
+        operation = "sum" if opts is None else opts.reduceOp.op.name.lower()
+        return tensors.reduce(self._coordinator, name, tensor, "mean" if operation == "avg" else operation)
+
+    def _gather(self, name: str, tensor: torch.Tensor) -> list[torch.Tensor]:
+        return tensors.gather(self._coordinator, name, tensor)
+
+
+def start(coordinator: Coordinator) -> None:
+    """Makes this the default process group unless there is one. Collective.
+
+    A later `init_process_group` that names a place to meet replaces this group with torch's own. One that does not is
+    a line left over from a DDP script, and does nothing.
+    """
+    ranks = coordinator.communicator
+    os.environ["RANK"] = str(ranks.rank)
+    # On CPUs, Accelerate reads MPI's own variables. A script may have removed them to keep it on one process.
+    if torch.accelerator.is_available() or not {"PMI_SIZE", "OMPI_COMM_WORLD_SIZE"} & os.environ.keys():
+        _set_variables_of_torchrun(ranks)
+    os.environ.setdefault("MASTER_ADDR", ranks.allgather(socket.gethostname())[0])
+    dist.Backend.register_backend(
+        BACKEND, lambda *_: ProcessGroupOverMPI(coordinator), devices=["cpu", "cuda"]
+    )
+    original = dist.init_process_group
+
+    def start_ours() -> None:
+        if not dist.is_initialized():
+            original(BACKEND, store=dist.HashStore(), rank=ranks.rank, world_size=ranks.size)
+
+    @functools.wraps(original)
+    def init_process_group(*arguments: Any, **keywords: Any) -> None:
+        _set_variables_of_torchrun(ranks)
+        given = inspect.signature(original).bind(*arguments, **keywords).arguments
+        names_a_place = given.get("store") is not None or given.get("init_method") not in (None, "env://")
+        if not names_a_place and "MASTER_PORT" not in os.environ:
+            start_ours()
+            return
+        if isinstance(dist.group.WORLD, ProcessGroupOverMPI):
+            dist.destroy_process_group()
+        original(*arguments, **keywords)
+
+    replace_everywhere(original, init_process_group)
+    start_ours()
+
+
+def _set_variables_of_torchrun(ranks: Communicator) -> None:
+    variables = {
+        "WORLD_SIZE": ranks.size,
+        "LOCAL_RANK": ranks.local_rank,
+        "LOCAL_WORLD_SIZE": ranks.local_size,
+    }
+    os.environ.update({name: str(value) for name, value in variables.items()})
+
+
+def _not_supported(what: str) -> UsageError:
+    return UsageError(
+        f"the process group of pushreduce.init() does not support {what}: to use torch's own, set MASTER_PORT and "
+        'call torch.distributed.init_process_group("gloo") or ("nccl")'
+    )
+
+
+def _fill(outputs: _Tensors, results: _Tensors) -> Any:
+    for output, result in zip(outputs, results, strict=True):
+        if output.numel() != result.numel():
+            raise UsageError(
+                f"a collective call returns {list(result.shape)} into a tensor of {list(output.shape)}: give the "
+                "tensors the same shape on all ranks"
+            )
+        # Through `.data`, as torch's own back ends write: autograd does not see it.
+        output.data.copy_(result.to_sparse() if output.is_sparse else result.reshape(output.shape))
+    return _done(outputs)
+
+
+def _done(outputs: _Tensors) -> Any:
+    future: torch.futures.Future[list[torch.Tensor]] = torch.futures.Future()
+    future.set_result(list(outputs))
+    return _create_work_from_future(future)

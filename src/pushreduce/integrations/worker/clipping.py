@@ -1,0 +1,67 @@
+"""`clip_grad_norm_` under algorithms whose mean gradient exists only later, inside `step()`.
+
+Under DDP that function clips the mean gradient. Pipe-SGD and PowerSGD update with a mean gradient, too, so a call on
+exactly their parameters does not clip this rank's gradients: it sets the limit for the mean instead.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Iterable
+from typing import Any
+from weakref import WeakSet
+
+import torch
+
+from pushreduce.algorithms.contract import Algorithm
+from pushreduce.integrations.patching import replace_everywhere
+
+_in_use: WeakSet[DeferredClipping] = WeakSet()
+
+
+class DeferredClipping:
+    """Hands the limit of a script's `clip_grad_norm_` to an algorithm, for as long as this object lives."""
+
+    def __init__(self, algorithm: Algorithm) -> None:
+        self._algorithm, self._own_limit = algorithm, algorithm.max_grad_norm
+        self._requested: float | None = None
+        _intercept()
+        _in_use.add(self)
+
+    def before_step(self) -> None:
+        limits = [each for each in (self._own_limit, self._requested) if each is not None]
+        self._algorithm.max_grad_norm, self._requested = min(limits, default=None), None
+
+    def close(self) -> None:
+        _in_use.discard(self)
+
+    def _takes(self, with_gradients: set[torch.Tensor], limit: float) -> bool:
+        own = {each for each in self._algorithm.parameters.parameters if each.grad is not None}
+        if not own or own != with_gradients:
+            return False
+        self._requested = limit
+        return True
+
+
+@functools.cache
+def _intercept() -> None:
+    original = torch.nn.utils.clip_grad_norm_
+
+    @functools.wraps(original)
+    def clip_grad_norm_(
+        parameters: torch.Tensor | Iterable[torch.Tensor],
+        max_norm: float,
+        norm_type: float = 2.0,
+        *arguments: Any,
+        **keywords: Any,
+    ) -> torch.Tensor:
+        parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
+        if _in_use and float(norm_type) == 2.0 and math.isfinite(max_norm):
+            with_gradients = {each for each in parameters if each.grad is not None}
+            if any(each._takes(with_gradients, float(max_norm)) for each in _in_use):
+                gradients = [each.grad for each in parameters if each.grad is not None]
+                return torch.nn.utils.get_total_norm(gradients, norm_type, *arguments, **keywords)
+        return original(parameters, max_norm, norm_type, *arguments, **keywords)
+
+    replace_everywhere(original, clip_grad_norm_)

@@ -1,0 +1,117 @@
+"""Several optimizers over different parameters of one model, such as Muon and AdamW, as one optimizer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from typing import Any
+
+import torch
+
+from pushreduce.communication.contract.errors import UsageError
+from pushreduce.integrations.worker.parameters import parameters_of
+
+_FURTHER = "further_entries"
+"""The key under which a state dictionary holds what the optimizers save beside their state and groups."""
+
+
+class CombinedOptimizer(torch.optim.Optimizer):
+    """Its groups are those of `optimizers`, in order, and its step takes a step of each.
+
+    Raises:
+        UsageError: there is no optimizer, or two of them train the same parameter.
+    """
+
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        if not optimizers:
+            raise UsageError("the list of optimizers is empty: give DistributedOptimizer at least one")
+        self.optimizers: list[torch.optim.Optimizer] = []
+        super().__init__([{"params": []}], {})  # for its hooks
+        self.optimizers = list(optimizers)
+        owners = {each: optimizer for optimizer in optimizers for each in parameters_of(optimizer)}
+        if len(owners) < sum(len(set(parameters_of(optimizer))) for optimizer in optimizers):
+            raise UsageError("two of the optimizers train the same parameter: give each parameter to one")
+        self.state = _JointState(owners)  # type: ignore[assignment]
+        self.defaults = {
+            key: value
+            for key, value in optimizers[0].defaults.items()
+            if all(key in optimizer.defaults for optimizer in optimizers)
+        }
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
+
+    @param_groups.setter
+    def param_groups(self, groups: list[dict[str, Any]]) -> None:
+        remaining = iter(groups)
+        for optimizer in self.optimizers:
+            optimizer.param_groups = [next(remaining) for _ in optimizer.param_groups]
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        for optimizer in self.optimizers:
+            optimizer.zero_grad(set_to_none)
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        assert closure is None, "DistributedOptimizer calls the closure"
+        for optimizer in self.optimizers:
+            optimizer.step()
+
+    def state_dict(self) -> dict[str, Any]:
+        """In torch's format, with the parameters numbered through all optimizers."""
+        joint: dict[str, Any] = {"state": {}, "param_groups": [], _FURTHER: []}
+        first = 0
+        for optimizer in self.optimizers:
+            own = dict(optimizer.state_dict())
+            joint["state"] |= {first + index: state for index, state in own.pop("state").items()}
+            joint["param_groups"] += [_renumbered(group, first) for group in own.pop("param_groups")]
+            joint[_FURTHER].append(own)
+            first += len(parameters_of(optimizer))
+        return joint
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        if len(state_dict["param_groups"]) != len(self.param_groups):
+            raise UsageError(
+                f"the state has {len(state_dict['param_groups'])} parameter groups, but the optimizers have "
+                f"{len(self.param_groups)}: load a state that was saved with the same list of optimizers"
+            )
+        groups, first = iter(state_dict["param_groups"]), 0
+        further = state_dict.get(_FURTHER, [{}] * len(self.optimizers))
+        for optimizer, own in zip(self.optimizers, further, strict=True):
+            end = first + len(parameters_of(optimizer))
+            state = {
+                index - first: each for index, each in state_dict["state"].items() if first <= index < end
+            }
+            own_groups = [_renumbered(next(groups), -first) for _ in optimizer.param_groups]
+            optimizer.load_state_dict({**own, "state": state, "param_groups": own_groups})
+            first = end
+
+
+class _JointState(MutableMapping[torch.Tensor, Any]):
+    """Reads and writes a parameter's state in the optimizer that trains it."""
+
+    def __init__(self, owners: dict[torch.Tensor, torch.optim.Optimizer]) -> None:
+        self._owners = owners
+
+    def __getitem__(self, parameter: torch.Tensor) -> Any:
+        return self._owners[parameter].state[parameter]
+
+    def __setitem__(self, parameter: torch.Tensor, state: Any) -> None:
+        self._owners[parameter].state[parameter] = state
+
+    def __delitem__(self, parameter: torch.Tensor) -> None:
+        del self._owners[parameter].state[parameter]
+
+    def __iter__(self) -> Iterator[torch.Tensor]:
+        return (parameter for parameter, owner in self._owners.items() if parameter in owner.state)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+def parts_of(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    """The optimizers that `optimizer` combines, or itself."""
+    return optimizer.optimizers if isinstance(optimizer, CombinedOptimizer) else [optimizer]
+
+
+def _renumbered(group: dict[str, Any], offset: int) -> dict[str, Any]:
+    return {**group, "params": [index + offset for index in group["params"]]}

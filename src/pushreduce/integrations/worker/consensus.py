@@ -1,0 +1,89 @@
+"""The consensus model in a user's script: it is the same on all ranks, and what the script writes into it stays."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+from pushreduce.communication.contract.broadcast import broadcast_tensors
+from pushreduce.integrations.collectives.coordinator import apart_from_gradients
+from pushreduce.integrations.worker.worker import Worker
+
+
+@contextmanager
+def consensus(worker: Worker) -> Iterator[None]:
+    """Puts the consensus model in place of the worker's own. Collective, except inside itself, where it does nothing.
+
+    It also covers the other workers of the same model, which hold the rest of its parameters.
+    """
+    worker.refuse_closed()
+    workers = [each for each in worker.of_same_model() if not each.is_in_consensus]
+    if workers:
+        worker.coordinator.meet("consensus()", drains=[each.algorithm.number for each in workers])
+    with ExitStack() as stack:
+        for each in workers:
+            stack.enter_context(_visit(each))
+        yield
+
+
+@contextmanager
+def _visit(worker: Worker) -> Iterator[None]:
+    algorithm, flat = worker.algorithm, worker.algorithm.parameters
+    own_model = ExitStack()
+    with apart_from_gradients():
+        if algorithm.replicas_are_identical:
+            _make_replicas_equal(worker)
+        _enter_with_equal_buffers(worker, own_model)
+        checksum = None if algorithm.replicas_are_identical else flat.checksum()
+        versions = _versions(worker)
+    worker.is_in_consensus = True
+    try:
+        yield
+    finally:
+        worker.is_in_consensus = False
+        with apart_from_gradients():
+            # Identical replicas keep their parameters anyway, but a loaded model's buffers must stay, too.
+            is_written = _versions(worker) != versions if checksum is None else flat.checksum() != checksum
+            tensors = [*flat.buffers, *algorithm.model.buffers()] if is_written else []
+            written = [tensor.clone() for tensor in tensors]
+            own_model.close()
+            for tensor, value in zip(tensors, written, strict=True):
+                tensor.copy_(value)
+        if is_written and checksum is not None and not worker.has_loaded_state:
+            warnings.warn(
+                "parameters were changed inside consensus(), so training goes on from them, as it would under DDP: "
+                "if they were meant only for an evaluation, restore them before the block ends",
+                stacklevel=1,
+            )
+
+
+def _make_replicas_equal(worker: Worker) -> None:
+    algorithm = worker.algorithm
+    flat, communicator = algorithm.parameters, algorithm.communicator
+    if worker.drift is not None and len(set(communicator.allgather(flat.checksum()))) > 1:
+        worker.drift.check_now()
+        payload = flat.new_payload()
+        flat.copy_to(payload)
+        flat.copy_from(communicator.average(payload, f"replicas.{algorithm.number}", out=payload))
+        worker.drift.check_now()
+
+
+def _enter_with_equal_buffers(worker: Worker, stack: ExitStack) -> None:
+    """The algorithm pools floating-point buffers. The others, and where we stand in for DDP all, are rank 0's."""
+    algorithm = worker.algorithm
+    saved = algorithm.model.state_dict().keys()
+    of_rank_0 = [
+        buffer
+        for name, buffer in algorithm.model.named_buffers()
+        if name in saved and (worker.early_average is not None or not buffer.is_floating_point())
+    ]
+    own = [buffer.clone() for buffer in of_rank_0]
+    stack.enter_context(algorithm.consensus_after_finish())
+    for buffer, value in zip(of_rank_0, own, strict=True):
+        buffer.data.copy_(value)
+    broadcast_tensors(algorithm.communicator, of_rank_0, "consensus.rank_0")
+
+
+def _versions(worker: Worker) -> int:
+    return sum(parameter._version for parameter in worker.parameters)

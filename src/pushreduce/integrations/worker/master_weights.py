@@ -1,0 +1,121 @@
+"""Optimizers that keep their own copy of the weights, such as float32 master weights of a bfloat16 model.
+
+Such an optimizer overwrites the parameters from its copy, which would undo all averaging. Copies that are found in its
+state are therefore moved by as much as the parameters have moved between two updates. If none is found, one update is
+tested: it must keep a small change made to a few parameters just before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import torch
+
+from pushreduce.communication.contract.errors import UsageError
+from pushreduce.integrations.worker.parameters import parameters_of
+
+_SEARCHED_UPDATES = 3
+_NEAR = 0.2
+"""A state is a copy of the weights if its relative distance from them is less than this."""
+_NUM_TESTED = 16
+
+
+class MasterWeights:
+    """Runs the updates of an optimizer that is not one of torch's own, none of which keeps such a copy."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self._optimizer = optimizer
+        self._keys: set[str] = set()
+        self._left: dict[torch.Tensor, torch.Tensor] = {}
+        """The parameters as the last update left them."""
+        self._num_updates = 0
+        self._last_change = 0.0
+
+    def update(self, step: Callable[[], object]) -> None:
+        """Calls `step`, which runs the optimizer.
+
+        Raises:
+            UsageError: the optimizer keeps a copy that is not in its state.
+        """
+        self._follow(masters_only=False)
+        self._num_updates += 1
+        if self._num_updates > _SEARCHED_UPDATES or self._keys:
+            step()
+        else:
+            self._examine(step)
+        with torch.no_grad():
+            for parameter in dict(self._copies()):
+                if parameter in self._left:
+                    self._left[parameter].copy_(parameter)
+                else:
+                    self._left[parameter] = parameter.detach().clone()
+
+    def before_saving(self) -> None:
+        """Makes master weights agree with the parameters that are saved beside them."""
+        self._follow(masters_only=True)
+
+    def after_loading(self) -> None:
+        """A loaded state belongs to the loaded parameters."""
+        self._left.clear()
+
+    @torch.no_grad()
+    def _follow(self, *, masters_only: bool) -> None:
+        copies = [(parameter, copy) for parameter, copy in self._copies() if parameter in self._left]
+        if masters_only and any(copy.dtype == parameter.dtype for parameter, copy in copies):
+            return  # schedule-free optimizers, for one, are saved with other weights in the model than they train
+        for parameter, copy in copies:
+            copy.add_((parameter.to(copy.dtype) - self._left[parameter].to(copy.dtype)).to(copy.device))
+        if masters_only:
+            for parameter, left in self._left.items():
+                left.copy_(parameter)
+
+    def _examine(self, step: Callable[[], object]) -> None:
+        """One of the first updates: looks for copies afterwards, and in the last one tests for hidden ones."""
+        trained = [
+            each for each in parameters_of(self._optimizer) if each.grad is not None and each.numel() > 0
+        ]
+        elements = [each.data[(0,) * each.dim()] for each in trained[:_NUM_TESTED]]
+        before = [float(each) for each in elements]
+        is_tested = self._num_updates == _SEARCHED_UPDATES
+        offsets = [(8 * self._last_change + abs(value) / 8 + 0.05) * is_tested for value in before]
+        for element, offset in zip(elements, offsets, strict=True):
+            element.add_(offset)
+        step()
+        changes = [float(each) - value for each, value in zip(elements, before, strict=True)]
+        self._last_change = max([self._last_change, *map(abs, changes)])
+        num_undone = 0
+        for element, change, offset in zip(elements, changes, offsets, strict=True):
+            if is_tested and abs(change) < offset / 2:
+                num_undone += 1
+            else:
+                element.sub_(offset)
+        self._keys = self._find_keys()
+        if not self._keys and 2 * num_undone > len(elements):
+            raise UsageError(
+                f"{type(self._optimizer).__name__} overwrites the parameters from its own copy of them, which undoes "
+                "all averaging: keep that copy in optimizer.state[parameter], or choose all-reduce SGD"
+            )
+
+    @torch.no_grad()
+    def _find_keys(self) -> set[str]:
+        distances: dict[str, float] = {}
+        sizes: dict[str, float] = {}
+        for parameter in parameters_of(self._optimizer):
+            for key, value in self._optimizer.state.get(parameter, {}).items():
+                if (
+                    isinstance(value, torch.Tensor)
+                    and value.is_floating_point()
+                    and value.shape == parameter.shape
+                ):
+                    weights = parameter.float()
+                    distances[key] = (
+                        distances.get(key, 0.0) + float(torch.dist(value.to(weights), weights)) ** 2
+                    )
+                    sizes[key] = sizes.get(key, 0.0) + float(weights.norm()) ** 2
+        return {key for key, distance in distances.items() if distance < _NEAR**2 * sizes[key]}
+
+    def _copies(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        for key in self._keys:
+            for parameter in parameters_of(self._optimizer):
+                if (copy := self._optimizer.state.get(parameter, {}).get(key)) is not None:
+                    yield parameter, copy

@@ -1,0 +1,49 @@
+"""Which parameters an optimizer trains, and which models and optimizers cannot be synchronised at all."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from pushreduce.communication.contract.errors import UsageError
+
+# By class name, so that none of these libraries has to be imported.
+_SHARDING = {
+    "FullyShardedDataParallel": "FSDP",
+    "FSDPModule": "FSDP",
+    "FlatParameter": "FSDP",
+    "DTensor": "DTensor",
+    "DeepSpeedEngine": "DeepSpeed",
+    "DeepSpeedZeroOptimizer": "DeepSpeed",
+    "DeepSpeedZeroOptimizer_Stage3": "DeepSpeed",
+    "DeepSpeedOptimizerWrapper": "DeepSpeed",
+    "ZeroRedundancyOptimizer": "ZeroRedundancyOptimizer",
+}
+
+
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
+    """The parameters of all groups, in order."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def refuse_sharded(model: nn.Module, *optimizers: torch.optim.Optimizer) -> None:
+    """Raises UsageError if the model or an optimizer is split over ranks."""
+    parameters = list(model.parameters())
+    kinds = dict.fromkeys(map(type, [*model.modules(), *parameters, *optimizers]))
+    found = [
+        _SHARDING[base.__name__] for kind in kinds for base in kind.__mro__ if base.__name__ in _SHARDING
+    ]
+    if any(hasattr(parameter, "ds_id") for parameter in parameters):  # ZeRO stage 3 marks plain parameters
+        found.append("DeepSpeed")
+    if found:
+        raise UsageError(
+            f"the model or its optimizer uses {found[0]}, but every rank must hold all parameters and their "
+            f"optimizer state: remove {found[0]}, and give DistributedOptimizer the plain model and optimizer"
+        )
+
+
+def layout_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[object]:
+    """What must be the same on all ranks for their tensors to match."""
+    tensors = [*model.parameters(), *model.buffers()]
+    groups = [len(group["params"]) for group in optimizer.param_groups]
+    return [[(tuple(each.shape), str(each.dtype), each.requires_grad) for each in tensors], groups]

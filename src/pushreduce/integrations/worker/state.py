@@ -1,0 +1,63 @@
+"""Saves and loads the algorithm's part of a `DistributedOptimizer`'s state dictionary."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pushreduce.communication.contract.errors import UsageError
+from pushreduce.integrations.worker.restart import LoadedState
+from pushreduce.integrations.worker.worker import Worker
+
+KEY = "pushreduce"
+"""The key of this part, beside torch's "state" and "param_groups"."""
+
+
+def save(worker: Worker, algorithm_name: str, *, with_own: bool) -> dict[str, Any]:
+    """The algorithm's part. Local.
+
+    Args:
+        with_own: include this rank's own state, if nothing is in flight.
+    """
+    algorithm = worker.algorithm
+    for each in worker.master_weights:
+        each.before_saving()
+    if worker.loaded is not None:
+        samples, own = worker.loaded
+    else:
+        samples = algorithm.progress.samples
+        own = algorithm.state_dict() if with_own and not algorithm.is_in_flight else None
+    return {
+        "algorithm": algorithm_name,
+        "samples": samples,
+        "own": own if with_own else None,
+        "rank": algorithm.communicator.rank,
+        "size": algorithm.communicator.size,
+    }
+
+
+def load(worker: Worker, algorithm_name: str, part: dict[str, Any] | None) -> None:
+    """Takes what `save` returned, or None for the state of a plain optimizer. It takes effect at the next step.
+
+    This is local, unless messages are in flight: then it drains them, so that they cannot change what is loaded.
+
+    Raises:
+        UsageError: it is a rank's own state under another algorithm.
+    """
+    part = part or {"samples": 0, "own": None}
+    algorithm, own = worker.algorithm, part["own"]
+    place = algorithm.communicator.rank, algorithm.communicator.size
+    if own is not None and part["algorithm"] != algorithm_name:
+        raise UsageError(
+            f"a rank's own state of {part['algorithm']} does not fit {algorithm_name}: load a state that was taken "
+            "inside consensus()"
+        )
+    # Before the first step, the own state holds only copies of initial weights, which the script may yet replace.
+    if part["samples"] == 0 or (part.get("rank", place[0]), part.get("size", place[1])) != place:
+        own = None
+    if algorithm.is_in_flight:
+        worker.loaded = LoadedState(algorithm.progress.samples)  # so that the drain keeps the present weights
+        worker.coordinator.meet("load_state_dict() during training", drains=[algorithm.number])
+    worker.loaded = LoadedState(part["samples"], own)
+    algorithm.progress.agreed_samples = part["samples"]
+    for each in worker.master_weights:
+        each.after_loading()

@@ -1,0 +1,279 @@
+"""One rank's algorithm, together with the checks that keep it and the user's script from overriding each other."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.contract import Algorithm
+from pushreduce.algorithms.early_average import EarlyAverage
+from pushreduce.communication.contract.agreement import build_on_all
+from pushreduce.communication.contract.errors import UsageError
+from pushreduce.integrations.collectives.coordinator import RESTART, Coordinator, apart_from_gradients
+from pushreduce.integrations.collectives.sync_batchnorm import synchronise_batchnorm
+from pushreduce.integrations.worker import ddp
+from pushreduce.integrations.worker.backward_hook import BackwardHook
+from pushreduce.integrations.worker.clipping import DeferredClipping
+from pushreduce.integrations.worker.combined_optimizer import parts_of
+from pushreduce.integrations.worker.drift import DriftCheck
+from pushreduce.integrations.worker.initial_state import broadcast_optimizer_state
+from pushreduce.integrations.worker.master_weights import MasterWeights
+from pushreduce.integrations.worker.parameters import parameters_of, refuse_sharded
+from pushreduce.integrations.worker.replaced_weights import ReplacedWeights
+from pushreduce.integrations.worker.restart import LoadedState, Report, restart
+
+
+class Worker:
+    """Builds an algorithm and runs its steps. The constructor is collective.
+
+    Args:
+        build: makes the algorithm that synchronises the given parameters.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        build: Callable[[list[nn.Parameter]], Algorithm],
+    ) -> None:
+        self.coordinator, self._model, self._optimizer, self._build = coordinator, model, optimizer, build
+        self.is_in_consensus = self.is_closed = False
+        self.loaded: LoadedState | None = None
+        self._written: list[torch.Tensor] | None = None
+        self._syncs_after_backward = True
+        self._has_stepped = False
+        self._start(self._claim_parameters())
+        algorithm = self.algorithm
+        broadcast_optimizer_state(algorithm.communicator, optimizer, always=algorithm.replicas_are_identical)
+        ddp.register(self, model)
+        if coordinator.communicator.size > 1:
+            has_layers = synchronise_batchnorm(model, coordinator, algorithm.parameters.device)
+            if has_layers and self.early_average is None:
+                warnings.warn(
+                    "SyncBatchNorm makes all ranks wait for each other twice per layer and step, which this "
+                    "algorithm is meant to avoid: plain BatchNorm or GroupNorm is faster",
+                    stacklevel=3,
+                )
+
+    @property
+    def parameters(self) -> list[nn.Parameter]:
+        """The parameters that the algorithm synchronises."""
+        return self.algorithm.parameters.parameters
+
+    @property
+    def has_loaded_state(self) -> bool:
+        return self.loaded is not None
+
+    def of_same_model(self) -> list[Worker]:
+        """This worker, and the others that were made for the same model."""
+        return [each for each in self._all() if each._model is self._model]
+
+    def _all(self) -> list[Worker]:
+        return [each for each in self.coordinator.members.values() if isinstance(each, Worker)]
+
+    # -- the start and the end -------------------------------------------------------------------------------------
+
+    def _claim_parameters(self) -> list[nn.Parameter]:
+        """The model's trainable parameters, less those that stay with earlier workers.
+
+        The first worker of a model takes all of them. A later one, with a second optimizer, takes its own from it.
+        """
+        own, of_others = set(parameters_of(self._optimizer)), set()
+        for other in self._all():
+            if not own.isdisjoint(other.parameters) and own.isdisjoint(parameters_of(other._optimizer)):
+                other._give_up(own)
+            if own.isdisjoint(other.parameters):
+                of_others.update(other.parameters)
+        return [each for each in self._model.parameters() if each.requires_grad and each not in of_others]
+
+    def _give_up(self, unwanted: set[nn.Parameter]) -> None:
+        self.finish()
+        kept, samples = (
+            [each for each in self.parameters if each not in unwanted],
+            self.algorithm.progress.samples,
+        )
+        self._stop()
+        self._start(kept)
+        self.algorithm.begin_at(samples)
+
+    def _start(self, parameters: list[nn.Parameter]) -> None:
+        communicator = self.coordinator.communicator
+        self.algorithm = algorithm = build_on_all(communicator, lambda: self._build(parameters))
+        self.coordinator.members[algorithm.number] = self
+        flat, is_alone = algorithm.parameters, communicator.size == 1
+        self.early_average = algorithm if isinstance(algorithm, EarlyAverage) else None
+        self._replaced = None if algorithm.replicas_are_identical else ReplacedWeights(flat)
+        self.drift: DriftCheck | None = None
+        self._clipping: DeferredClipping | None = None
+        self._hook: BackwardHook | None = None
+        self.master_weights: list[MasterWeights] = []
+        if algorithm.replicas_are_identical and not is_alone:
+            self.drift = DriftCheck(communicator, flat, f"drift.{algorithm.number}", algorithm.name_of)
+            if self.early_average is None:
+                self._clipping = DeferredClipping(algorithm)
+            elif communicator.can_wait_in_backward:
+                at_start = self.early_average.before_accumulating
+                self._hook = BackwardHook(flat.parameters, algorithm.number, at_start, self._after_backward)
+        if self.early_average is None and not is_alone:
+            self.master_weights = [
+                MasterWeights(each)
+                for each in parts_of(self._optimizer)
+                if not type(each).__module__.startswith("torch.optim.")
+            ]
+        algorithm.updating.step_optimizer = self._update
+
+    def _stop(self) -> None:
+        self.algorithm.close()
+        self.coordinator.members.pop(self.algorithm.number)
+        if self._hook is not None:
+            self._hook.remove()
+        if self._clipping is not None:
+            self._clipping.close()
+
+    def close(self) -> None:
+        """Collective and idempotent."""
+        if not self.is_closed:
+            with self.coordinator.lock:
+                self.coordinator.meet("close()")
+                self._stop()
+            ddp.unregister(self)
+            self.is_closed = True
+
+    def refuse_closed(self) -> None:
+        if self.is_closed:
+            raise RuntimeError("the optimizer has been closed: make another DistributedOptimizer")
+
+    # -- steps -----------------------------------------------------------------------------------------------------
+
+    def step(self, num_samples: int | None) -> None:
+        """A step of the algorithm; with None, one without a gradient."""
+        self.refuse_closed()
+        with self.coordinator.lock:
+            if not self._has_stepped:
+                self._check_first_step()
+            self._restart_if_needed()
+            if self._replaced is not None:
+                self._replaced.note_movement()
+            if self._clipping is not None:
+                self._clipping.before_step()
+            with self.coordinator.stepping(self.algorithm):
+                if num_samples is None:
+                    self.algorithm.leave_out()
+                else:
+                    self.algorithm.step(num_samples)
+            if self._replaced is not None:
+                self._replaced.note_movement()
+
+    def average_gradients(self) -> None:
+        """Averages the gradients now, if the algorithm can and has not done so yet."""
+        early = self.early_average
+        if early is not None and early.averages_early and not early.is_averaged and not self.is_in_consensus:
+            with self.coordinator.lock:
+                self._restart_if_needed()
+                with self.coordinator.stepping(self.algorithm), torch.no_grad():
+                    early.average_gradients()
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Inside it, `backward()` only adds to this rank's gradients."""
+        before, self._syncs_after_backward = self._syncs_after_backward, False
+        try:
+            yield
+        finally:
+            self._syncs_after_backward = before
+
+    def _after_backward(self) -> None:
+        if self._syncs_after_backward:
+            self.average_gradients()
+
+    def _update(self) -> None:
+        if self.drift is not None:
+            self.drift.before_update()
+        step: Callable[[], object] = self._optimizer.step
+        for each in self.master_weights:
+            step = partial(each.update, step)
+        step()
+
+    def refusing_own_steps(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        """A method of the wrapped optimizer, such as SAM's `second_step`, which may update without the algorithm."""
+        if not name.endswith(("first_step", "second_step")) or self._hook is not None:
+            return method
+        if self.coordinator.communicator.size == 1:
+            return method
+
+        def refuse(*_: Any, **__: Any) -> None:
+            raise UsageError(
+                f"{name}() would update this rank's weights without the algorithm: compute the gradients first and "
+                "call step(), or choose all-reduce SGD"
+            )
+
+        return refuse
+
+    def _check_first_step(self) -> None:
+        refuse_sharded(self._model)  # a trainer may have sharded it after the optimizer was made
+        self._has_stepped = True
+        covered = {each for worker in self._all() for each in parameters_of(worker._optimizer)}
+        uncovered = [each for each in self.parameters if each not in covered and each.grad is not None]
+        if uncovered:
+            warnings.warn(
+                f"{self.algorithm.name_of(uncovered[0])} requires a gradient but is in no wrapped optimizer "
+                f"({len(uncovered)} in all): pass every optimizer, as in DistributedOptimizer([muon, adamw], model), "
+                "or freeze what is not trained",
+                stacklevel=5,
+            )
+
+    # -- drains ----------------------------------------------------------------------------------------------------
+
+    def finish(self) -> None:
+        """Drains the algorithm. Collective."""
+        self.refuse_closed()
+        if self.is_in_consensus:
+            raise RuntimeError("the consensus model is in place of the worker's own: leave consensus() first")
+        self.coordinator.meet("finish()", drains=[self.algorithm.number])
+
+    def _must_restart(self) -> bool:
+        return self.loaded is not None or (self._replaced is not None and self._replaced.are_replaced())
+
+    def _restart_if_needed(self) -> None:
+        if not self.is_in_consensus and (self._must_restart() or self.coordinator.restart_is_requested()):
+            self.coordinator.meet(RESTART, drains=[self.algorithm.number])
+
+    @contextmanager
+    def draining(self) -> Iterator[None]:
+        """Keeps accumulated gradients, and weights that the script has loaded, from being changed by a drain."""
+        buffers = self.algorithm.parameters.buffers
+        self._written = [buffer.clone() for buffer in buffers] if self._must_restart() else None
+        gradients = [parameter.grad for parameter in self.parameters]
+        for parameter in self.parameters:
+            parameter.grad = None
+        yield
+        for parameter, gradient in zip(self.parameters, gradients, strict=True):
+            parameter.grad = gradient
+        for buffer, written in zip(buffers, self._written or [], strict=False):
+            buffer.copy_(written)
+
+    def report(self) -> Report | None:
+        written, self._written = self._written, None
+        if written is None:
+            return None
+        samples, own = self.loaded or (None, None)
+        return Report(self.algorithm.parameters.checksum(), samples, own is not None)
+
+    def after_drain(self, reports: Sequence[Report | None]) -> None:
+        loaded, self.loaded = self.loaded, None
+        with apart_from_gradients():
+            if self.drift is not None:
+                self.drift.settle()
+            if any(reports):
+                restart(self.algorithm, reports, loaded)
+                if self.drift is not None:
+                    self.drift.check_now()
+            if self._replaced is not None:
+                self._replaced.accept()
