@@ -327,9 +327,13 @@ class Algorithm(Assisting, ABC):
     def _begin_step(self) -> None:
         """Before anything has been told to others in a step, or changed."""
         self._refuse_unready()
-        self._trainable_set.check(self.parameters)
+        self.refuse_moved_parameters()
         self._company.begin_step(self)
         self._apply_deferred()
+
+    def refuse_moved_parameters(self) -> None:
+        """Raises ValueError if what the optimizer trains is no longer what is synchronised."""
+        self._trainable_set.check(self.parameters)
 
     def _refuse_unready(self) -> None:
         if self._in_consensus:

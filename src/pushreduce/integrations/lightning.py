@@ -1,22 +1,26 @@
 """Lightning: a strategy for a `Trainer` a rank, all of which train one model by `DistributedOptimizer`.
 
 Owns what Lightning asks a strategy: who this rank is, what to do together, and what is evaluated and saved, which is
-the consensus model. What a step does is the optimizer's, which the module makes in `configure_optimizers`. Lightning
-starts neither processes nor a process group.
+the consensus model. What a step does is the optimizer's. Lightning starts no processes, and libraries such as
+torchmetrics use the process group of `pushreduce.init()`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 from lightning.fabric.plugins import CheckpointIO, ClusterEnvironment
 from lightning.fabric.utilities.rank_zero import rank_zero_only
 from lightning.pytorch.accelerators import CUDAAccelerator
+from lightning.pytorch.callbacks import Callback
 from lightning.pytorch.strategies import ParallelStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import nn
 
+from pushreduce.communication.contract.errors import UsageError
 from pushreduce.integrations import process
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import Rendezvous
@@ -31,7 +35,7 @@ class _Ranks(ClusterEnvironment):
 
     @property
     def main_address(self) -> str:
-        raise NotImplementedError  # for process groups, of which there is none
+        raise NotImplementedError  # only for starting a process group
 
     @property
     def main_port(self) -> int:
@@ -60,8 +64,15 @@ class _Ranks(ClusterEnvironment):
         return process.rank()
 
 
+class _EndOfEpoch(Callback):
+    """Keeps a rank with fewer batches from going on to the next epoch, or ending, while others still train."""
+
+    def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        trainer.strategy.end_epoch()
+
+
 class PushReduceStrategy(ParallelStrategy):
-    """`Trainer(strategy=PushReduceStrategy(), devices=1)`, its module's optimizers `DistributedOptimizer`s.
+    """`Trainer(strategy=PushReduceStrategy(algorithm="lasgd"))`, in place of `strategy="ddp"`.
 
     Collective, as `pushreduce.init()`, which it calls. Each rank's loaders get its share of the data, as under DDP,
     unless `use_distributed_sampler=False`. Validation and checkpoints are of the consensus model, and so is what the
@@ -72,9 +83,14 @@ class PushReduceStrategy(ParallelStrategy):
     Args:
         worker: as for `pushreduce.init`.
         checkpoint_io: Lightning's.
+        arguments: of `DistributedOptimizer`, such as `algorithm` and its settings. The strategy wraps the module's
+            optimizers with them, unless the module returns `DistributedOptimizer`s itself.
     """
 
-    def __init__(self, *, worker: Any = "process", checkpoint_io: CheckpointIO | None = None) -> None:
+    def __init__(
+        self, *, worker: Any = "process", checkpoint_io: CheckpointIO | None = None, **arguments: Any
+    ) -> None:
+        self._worker, self._arguments = worker, arguments
         process.init(worker=worker)
         super().__init__(cluster_environment=_Ranks(), checkpoint_io=checkpoint_io)
         rank_zero_only.rank = process.rank()  # loggers ask there
@@ -101,26 +117,67 @@ class PushReduceStrategy(ParallelStrategy):
         self.model.to(self.root_device)
 
     def setup(self, trainer: Any) -> None:
-        super().setup(trainer)
         self._is_fitting = trainer.state.fn == TrainerFn.FITTING
+        if self._is_fitting and self._layer_sync is not None:  # sync_batchnorm=True
+            self.model = self._layer_sync.apply(self.model)
+        super().setup(trainer)
         if not self._is_fitting:  # those of an earlier fit are closed
             return
-        for optimizer in self.optimizers:
-            if not isinstance(optimizer, DistributedOptimizer):
-                raise ValueError(
-                    f"configure_optimizers returns {type(optimizer).__name__}: return "
-                    "pushreduce.DistributedOptimizer(optimizer, self, algorithm=...)"
-                )
+        self.optimizers = [self._wrap(optimizer) for optimizer in self.optimizers]
         self._rendezvous = Rendezvous(process.own_communicator(), self.optimizers)
+        self._let_lightning_unscale()
+        if not any(isinstance(callback, _EndOfEpoch) for callback in trainer.callbacks):
+            trainer.callbacks.insert(0, _EndOfEpoch())
+
+    def _wrap(self, optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
+        if isinstance(optimizer, DistributedOptimizer):
+            if self._arguments:
+                raise UsageError(
+                    "both PushReduceStrategy and configure_optimizers choose the algorithm: return the plain "
+                    "optimizer from configure_optimizers"
+                )
+            return optimizer
+        return DistributedOptimizer(optimizer, self.lightning_module, worker=self._worker, **self._arguments)
+
+    def _let_lightning_unscale(self) -> None:
+        """Lightning refuses to clip for an optimizer that `GradScaler` calls at an overflow, so only that is told."""
+        for optimizer in self.optimizers:
+            optimizer.trainer_unscales = True
+        scaler = getattr(self.precision_plugin, "scaler", None)
+        if scaler is None:
+            return
+
+        def step(optimizer: Any, *arguments: Any, **keywords: Any) -> Any:
+            optimizer.trainer_unscales = False
+            try:
+                return type(scaler).step(scaler, optimizer, *arguments, **keywords)
+            finally:
+                optimizer.trainer_unscales = True
+
+        scaler.step = step
+
+    @contextmanager
+    def block_backward_sync(self) -> Iterator[None]:
+        """Surrounds the backward passes that only accumulate gradients."""
+        with ExitStack() as stack:
+            for optimizer in self.optimizers:
+                stack.enter_context(optimizer.no_sync())
+            yield
 
     # -- together --------------------------------------------------------------------------------------------------
 
-    def _gather(self, purpose: str, value: Any = None) -> list[Any]:
+    def _gather(self, purpose: str, value: Any = None, *, needs_all: bool = True) -> list[Any]:
         """Every rank's value; this rank's alone where others have ended, and then training is to stop here, too."""
-        told = self._rendezvous.meet(purpose, value)
+        told = self._rendezvous.meet(purpose, value, needs_all=needs_all)
         if told is None:
             self.lightning_module.trainer.should_stop = True
         return [value] if told is None else told
+
+    def end_epoch(self) -> None:
+        """Waits for the ranks that have more batches."""
+        self._rendezvous.end_epoch()
+        if self._rendezvous.others_ended:
+            self.lightning_module.trainer.should_stop = True
 
     def barrier(self, name: str | None = None) -> None:
         self._gather(f"barrier {name}")
@@ -131,7 +188,7 @@ class PushReduceStrategy(ParallelStrategy):
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         own = torch.as_tensor(tensor, device=self.root_device)
-        told = torch.stack(self._gather("reduce", own.detach().cpu())).to(own.device)
+        told = torch.stack(self._gather("reduce", own.detach().cpu().clone(), needs_all=False)).to(own.device)
         match str(reduce_op).rsplit(".", 1)[-1].lower():
             case "sum":
                 return told.sum(0)
@@ -150,8 +207,10 @@ class PushReduceStrategy(ParallelStrategy):
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
         if sync_grads:
-            raise ValueError("PushReduceStrategy gathers no gradients: leave out sync_grads")
-        return torch.stack(self._gather("all_gather", tensor.detach().cpu())).to(tensor.device)
+            from torch.distributed.nn.functional import all_gather
+
+            return torch.stack(all_gather(tensor.contiguous()))
+        return torch.stack(self._gather("all_gather", tensor.detach().cpu().clone())).to(tensor.device)
 
     # -- the consensus model ---------------------------------------------------------------------------------------
 
@@ -197,6 +256,8 @@ class PushReduceStrategy(ParallelStrategy):
         if self._is_fitting and not self._has_failed:  # after a failure the others would not come
             for optimizer in self.optimizers:
                 optimizer.close()
+            if self._layer_sync is not None:
+                self.model = self._layer_sync.revert(self.model)
         self._is_fitting = False
         self._rendezvous = Rendezvous(process.own_communicator())  # nothing is under way any more
         super().teardown()

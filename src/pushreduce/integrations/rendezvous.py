@@ -19,6 +19,7 @@ from pushreduce.integrations.collectives.coordinator import apart_from_gradients
 from pushreduce.integrations.optimizer import DistributedOptimizer
 
 _END = "the end of training"
+_END_OF_EPOCH = "the end of an epoch"
 
 
 class Rendezvous:
@@ -35,27 +36,36 @@ class Rendezvous:
         self.others_ended = False
         """Another rank has come to its end, so this one is to stop training; until it does it meets nobody."""
 
-    def meet(self, purpose: str, value: Any = None) -> list[Any] | None:
+    def meet(self, purpose: str, value: Any = None, *, needs_all: bool = True) -> list[Any] | None:
         """Every rank's `value`, once all have come for the same; None: others have ended. Collective.
 
-        Values must be picklable.
+        Args:
+            value: anything that can be pickled.
+            needs_all: False leaves out the ranks that wait in `end_epoch`, and is not an error then.
 
         Raises:
             RuntimeError: on all ranks alike, which have come for different things and would wait for ever.
         """
         if self.others_ended:
             return None
-        told = coordinator_of(self.communicator).meet("a trainer's call", (purpose, value), detail=purpose)
-        purposes = [each for each, _ in told]
-        if len(set(purposes)) == 1:
-            return [each for _, each in told]
-        if _END in purposes:
-            self.others_ended = purpose != _END
-            return None
-        came = "; ".join(f"rank {rank}: {each}" for rank, each in enumerate(purposes))
-        raise CoordinationError(
-            f"the ranks' trainers have come to different points ({came}): give all the same intervals"
-        )
+        while True:
+            own = (purpose, needs_all, value)
+            told = coordinator_of(self.communicator).meet("a trainer's call", own, detail=purpose)
+            purposes = [each for each, _, _ in told]
+            if len(set(purposes)) == 1:
+                return [each for _, _, each in told]
+            if _END in purposes:
+                self.others_ended = purpose != _END
+                return None
+            active = [each for each in told if each[0] != _END_OF_EPOCH]
+            if {each[:2] for each in active} != {(active[0][0], False)}:
+                raise _different_points(purposes)
+            if purpose != _END_OF_EPOCH:
+                return [each for _, _, each in active]
+
+    def end_epoch(self) -> None:
+        """Waits until all ranks have used up their data, which may take them different numbers of steps."""
+        self.meet(_END_OF_EPOCH)
 
     def end(self) -> None:
         """Waits until all ranks are at their end, telling those that still train. Collective."""
@@ -93,3 +103,11 @@ class Rendezvous:
             for (name, tensor), value in zip(tensors, kept, strict=True):
                 tensor.copy_(value)
                 self.communicator.broadcast(tensor.data, f"kept.{name}")
+
+
+def _different_points(purposes: Sequence[str]) -> CoordinationError:
+    came = "; ".join(f"rank {purposes.index(each)}: {each}" for each in dict.fromkeys(purposes))
+    remedy = "give all the same intervals"
+    if _END_OF_EPOCH in purposes:
+        remedy = "give all ranks the same number of batches, or validate and save only at the end of an epoch"
+    return CoordinationError(f"the ranks' trainers have come to different points ({came}): {remedy}")

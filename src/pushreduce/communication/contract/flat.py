@@ -56,8 +56,36 @@ class FlatParameters:
         self.payload_dtype = torch.float64 if torch.float64 in dtypes else torch.float32
         self._buffers = [_alias([p for p in self.parameters if p.dtype == dtype]) for dtype in dtypes]
         self.num_elements = sum(buffer.numel() for buffer in self._buffers)
+        self._note_places()
+
+    def _note_places(self) -> None:
+        self._views = [p.data for p in self.parameters]
         self.addresses = [p.data_ptr() for p in self.parameters]
         """Where each parameter lies. One that lies elsewhere has left the buffers: someone replaced its `.data`."""
+
+    def reclaim(self) -> bool:
+        """Moves parameters whose `.data` was replaced back into the buffers, with their new values.
+
+        A parameter stays outside if its shape, type or device has changed, or if someone still holds its old memory,
+        which may be a backup.
+
+        Returns:
+            Whether any parameter was moved.
+        """
+        if list(map(torch.Tensor.data_ptr, self.parameters)) == self.addresses:
+            return False
+        has_moved = False
+        for parameter, view in zip(self.parameters, self._views, strict=True):
+            fits = (parameter.shape, parameter.dtype, parameter.device) == (
+                view.shape,
+                view.dtype,
+                view.device,
+            )
+            # The two users of the storage are the view and the Python object that is made to ask.
+            if fits and torch._C._storage_Use_Count(view.untyped_storage()._cdata) <= 2:
+                parameter.data = view.copy_(parameter.data)
+                has_moved = True
+        return has_moved
 
     @property
     def buffers(self) -> list[torch.Tensor]:
@@ -74,7 +102,7 @@ class FlatParameters:
                     parameter.data = _view(theirs, offset, parameter)
                     offset += parameter.numel()
         self._buffers = list(buffers)
-        self.addresses = [p.data_ptr() for p in self.parameters]
+        self._note_places()
 
     @contextmanager
     def redirected_to(self, payload: torch.Tensor) -> Iterator[None]:

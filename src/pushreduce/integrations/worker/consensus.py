@@ -43,6 +43,7 @@ def _visit(worker: Worker) -> Iterator[None]:
     finally:
         worker.is_in_consensus = False
         with apart_from_gradients():
+            flat.reclaim()
             # Identical replicas keep their parameters anyway, but a loaded model's buffers must stay, too.
             is_written = _versions(worker) != versions if checksum is None else flat.checksum() != checksum
             tensors = [*flat.buffers, *algorithm.model.buffers()] if is_written else []

@@ -119,8 +119,7 @@ class Worker:
             if self.early_average is None:
                 self._clipping = DeferredClipping(algorithm)
             elif communicator.can_wait_in_backward:
-                at_start = self.early_average.before_accumulating
-                self._hook = BackwardHook(flat.parameters, algorithm.number, at_start, self._after_backward)
+                self._watch_backward(self.early_average)
         if self.early_average is None and not is_alone:
             self.master_weights = [
                 MasterWeights(each)
@@ -128,6 +127,17 @@ class Worker:
                 if not type(each).__module__.startswith("torch.optim.")
             ]
         algorithm.updating.step_optimizer = self._update
+
+    def _watch_backward(self, early: EarlyAverage) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+        number = self.algorithm.number
+        self._hook = BackwardHook(self.parameters, number, early.before_accumulating, self._after_backward)
+
+    def _reclaim_parameters(self) -> None:
+        """Takes in writes of the form `parameter.data = ...`, which `model.to()` makes as well."""
+        if self.algorithm.parameters.reclaim() and self._hook is not None and self.early_average is not None:
+            self._watch_backward(self.early_average)  # a move between devices replaces autograd's nodes
 
     def _stop(self) -> None:
         self.algorithm.close()
@@ -239,6 +249,7 @@ class Worker:
         self.coordinator.meet("finish()", drains=[self.algorithm.number])
 
     def _must_restart(self) -> bool:
+        self._reclaim_parameters()
         return self.loaded is not None or (self._replaced is not None and self._replaced.are_replaced())
 
     def _restart_if_needed(self) -> None:

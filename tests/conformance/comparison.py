@@ -1,0 +1,81 @@
+"""Launches a program of `programs/` once per number of ranks, and compares what its scenarios returned."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+import pytest
+import torch
+from launch import ROOT, launched, python, run_command
+
+PROGRAMS = Path(__file__).parent / "programs"
+TIMEOUT_SECONDS = 900.0
+
+
+def scenarios(program: str, decorator: str) -> list[str]:
+    """The names of the program's functions with that decorator. The program is not imported."""
+    tree = ast.parse((PROGRAMS / program).read_text())
+    return [
+        node.name
+        for node in tree.body
+        if isinstance(node, ast.FunctionDef) and decorator in map(ast.unparse, node.decorator_list)
+    ]
+
+
+def run(program: str, num_ranks: int, folder: Path, chosen: list[str]) -> list[dict]:
+    """What each rank saved."""
+    finished = run_command(
+        launched(num_ranks, python(str(PROGRAMS / program), *chosen)),
+        cwd=folder,
+        timeout_seconds=TIMEOUT_SECONDS,
+        env={"PYTHONPATH": str(ROOT / "src"), "HF_HUB_OFFLINE": "1"},
+    )
+    assert finished.exit_code == 0, finished.output
+    return [torch.load(folder / f"rank{rank}.pt", weights_only=False) for rank in range(num_ranks)]
+
+
+def assert_equal_up_to_rounding(ours, theirs, where: str, tolerance: float = 2e-5) -> None:
+    """Compares nested results. A dictionary may set a wider tolerance for itself under the key "tolerance"."""
+    if isinstance(theirs, dict):
+        assert ours.keys() == theirs.keys(), where
+        for key in theirs:
+            assert_equal_up_to_rounding(
+                ours[key], theirs[key], f"{where}[{key!r}]", theirs.get("tolerance", tolerance)
+            )
+    elif isinstance(theirs, list | tuple):
+        assert len(ours) == len(theirs), where
+        for index, pair in enumerate(zip(ours, theirs, strict=True)):
+            assert_equal_up_to_rounding(*pair, f"{where}[{index}]", tolerance)
+    elif isinstance(theirs, torch.Tensor | float):
+        torch.testing.assert_close(
+            ours, theirs, rtol=tolerance, atol=tolerance, equal_nan=True, msg=lambda text: f"{where}: {text}"
+        )
+    else:
+        assert ours == theirs, where
+
+
+def tests_of(program: str):
+    """A fixture and two tests, for a test module to bind. Scenarios without DDP run on 2 ranks only."""
+    compared, only_ours = scenarios(program, "compared"), scenarios(program, "only_pushreduce")
+
+    @pytest.fixture(scope="module")
+    def results(request, tmp_path_factory):
+        chosen = compared + only_ours * (request.param == 2)
+        return run(program, request.param, tmp_path_factory.mktemp("conformance"), chosen)
+
+    @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
+    @pytest.mark.parametrize("scenario", compared)
+    @pytest.mark.parametrize("results", [2, 3], indirect=True, scope="module")
+    def test_equals_ddp(results, scenario):
+        assert results[0]["ddp"][scenario], "the scenario returns nothing to compare"
+        for rank, sides in enumerate(results):
+            assert_equal_up_to_rounding(sides["pushreduce"][scenario], sides["ddp"][scenario], f"rank {rank}")
+
+    @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
+    @pytest.mark.parametrize("scenario", only_ours)
+    @pytest.mark.parametrize("results", [2], indirect=True, scope="module")
+    def test_passes_its_own_checks(results, scenario):
+        assert all(scenario in sides["pushreduce"] for sides in results)
+
+    return results, test_equals_ddp, test_passes_its_own_checks

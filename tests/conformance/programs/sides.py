@@ -1,0 +1,84 @@
+"""Runs a program's scenarios on every rank, first under DDP with gloo and then under pushreduce, and saves the results.
+
+Both sides run in the same processes, because importing a trainer takes longer than all scenarios together.
+
+    @compared           gets a `Side`, and returns results that must be equal on both sides up to rounding
+    @only_pushreduce    gets the pushreduce side, and asserts by itself
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+import pushreduce
+
+RANK = int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"])
+SIZE = int(os.environ.get("OMPI_COMM_WORLD_SIZE") or os.environ["PMI_SIZE"])
+_compared, _only_pushreduce = [], []
+
+
+@dataclass(frozen=True)
+class Side:
+    is_ddp: bool
+    folder: Path
+    """An empty folder for this scenario and side, the same on all ranks."""
+
+
+def compared(scenario):
+    _compared.append(scenario)
+    return scenario
+
+
+def only_pushreduce(scenario):
+    _only_pushreduce.append(scenario)
+    return scenario
+
+
+def gather(value):
+    values = [None] * SIZE
+    dist.all_gather_object(values, value)
+    return values
+
+
+def weights(model):
+    return {name: tensor.detach().clone() for name, tensor in model.state_dict().items()}
+
+
+def assert_same_on_all_ranks(model):
+    first, *others = gather(weights(model))
+    for other in others:
+        torch.testing.assert_close(other, first, rtol=0, atol=0)
+
+
+def _run(scenarios, *, is_ddp, between):
+    results, chosen = {}, sys.argv[1:]
+    for scenario in scenarios:
+        if not chosen or scenario.__name__ in chosen:
+            folder = Path("ddp" if is_ddp else "pushreduce", scenario.__name__).resolve()
+            folder.mkdir(parents=True, exist_ok=True)
+            torch.manual_seed(0)
+            results[scenario.__name__] = scenario(Side(is_ddp, folder))
+            dist.barrier()
+            between()
+    return results
+
+
+def main(between=lambda: None):
+    """Runs the scenarios that the command line names, or all. `between` resets a trainer's global state."""
+    before = dict(os.environ)
+    place = {"RANK": RANK, "LOCAL_RANK": RANK, "WORLD_SIZE": SIZE, "LOCAL_WORLD_SIZE": SIZE}
+    os.environ.update({name: str(value) for name, value in place.items()}, GLOO_SOCKET_IFNAME="lo")
+    dist.init_process_group("gloo", init_method=Path("store").resolve().as_uri(), rank=RANK, world_size=SIZE)
+    under_ddp = _run(_compared, is_ddp=True, between=between)
+    dist.destroy_process_group()
+    for name in os.environ.keys() - before.keys():
+        del os.environ[name]
+    pushreduce.init()
+    ours = _run([*_compared, *_only_pushreduce], is_ddp=False, between=between)
+    torch.save({"ddp": under_ddp, "pushreduce": ours}, f"rank{RANK}.pt")
