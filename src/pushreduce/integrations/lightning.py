@@ -137,7 +137,9 @@ class PushReduceStrategy(ParallelStrategy):
                     "optimizer from configure_optimizers"
                 )
             return optimizer
-        return DistributedOptimizer(optimizer, self.lightning_module, worker=self._worker, **self._arguments)
+        wrapper = DistributedOptimizer(optimizer, self.lightning_module, worker=self._worker, **self._arguments)
+        vars(wrapper)["optimizer"] = optimizer  # LearningRateMonitor names its metrics after this one's class
+        return wrapper
 
     def _let_lightning_unscale(self) -> None:
         """Lightning refuses to clip for an optimizer that `GradScaler` calls at an overflow, so only that is told."""

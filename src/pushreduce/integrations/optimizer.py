@@ -219,6 +219,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
+        for each in parts_of(self.wrapped):  # else its scheduler warns when an update comes a step later
+            each._opt_called = True  # type: ignore[attr-defined]
         if self._overflows():
             for parameter in parameters_of(self):
                 parameter.grad = None
