@@ -48,7 +48,7 @@ def test_faults_are_named_and_a_sound_cluster_is_measured(own, tmp_path):
     for line, fault in zip(
         lines,
         (
-            "host node9 (line 4): ssh does not let in",
+            "host node9 (line 4): the name node9 does not resolve",
             "numpy is 1.0.0 on node1, but",
             "pushreduce/algorithms/lasgd/page.py is another file on node1",
             "node2 has 0.0 GB left in /dev/shm",

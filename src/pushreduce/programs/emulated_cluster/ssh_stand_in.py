@@ -70,13 +70,16 @@ def main() -> None:
 
     try:
         request = parse(sys.argv[2:])
-        if request.describes:
-            # With a proxy named, nobody looks for an open port.
-            print(f"hostname {request.host}\nport 22\nproxycommand nsenter")
-            return
         cluster = Cluster.from_json((plan.ROOT_DIRECTORY / sys.argv[1] / "cluster.json").read_text())
         by_address = {cluster.address(host): host for host in cluster.hosts}
         host = by_address.get(request.host, request.host)
+        if request.describes:
+            print(f"hostname {request.host}\nport 22")
+            # Naming a proxy keeps callers from probing port 22, on which nothing listens here. A name outside the
+            # cluster gets no proxy, so that callers look it up and find the same fault as they do with real ssh.
+            if host in cluster.hosts:
+                print("proxycommand nsenter")
+            return
         if host not in cluster.hosts:
             raise ValueError(f"{host} is no host of cluster {cluster.name}")
         pid = namespaces.holder_pid(cluster, host)
