@@ -99,7 +99,11 @@ def _write_configuration(cluster: Cluster) -> Path:
 
 
 def server_settings(directory: Path) -> str:
-    """sshd_config: root comes in with the cluster's key only, and brings the whole environment along."""
+    """sshd_config: root comes in with the cluster's key only, and brings the whole environment along.
+
+    SHLVL is set because bash reads ~/.bashrc when sshd starts it as the outermost shell, and that file may put another
+    Python first on PATH. The key exchange is one that takes little processor time, since the hosts share the processors.
+    """
     return f"""Port 22
 HostKey {directory}/host_key
 AuthorizedKeysFile {directory}/authorized_keys
@@ -110,6 +114,8 @@ UsePAM no
 StrictModes no
 PidFile none
 AcceptEnv *
+SetEnv SHLVL=1
+KexAlgorithms curve25519-sha256
 ForceCommand /bin/sh {directory}/forced_command
 MaxStartups 1000
 MaxSessions 1000
