@@ -8,6 +8,8 @@ for what Python and libraries read when they start: all forks hash strings alike
     python warm_start.py serve SOCKET                    until its standard input ends
     python -I -S warm_start.py run SOCKET PROGRAM ...    the client
 
+A client may run in a host of an emulated cluster; its fork then joins the namespaces of that host.
+
 Owns the processes that it forks: one whose client is gone is killed.
 """
 
@@ -19,6 +21,7 @@ import gc
 import importlib
 import json
 import os
+import platform
 import selectors
 import shlex
 import signal
@@ -73,6 +76,8 @@ def _server() -> str:
     folder = tempfile.mkdtemp(prefix="warm-")
     address = os.path.join(folder, "socket")
     variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    # scikit-learn imports pyarrow where that is installed, and the allocator of pyarrow would start a thread.
+    variables["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
     server = subprocess.Popen(
         [sys.executable, __file__, "serve", address],
         cwd=folder,
@@ -202,6 +207,20 @@ def _parent(pid: int) -> int:
         return 1
 
 
+def _join_namespaces(pid: int) -> None:
+    """Moves this process into the emulated host in which process `pid` runs, if it runs in one."""
+    import ctypes
+
+    for kind in ("net", "uts", "ipc", "mnt"):
+        theirs = f"/proc/{pid}/ns/{kind}"
+        if os.path.exists(theirs) and not os.path.samefile(theirs, f"/proc/self/ns/{kind}"):
+            with open(theirs, "rb") as namespace:
+                # Python has os.setns only from version 3.12 on.
+                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
+                    raise OSError(ctypes.get_errno(), "Cannot join the namespace", theirs)
+            platform._uname_cache = None  # type: ignore[attr-defined]  # It holds the server's host name.
+
+
 def become(request: dict[str, Any], files: Sequence[int]) -> None:
     """Takes over what the client had, in a fork."""
     import multiprocessing.process
@@ -212,6 +231,7 @@ def become(request: dict[str, Any], files: Sequence[int]) -> None:
     for number, file in enumerate(files[:3]):
         os.dup2(file, number)
         os.close(file)
+    _join_namespaces(request["client"])
     environment = request["environment"]
     if files[3:]:
         environment["PMI_FD"] = str(files[3])
