@@ -1,6 +1,6 @@
 """Calls scripts/emulated_cluster as a user does, and looks at the system from outside it.
 
-Owns names that no other run of the tests has, time limits, and the end of every process started here. Judges nothing.
+Owns names that no other run of the tests has, time limits, and the end of every process started here.
 """
 
 from __future__ import annotations
@@ -20,11 +20,26 @@ TIMEOUT_SECONDS = 120.0
 STATE = Path("/run/pushreduce-cluster")
 NETWORK_NAMESPACES = Path("/run/netns")
 
+sys.path.append(str(ROOT / "tests" / "end_to_end"))
+from launch import python  # noqa: E402
+
 
 def environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
     """That of an activated environment, with one thread a rank."""
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
     return {**os.environ, "PATH": path, "OMP_NUM_THREADS": "1", **(extra or {})}
+
+
+def warm_training(*options: str) -> list[str]:
+    """The command for a rank of src/train.py that starts warm, which saves it the seconds of importing torch."""
+    return python(str(TRAIN), *options)
+
+
+def assert_oracle_agrees(run_dir: Path) -> None:
+    """Replays a traced run with scripts/replay, which must reach the same parameters."""
+    command = python(str(ROOT / "scripts" / "replay"), str(run_dir))
+    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def wait_until(condition: Callable[[], bool], timeout_seconds: float = TIMEOUT_SECONDS) -> None:

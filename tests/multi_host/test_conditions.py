@@ -9,11 +9,10 @@ import json
 import math
 import signal
 import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 
-from emulated import ROOT, TRAIN, wait_until
+from emulated import ROOT, assert_oracle_agrees, wait_until, warm_training
 from test_launchers import mpirun_hosts
 
 from pushreduce.programs.emulated_cluster import plan
@@ -72,7 +71,7 @@ def test_training_survives_a_slower_network_and_an_outage(own, tmp_path):
     training = f"--epochs 1 --trace --dtype float64 --run-dir run --emulated-step-seconds {STEP_SECONDS}"
     launch = ["horovodrun", "-np", "4", "--hostfile", f"{own.directory}/hostfile"]
     run, log = tmp_path / "run", tmp_path / "run" / "log.txt"
-    process = own.start("run", "--", *launch, "python", str(TRAIN), *training.split(), cwd=tmp_path)
+    process = own.start("run", "--", *launch, *warm_training(*training.split()), cwd=tmp_path)
     wait_until(lambda: process.poll() is not None or (log.exists() and "watch it" in log.read_text()))
     cut = own.call("change", "--outage-seconds", f"{OUTAGE_SECONDS / STRETCH:g}", "--host", "0")
     assert cut.returncode == 0, cut.stderr
@@ -101,9 +100,7 @@ def test_training_survives_a_slower_network_and_an_outage(own, tmp_path):
     longest = max(record["blocked_seconds"] for rank in range(4) for record in steps(run, rank))
     assert longest > OUTAGE_SECONDS / 2, "the outage was felt"
 
-    replay = [sys.executable, str(ROOT / "scripts" / "replay"), str(run)]
-    replayed = subprocess.run(replay, capture_output=True, text=True)
-    assert replayed.returncode == 0, replayed.stdout + replayed.stderr
+    assert_oracle_agrees(run)
 
 
 def test_mpirun_fills_the_slots_of_every_host(own):

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from conftest import NUM_HOSTS
-from emulated import ROOT, TRAIN, environment
+from emulated import TRAIN, assert_oracle_agrees, environment, python, warm_training
 
 from pushreduce.communication.real.mpi_settings import launcher_is_open_mpi
 
@@ -45,7 +45,7 @@ def mpirun_hosts(directory: str) -> list[str]:
     ],
 )
 def test_training_over_all_hosts_is_what_the_oracle_says(cluster, tmp_path, launcher, options):
-    command = [*on_all_hosts(cluster, launcher), str(TRAIN), *TRAINING, *options.split()]
+    command = [*on_all_hosts(cluster, launcher), *warm_training(*TRAINING, *options.split())]
     machines = train_and_replay(cluster, command, tmp_path)
     assert [machine["name"] for machine in machines] == HOSTS
     assert [machine["ranks"] for machine in machines] == [[rank] for rank in range(NUM_HOSTS)]
@@ -64,7 +64,7 @@ LAUNCHERS = {"mpirun", "mpiexec.hydra", "hydra_pmi_proxy", "prterun", "prted", "
 
 def test_nothing_listens_but_mpi_and_its_launcher_nor_is_a_host_named_in_results(cluster, tmp_path):
     """While SGP, which uses all of MPI, trains over all hosts as the oracle says."""
-    bare = cluster.output(*on_all_hosts(cluster, "mpirun"), "-c", COUNT_OWN_LISTENERS)
+    bare = cluster.output(*on_all_hosts(cluster, "mpirun"), "python", "-c", COUNT_OWN_LISTENERS)
     (num_of_mpi,) = set(map(int, re.findall(r"listens to (\d+)", bare)))
     of_rank = defaultdict(set)
 
@@ -78,7 +78,8 @@ def test_nothing_listens_but_mpi_and_its_launcher_nor_is_a_host_named_in_results
                     of_rank[min(int(pid) for _, pid in holders)].add(line.split()[4])
 
     options = "--algorithm sgp --tau 1 --slot-patience-seconds 0".split()
-    command = [*on_all_hosts(cluster, "mpirun"), str(TRAIN), *TRAINING, *options]
+    # The ranks start cold, because a library could open a port while it is being imported.
+    command = [*on_all_hosts(cluster, "mpirun"), "python", str(TRAIN), *TRAINING, *options]
     train_and_replay(cluster, command, tmp_path, meanwhile=look)
     assert [len(addresses) for addresses in of_rank.values()] == [num_of_mpi] * NUM_WATCHED_HOSTS, of_rank
     naming = [
@@ -90,16 +91,16 @@ def test_nothing_listens_but_mpi_and_its_launcher_nor_is_a_host_named_in_results
 
 
 def on_all_hosts(cluster, launcher: str) -> list[str]:
-    """The command up to Python's arguments, for a rank on each host."""
+    """The launcher and its options, for a rank on each host."""
     hosts = ["--hostfile", f"{cluster.directory}/hostfile"]
     if launcher == "mpirun":
         hosts = mpirun_hosts(str(cluster.directory))
-    return [launcher, "-np", str(NUM_HOSTS), *hosts, "python"]
+    return [launcher, "-np", str(NUM_HOSTS), *hosts]
 
 
 def test_two_hosts_as_workers_are_what_the_oracle_says(cluster, tmp_path):
     """With gradients averaged over the leaders by Horovod first, then messages through the leaders' windows."""
-    command = ["horovodrun", "-np", "4", "-H", "node0:2,node1:2", "python", str(TRAIN), *TRAINING]
+    command = ["horovodrun", "-np", "4", "-H", "node0:2,node1:2", *warm_training(*TRAINING)]
     options = "--worker host --algorithm sgp --tau 1 --average-rounds 2"
     machines = train_and_replay(cluster, [*command, *options.split()], tmp_path)
     assert [machine["ranks"] for machine in machines] == [[0, 1], [2, 3]]
@@ -122,12 +123,7 @@ def train_and_replay(
             process.wait(SECONDS_BETWEEN_LOOKS)
     out, err = process.communicate(timeout=120)
     assert process.returncode == 0, out + err
-    replay = subprocess.run(
-        [sys.executable, str(ROOT / "scripts" / "replay"), str(cwd / "run")],
-        capture_output=True,
-        text=True,
-    )
-    assert replay.returncode == 0, replay.stdout + replay.stderr
+    assert_oracle_agrees(cwd / "run")
     return json.loads((cwd / "run" / "environment.json").read_text())["hosts"]
 
 
@@ -142,6 +138,21 @@ def test_every_host_has_its_own_name_shared_memory_and_interface(cluster):
         assert said.split() == [host, *shared_memory, "eth0", "lo", f"10.78.{address}.2", "node1"]
 
 
+LOOK_AT_HOST = """
+import os, platform, socket
+print(socket.gethostname(), platform.node(), socket.gethostbyname("node1"), os.getcwd())
+print([os.readlink(f"/proc/self/ns/{kind}") for kind in sorted(os.listdir("/proc/self/ns"))])
+"""
+
+
+def test_a_warm_start_is_in_the_same_host_as_a_cold_one(cluster, tmp_path):
+    program = tmp_path / "look.py"
+    program.write_text(LOOK_AT_HOST)
+    cold = cluster.output("python", str(program), host=2)
+    assert cold.startswith("node2 node2 ")
+    assert cluster.output(*python(str(program)), host=2) == cold
+
+
 def test_ssh_reaches_every_host_with_the_environment(cluster):
     for host in HOSTS:
         command = "hostname; command -v python; echo $OMP_NUM_THREADS $0; cat; exit 7"
@@ -149,6 +160,12 @@ def test_ssh_reaches_every_host_with_the_environment(cluster):
         said = cluster.output("sh", "-c", script, host=NUM_HOSTS - 1).split()
         assert said[:3] == [host, f"{sys.prefix}/bin/python", "1"]
         assert said[-2:] == ["input", "7"]
+
+
+def test_ssh_keeps_the_path_when_no_shell_has_called_it(cluster):
+    """Without SHLVL, a bash that sshd starts would read ~/.bashrc, which may change PATH."""
+    found = cluster.output("env", "-u", "SHLVL", "ssh", "node1", "command -v python")
+    assert found == f"{sys.prefix}/bin/python"
 
 
 def test_run_hands_on_the_working_directory_and_the_exit_code(cluster, tmp_path):
