@@ -9,6 +9,8 @@ comes back as a list in rank order, on every rank.
 What holds of every algorithm runs with its default settings everywhere. With further ones (`catalogue.MORE`) it runs
 on simulated clusters of 1 and 3 ranks, and on the launcher's unless `--default-settings` is given; equality with the
 oracle runs with all settings everywhere.
+
+A test that neither asks for `ranks` nor is marked `real` does not depend on the launcher, and runs under plain pytest only.
 """
 
 from __future__ import annotations
@@ -61,7 +63,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _is_for_elsewhere(config: pytest.Config, item: pytest.Item) -> bool:
-    """Whether a test with further settings of an algorithm runs on other clusters than these."""
+    """Whether a test runs on other clusters than these."""
+    needs_cluster = "ranks" in item.fixturenames or item.get_closest_marker("real")  # type: ignore[attr-defined]
+    if not needs_cluster and config.getoption("--cluster") == "real":
+        return True  # Every rank would only repeat what plain pytest has checked.
     if not item.get_closest_marker("further_settings") or "equals" in item.name:
         return False
     if config.getoption("--cluster") == "real":
