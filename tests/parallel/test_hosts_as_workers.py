@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tempfile
 from pathlib import Path
 
 import least_squares
@@ -17,6 +18,7 @@ from pushreduce.algorithms.contract import Algorithm
 from pushreduce.algorithms.parts import host_worker
 from pushreduce.algorithms.parts.host_exchange import DeviceExchange
 from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.real import host_memory
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 
@@ -215,16 +217,17 @@ def test_devices_between_which_nothing_averages_are_refused_on_all_ranks(ranks):
 
 
 @pytest.mark.real
-def test_too_little_shared_memory_is_said_on_all_ranks_and_leaves_nothing(ranks):
+def test_too_little_shared_memory_is_said_on_all_ranks_and_leaves_nothing(ranks, monkeypatch):
     def body(communicator):
         host = communicator.split_by_host().host
-        before = sorted(Path("/dev/shm").glob("pushreduce-*"))
-        with pytest.raises(ValueError, match="no room for another"):
-            host.shared(1 << 50, torch.float32)
-        communicator.barrier()
-        return before, sorted(Path("/dev/shm").glob("pushreduce-*"))
+        # A directory of its own keeps the files of other jobs on this machine out of the result.
+        with tempfile.TemporaryDirectory(dir=host_memory._DIRECTORY) as directory:
+            monkeypatch.setattr(host_memory, "_DIRECTORY", directory)
+            with pytest.raises(ValueError, match="no room for another"):
+                host.shared(1 << 50, torch.float32)
+            communicator.barrier()
+            return list(Path(directory).iterdir())
 
     if ranks.size == 1:
         pytest.skip("of several ranks: one alone shares no memory")
-    for before, after in ranks.run(body):
-        assert set(after) <= set(before)
+    assert ranks.run(body) == [[]] * ranks.size
