@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from launch import launched, run_command
+from launch import launched, python, run_command
 
 pytest.importorskip("horovod.torch")
 
@@ -21,15 +21,16 @@ last = communicator.rank == communicator.size - 1
 """
 
 
-def run(tmp_path, ending):
+def run(tmp_path, ending, *, is_cold):
     program = tmp_path / "program.py"
     program.write_text(PROGRAM + ending)
-    return run_command(launched(3, ["python", str(program)]), cwd=tmp_path, timeout_seconds=60)
+    command = ["python", str(program)] if is_cold else python(str(program))
+    return run_command(launched(3, command), cwd=tmp_path, timeout_seconds=60)
 
 
 @pytest.mark.parametrize("ending", ["", "ending.shut_down()", "mailbox.free()", "sys.exit(0)"])
 def test_an_orderly_end(tmp_path, ending):
-    finished = run(tmp_path, ending)
+    finished = run(tmp_path, ending, is_cold=False)
     assert finished.exit_code == 0, finished.output
 
 
@@ -48,6 +49,7 @@ def test_an_orderly_end(tmp_path, ending):
 )
 def test_the_end_of_one_rank_is_the_end_of_all(tmp_path, ending, said):
     waiting = "mailbox.wait(lambda: False, -1, print)"
-    finished = run(tmp_path, f"{ending}\n{waiting}\n")
+    # The ranks start cold, because it may be the launcher that has to end them.
+    finished = run(tmp_path, f"{ending}\n{waiting}\n", is_cold=True)
     assert finished.exit_code != 0
     assert said in finished.output
