@@ -10,7 +10,7 @@ What holds of every algorithm runs with its default settings everywhere. With fu
 on simulated clusters of 1 and 3 ranks, and on the launcher's unless `--default-settings` is given; equality with the
 oracle runs with all settings everywhere.
 
-A test that neither asks for `ranks` nor is marked `real` does not depend on the launcher, and runs under plain pytest only.
+A test that neither asks for `ranks` nor is marked `real` does not need a launcher, and runs under plain pytest only.
 """
 
 from __future__ import annotations

@@ -102,7 +102,7 @@ def server_settings(directory: Path) -> str:
     """sshd_config: root comes in with the cluster's key only, and brings the whole environment along.
 
     SHLVL is set because bash reads ~/.bashrc when sshd starts it as the outermost shell, and that file may put another
-    Python first on PATH. The key exchange is one that takes little processor time, since the hosts share the processors.
+    Python first on PATH. The key exchange is a cheap one, because all hosts share this machine's processors.
     """
     return f"""Port 22
 HostKey {directory}/host_key
