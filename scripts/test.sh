@@ -45,8 +45,19 @@ venv=${PUSHREDUCE_TEST_ENVIRONMENT:-.venv}
 [ -n "${PUSHREDUCE_TEST_ENVIRONMENT-}" ] || scripts/setup.sh
 enter_environment "$root/$venv"
 logs=$(mktemp -d)
-trap 'rm -rf "$logs"' EXIT
-summary=() failed=0
+background=
+# shellcheck disable=SC2317
+clean_up() {
+  if [ -n "$background" ]; then
+    # SIGINT lets pytest end the processes that its tests have started.
+    kill -INT -- "-$background" 2>/dev/null || true
+    wait "$background" || true
+  fi
+  rm -rf "$logs"
+}
+trap clean_up EXIT
+# The results are collected in a file, because some parts run in a background shell.
+summary=$logs/summary
 
 # part NAME COMMAND...: runs it, says how it went, goes on.
 part() {
@@ -55,23 +66,48 @@ part() {
   echo
   echo "--- $name"
   if "$@"; then
-    summary+=("passed   $name ($((SECONDS - started)) s)")
+    echo "passed   $name ($((SECONDS - started)) s)" >>"$summary"
   else
-    summary+=("FAILED   $name (exit code $?, $((SECONDS - started)) s)")
-    failed=1
+    echo "FAILED   $name (exit code $?, $((SECONDS - started)) s)" >>"$summary"
   fi
 }
-skip() { summary+=("skipped  $1: $2"); }
+skip() { echo "skipped  $1: $2" >>"$summary"; }
+
+# start_in_background COMMAND...: starts the command and holds back its output until wait_for_background is called.
+start_in_background() {
+  : >"$logs/background"
+  # Job control gives the command its own process group. Without it, the command and all its children would ignore SIGINT,
+  # which some tests send.
+  set -m
+  "$@" </dev/null >>"$logs/background" 2>&1 &
+  background=$!
+  set +m
+}
+
+# Shows the output of the background command from its beginning, until the command ends.
+wait_for_background() {
+  tail -n +1 -f --pid "$background" "$logs/background" &
+  wait "$background" || echo "FAILED   the parts in the background ended early (exit code $?)" >>"$summary"
+  background=
+  wait
+}
+
+# yielding COMMAND...: runs the command with ranks of MPICH that sleep briefly while they wait. By default they spin, and
+# take the cores from the ranks that they are waiting for. For Open MPI, the program makes a similar setting itself.
+# shellcheck disable=SC2317
+yielding() {
+  MPIR_CVAR_CH4_PROGRESS_THROTTLE=1 MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT=100 MPIR_CVAR_ENABLE_HEAVY_YIELD=1 "$@"
+}
 
 # on_ranks NUM_RANKS PYTEST_ARGUMENTS...: each rank's output in a file of its own; rank 0's is shown, another's where the
-# part fails.
+# part fails. The time limit only ends a job that hangs inside MPI, where the time limit of a single test cannot interrupt it.
 # shellcheck disable=SC2317
 on_ranks() {
   local ranks=$1 code=0
   shift
   rm -f "$logs"/rank*
   # shellcheck disable=SC2016
-  timeout --kill-after=10 600 mpirun -np "$ranks" bash -c '
+  timeout --kill-after=10 1800 mpirun -np "$ranks" bash -c '
     rank=${OMPI_COMM_WORLD_RANK:-${PMI_RANK:-0}}
     if [ "$rank" = 0 ]; then exec python -m pytest "$@"; fi
     exec python -m pytest "$@" -p no:cacheprovider >"$0/rank$rank.log" 2>&1
@@ -100,49 +136,65 @@ in_processes() { OMP_NUM_THREADS=1 python -m pytest -n 2 --dist worksteal "$@"; 
 finish() {
   echo
   echo "Tests with $(cat "$venv/mpi" 2>/dev/null || echo unknown) MPI in $venv:"
-  printf '  %s\n' "${summary[@]}"
-  exit $failed
+  sed 's/^/  /' "$summary"
+  if grep -q '^FAILED' "$summary"; then exit 1; fi
+  exit 0
 }
 
 part "ruff check" ruff check .
 part "ruff format" ruff format --check .
-part "mypy" mypy
 if command -v shellcheck >/dev/null; then
   part "shellcheck" shellcheck --external-sources scripts/*.sh scripts/slurm.sbatch .ci/run
 else
   skip "shellcheck" "not installed"
 fi
 if [ -n "$fast" ]; then
+  part "mypy" mypy
   part "unit and simulated tests" in_processes tests/unit tests/parallel --fast -m "not slow" --hypothesis-profile fast
   part "every algorithm, 2 ranks" on_ranks 2 tests/parallel/test_every_algorithm.py \
     tests/parallel/test_at_random_times.py --cluster real
   finish
 fi
-part "unit tests" in_processes tests/unit
-part "parallel tests, simulated" in_processes tests/parallel
-part "parallel tests, 2 ranks" on_ranks 2 tests/parallel --cluster real
-for ranks in 1 4; do
-  part "parallel tests, $ranks ranks" on_ranks $ranks tests/parallel --cluster real --default-settings
-done
-# Each graph and each overlap at least once.
-part "SGP against its oracle, 8 ranks" on_ranks 8 tests/parallel/test_every_algorithm.py --cluster real \
-  -k "equals and (sgp-0 or sgp-1 or ring or sgp-tau) and not (patience or num_peers or biased)"
-part "mailbox tests, 4 ranks" on_ranks 4 tests/mailbox # two: between hosts, below
-# The other MPI, too, in an environment of its own without torch and Horovod. In the matrix every MPI has its turn anyway.
-if [ -z "${PUSHREDUCE_TEST_ENVIRONMENT-}" ]; then
-  other_mpi=mpich
-  if mpirun --version | grep -q HYDRA; then other_mpi=openmpi; fi
-  part "environment for the mailbox on $other_mpi" scripts/mailbox_environment.sh $other_mpi
-  part "mailbox tests, 4 ranks, $other_mpi" on_ranks_of_other_mpi 4 tests/mailbox
-fi
-# What one test waits for, the other computes meanwhile; runs that several tests look at stay in one process.
-part "end-to-end tests" in_processes --dist loadfile tests/end_to_end
-if [ "$(id -u)" != 0 ]; then
-  skip "multi-host tests" "they need root, for network namespaces"
-elif ! command -v ip >/dev/null || ! command -v tc >/dev/null; then
-  skip "multi-host tests" "ip and tc (iproute2) are not installed"
-else
-  part "multi-host tests" python -m pytest tests/multi_host
-fi
 
+# These parts keep two cores busy.
+# shellcheck disable=SC2317
+parts_that_compute() {
+  part "mypy" mypy
+  part "unit tests" in_processes tests/unit
+  part "parallel tests, simulated" in_processes tests/parallel
+  # The tests of one file stay in one process, because several of them look at the same runs.
+  part "end-to-end, compatibility and conformance tests" in_processes --dist loadfile \
+    tests/end_to_end tests/compatibility tests/conformance --ignore tests/end_to_end/test_soak.py
+}
+
+# These parts spend much of their time waiting for other ranks, slow links and time-outs. They run one at a time. The largest
+# jobs come first, so that they share the machine with mypy and the unit tests rather than with other jobs of several ranks.
+parts_that_wait() {
+  # Each graph and each overlap at least once.
+  part "SGP against its oracle, 8 ranks" yielding on_ranks 8 tests/parallel/test_every_algorithm.py --cluster real \
+    -k "equals and (sgp-0 or sgp-1 or ring or sgp-tau) and not (patience or num_peers or biased)"
+  part "parallel tests, 4 ranks" yielding on_ranks 4 tests/parallel --cluster real --default-settings
+  part "parallel tests, 2 ranks" yielding on_ranks 2 tests/parallel --cluster real
+  part "parallel tests, 1 rank" on_ranks 1 tests/parallel --cluster real --default-settings
+  part "mailbox tests, 4 ranks" yielding on_ranks 4 tests/mailbox # two: between hosts, below
+  # The other MPI, too, in an environment of its own without torch and Horovod. In the matrix every MPI has its turn anyway.
+  if [ -z "${PUSHREDUCE_TEST_ENVIRONMENT-}" ]; then
+    other_mpi=mpich
+    if mpirun --version | grep -q HYDRA; then other_mpi=openmpi; fi
+    part "environment for the mailbox on $other_mpi" scripts/mailbox_environment.sh $other_mpi
+    part "mailbox tests, 4 ranks, $other_mpi" yielding on_ranks_of_other_mpi 4 tests/mailbox
+  fi
+  if [ "$(id -u)" != 0 ]; then
+    skip "multi-host tests" "they need root, for network namespaces"
+  elif ! command -v ip >/dev/null || ! command -v tc >/dev/null; then
+    skip "multi-host tests" "ip and tc (iproute2) are not installed"
+  else
+    part "multi-host tests" yielding python -m pytest tests/multi_host
+  fi
+  part "soak test" yielding python -m pytest tests/end_to_end/test_soak.py
+}
+
+start_in_background parts_that_compute
+parts_that_wait
+wait_for_background
 finish
