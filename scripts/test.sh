@@ -48,12 +48,12 @@ logs=$(mktemp -d)
 background=
 # shellcheck disable=SC2317
 clean_up() {
+  rm -rf "$logs"
   if [ -n "$background" ]; then
     # SIGINT lets pytest end the processes that its tests have started.
     kill -INT -- "-$background" 2>/dev/null || true
     wait "$background" || true
   fi
-  rm -rf "$logs"
 }
 trap clean_up EXIT
 # The results are collected in a file, because some parts run in a background shell.
