@@ -10,7 +10,8 @@ import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Literal, NoReturn
+from types import SimpleNamespace
+from typing import Any, Literal, NoReturn, cast
 
 import torch
 from torch import nn
@@ -77,7 +78,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.communicator = ranks = communicator or process.own_communicator()
         coordinator = coordinator_of(ranks)
         coordinator.meet("DistributedOptimizer()")
-        self.wrapped = wrapped = build_on_all(
+        wrapped: Any = build_on_all(
             ranks, lambda: CombinedOptimizer(optimizer) if isinstance(optimizer, list | tuple) else optimizer
         )
 
@@ -106,10 +107,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 "the ranks' models or optimizers differ in their tensors' shapes, types or requires_grad, or in their "
                 "groups: build the same on all ranks"
             )
-        groups, state, defaults = wrapped.param_groups, wrapped.state, wrapped.defaults
-        # Torch's constructor makes hooks and names. It also replaces groups, state and defaults, which are put back.
+        # Torch's constructor makes hooks and names. It also sets groups, state and defaults, which are thrown away.
+        self.wrapped = cast(torch.optim.Optimizer, SimpleNamespace())
         super().__init__([{"params": []}], {})
-        self.param_groups, self.state, self.defaults = groups, state, defaults
+        self.wrapped = wrapped
         self.samples_per_step = samples_per_step
         self.name = algorithm
         self.trainer_unscales = False
