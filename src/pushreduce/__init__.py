@@ -17,6 +17,8 @@ The rooms, lowest first; a room knows those above it in this list, and import-li
     simulation     calibration, prediction, and the oracle along a recorded run
     integrations   other people's loops and trainers
     programs       what `scripts/` and `src/train.py` start
+
+`_compat` keeps the import paths and the stored runs of earlier releases working.
 """
 
 from __future__ import annotations
@@ -24,11 +26,15 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from pushreduce._compat import importer as _importer
+
 if TYPE_CHECKING:
     from pushreduce.integrations.optimizer import DistributedOptimizer
     from pushreduce.integrations.process import init, local_rank, mean, rank, size
 
 __all__ = ["DistributedOptimizer", "init", "local_rank", "mean", "rank", "size"]
+
+_importer.install()
 
 
 def __getattr__(name: str) -> Any:

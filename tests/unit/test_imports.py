@@ -55,12 +55,12 @@ def words_of_the_program(path: Path) -> set[str]:
 
 @pytest.mark.parametrize("name", algorithms.rooms())
 def test_an_algorithm_is_named_in_its_room_and_the_catalogue_only(name: str) -> None:
-    """Benchmarks measure named figures of named algorithms, as experiments do."""
+    """Benchmarks measure named figures of named algorithms, as experiments do. `_compat` lists old names."""
     folder = algorithms.room(name).section
     elsewhere = [
         path
         for path in MODULES
-        if f"algorithms/{folder}/" not in path.as_posix() and "programs/benchmark" not in path.as_posix()
+        if not relative(path).startswith((f"algorithms/{folder}/", "programs/benchmark", "_compat/"))
     ]
     naming = {relative(path) for path in elsewhere if {name, folder} & words_of_the_program(path)}
     assert naming == {"algorithms/__init__.py"}

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 import torch
 from torch import nn
 
+from pushreduce._compat.formats.checkpoints import migrate_algorithm_state
+from pushreduce._compat.formats.version import with_format
 from pushreduce.algorithms.consensus_buffers import average_buffers
 from pushreduce.algorithms.local_update import LocalUpdate
 from pushreduce.algorithms.progress import Progress
@@ -199,16 +201,17 @@ class Algorithm(LocalUpdate, ABC):
         """
         self.refuse_in_flight()
         common = {"agreed_samples": self.progress.agreed_samples, "num_steps": self._num_steps}
-        return {**common, **self._state()}
+        return with_format({**common, **self._state()})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restores `state_dict()`, the model having been restored.
 
         Raises:
             RuntimeError: while anything is in flight, or the algorithm cannot go back.
-            ValueError: it is another algorithm's state, or an earlier version's.
+            ValueError: it is another algorithm's state, or a newer release's.
         """
         self.refuse_in_flight()
+        state = migrate_algorithm_state(state)
         try:
             agreed_samples, num_steps = state["agreed_samples"], state["num_steps"]
             self._restore(state)

@@ -17,6 +17,7 @@ from typing import Any
 
 import yaml
 
+from pushreduce._compat.formats.settings import migrate_settings
 from pushreduce.programs.entry import ending_cleanly
 from pushreduce.training.declared import Declared
 from pushreduce.training.settings.run import all_rules
@@ -82,7 +83,7 @@ def read_settings(run: Path) -> dict[str, Any]:
         raise ValueError(f"{path} is not YAML: {' '.join(str(error).split())}") from error
     if not isinstance(tree, dict):
         raise ValueError(f"{path} holds no settings: leave that run out")
-    for key, value in tree.items():
+    for key, value in migrate_settings(tree, path).items():
         if isinstance(value, dict):
             flat.update(value)
         else:

@@ -33,8 +33,12 @@ from typing import Any
 import yaml
 
 from pushreduce import workloads
+from pushreduce._compat.formats.old_keys import OLD_RESULT_COLUMNS, summary_with_old_keys
+from pushreduce._compat.formats.results import migrate_summary
+from pushreduce._compat.formats.version import FormatError
 from pushreduce.programs.experiment_picture import draw_differences
 from pushreduce.programs.readme_tables import documents, insert_table
+from pushreduce.settings.section import SettingsError
 from pushreduce.training.curves import draw_curves
 from pushreduce.training.intervals import show_interval
 from pushreduce.training.settings.run import load
@@ -86,7 +90,11 @@ def main() -> None:
         if (other := of_path.setdefault(run.path, run)) != run:
             print(f"error: {other.key} and {run.key} would both be {run.path}: rename one", file=sys.stderr)
             sys.exit(2)
-    write_results(experiment, runs, plan.get("baseline"))
+    try:
+        write_results(experiment, runs, plan.get("baseline"))
+    except (FormatError, SettingsError) as error:
+        print(f"error: {error}", file=sys.stderr)
+        sys.exit(2)
     results = read_results(experiment)
     for run in runs:
         if run.key not in results:
@@ -154,7 +162,7 @@ class Run:
     @property
     def summary(self) -> dict[str, Any] | None:
         path = self.path / "summary.json"
-        return json.loads(path.read_text()) if path.exists() else None
+        return migrate_summary(json.loads(path.read_text()), path) if path.exists() else None
 
 
 def train(experiment: Path, run: Run, plan: dict[str, Any], group: dict[str, Any]) -> None:
@@ -212,12 +220,18 @@ def write_results(experiment: Path, runs: list[Run], baseline: str | None) -> No
     if not rows:
         return
     with (experiment / "results.csv").open("w", newline="") as file:
-        columns = (*COLUMNS_BEFORE, headline.name, *COLUMNS_AFTER, *columns_of_earlier_versions)
+        columns = (
+            *COLUMNS_BEFORE,
+            headline.name,
+            *COLUMNS_AFTER,
+            *columns_of_earlier_versions,
+            *OLD_RESULT_COLUMNS,
+        )
         writer = csv.DictWriter(
             file, list(dict.fromkeys(columns)), extrasaction="ignore", lineterminator="\n"
         )
         writer.writeheader()
-        writer.writerows(rows)
+        writer.writerows(map(summary_with_old_keys, rows))
     (experiment / "results.md").write_text(table(rows, baseline, headline))
     for document in (experiment / "README.md", *documents(ROOT)):
         insert_table(document, experiment.resolve() / "results.md")

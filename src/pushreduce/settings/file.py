@@ -13,16 +13,19 @@ import difflib
 import re
 import reprlib
 import types
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import MISSING, asdict, fields, is_dataclass
 from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 import yaml
 
+from pushreduce._compat.formats.version import FormatError, with_format
 from pushreduce.settings.section import SettingsError
 
 T = TypeVar("T")
+Migration = Callable[[Any], Any]
+"""Converts the parsed content of a file to the current format."""
 
 _MAX_LISTED = 30
 """Names that a message lists; of more it points to --help."""
@@ -32,12 +35,13 @@ _brief = _shortened.repr
 """As `repr`, but not all of a value that is long, or endless: YAML's aliases may stand for each other."""
 
 
-def to_yaml(settings: Any) -> str:
-    """All settings (any dataclass), in the order of their definition; `from_yaml` is the inverse."""
-    return yaml.dump(asdict(settings), Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=110)
+def to_yaml(settings: Any, *, versioned: bool = False) -> str:
+    """Returns all fields of a dataclass in the order of their definition, after the format version if `versioned`."""
+    content = with_format(asdict(settings)) if versioned else asdict(settings)
+    return yaml.dump(content, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=110)
 
 
-def load_dataclass(dataclass: type[T], path: Path, *, kind: str) -> T:
+def load_dataclass(dataclass: type[T], path: Path, *, kind: str, migrate: Migration | None = None) -> T:
     """What the file at `path` holds; `kind` names the sort of file in error messages.
 
     Raises:
@@ -49,26 +53,29 @@ def load_dataclass(dataclass: type[T], path: Path, *, kind: str) -> T:
         raise SettingsError(f"{kind} {path} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
         raise SettingsError(f"{kind} {path} is not UTF-8 text: write it as UTF-8") from error
-    return dataclass_from_yaml(dataclass, text, source=str(path))
+    return dataclass_from_yaml(dataclass, text, source=str(path), migrate=migrate)
 
 
-def dataclass_from_yaml(dataclass: type[T], text: str, *, source: str) -> T:
+def dataclass_from_yaml(dataclass: type[T], text: str, *, source: str, migrate: Migration | None = None) -> T:
     """The values that `text` gives, defaults for the rest; dataclasses may be nested.
 
     Raises:
         SettingsError: no valid YAML, a key twice, an unknown key (the nearest is named), a missing one that has no
-            default, a wrong type, or a value that the dataclass itself refuses by a ValueError.
+            default, a wrong type, or a value that the dataclass itself refuses by a ValueError; or a format that
+            `migrate` refuses.
     """
     try:
         # Safe: _Loader is yaml's SafeLoader with another table of scalars.
         content = yaml.load(text, Loader=_Loader)
+        if migrate is not None:
+            content = migrate(content)
         return _build(dataclass, {} if content is None else content, dataclass, place="")
     except yaml.MarkedYAMLError as error:
         line = f", line {error.problem_mark.line + 1}" if error.problem_mark else ""
         raise SettingsError(f"{source}{line}: {error.problem}") from error
     except yaml.YAMLError as error:
         raise SettingsError(f"{source}: {' '.join(str(error).split())}") from error
-    except SettingsError as error:
+    except (SettingsError, FormatError) as error:
         raise SettingsError(f"{source}: {error}") from error
     except (
         ValueError,

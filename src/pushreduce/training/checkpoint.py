@@ -27,6 +27,8 @@ from typing import Any
 
 import torch
 
+from pushreduce._compat.formats.checkpoints import migrate_manifest
+from pushreduce._compat.formats.version import with_format
 from pushreduce.communication.contract.agreement import agree, agree_with_root, build_on_all
 from pushreduce.communication.contract.communicator import Communicator
 from pushreduce.training.checkpoint_draft import (
@@ -112,8 +114,8 @@ class Checkpoints:
         facts: dict[str, Any],
         *,
         in_background: bool = False,
-    ) -> None:
-        """Saves one checkpoint; the one before must be settled.
+    ) -> Path:
+        """Saves one checkpoint and returns its directory; the one before must be settled.
 
         Rank 0's `step`, `consensus_state` and `facts` count.
 
@@ -136,11 +138,13 @@ class Checkpoints:
         if rank == 0:
             assert consensus_state is not None
             states["consensus"] = consensus_state
-            manifest = {
-                "facts": {**facts, "step": step},
-                "worker_of_rank": self._worker_of_rank,
-                "model": fingerprint(consensus_state),
-            }
+            manifest = with_format(
+                {
+                    "facts": {**facts, "step": step},
+                    "worker_of_rank": self._worker_of_rank,
+                    "model": fingerprint(consensus_state),
+                }
+            )
 
         def begin_writing() -> Future[bool]:
             states[f"rank{rank}"] = copy_state(own_state) if in_background else own_state
@@ -155,6 +159,7 @@ class Checkpoints:
         self._draft = draft
         if not in_background:
             self.settle()
+        return draft.final
 
     def settle(self) -> None:
         """Returns when the checkpoint under way, if there is one, is complete; CheckpointError as in `save`."""
@@ -186,15 +191,15 @@ class Checkpoints:
 
         Raises:
             CheckpointError: on all ranks alike: there are checkpoints, and all are damaged.
-            ValueError: on all ranks alike: it is of another model (the first difference is named).
+            ValueError: on all ranks alike: it is of another model (the first difference is named), or a newer
+                release wrote it.
         """
         names = agree_with_root(self._communicator, self._tidy)
         for name in reversed(names):
             path = self._directory / name
             manifest, damage = agree_with_root(self._communicator, partial(read_sealed_json, path / MANIFEST))
             if manifest is not None:
-                if "worker_of_rank" not in manifest:  # saved before hosts could be workers
-                    manifest["worker_of_rank"] = list(range(manifest["num_ranks"]))
+                manifest = migrate_manifest(manifest, path / MANIFEST)
                 _refuse_other_model(path, manifest["model"], model_fingerprint)
                 damage = self._find_damage(path, manifest)
                 if damage is None:
@@ -254,7 +259,7 @@ def _publish(draft: Draft) -> None:
 
 def damage_of_state(state: Path, manifest: dict[str, Any]) -> str | None:
     """What is wrong with a file of the checkpoint that `manifest` is of; None: nothing."""
-    if "files" in manifest:  # saved before ranks wrote their seals by themselves
+    if "files" in manifest:  # Format 1 kept all checksums in the manifest.
         return damage_of(state, manifest["files"][state.name])
     seal, damage = read_sealed_json(seal_of(state))
     if seal is None:

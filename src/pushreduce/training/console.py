@@ -53,7 +53,9 @@ class _LogFile(logging.Handler):
         self._file.flush()
 
 
-def open_log(run_directory: RunDirectory, communicator: Communicator, on_failure: OnFailure | None) -> None:
+def open_log(
+    run_directory: RunDirectory, communicator: Communicator, on_failure: OnFailure | None = None
+) -> None:
     """Sends the package's log to the terminal and, on rank 0, to `log.txt`; `on_failure` as of `GrowingFile`."""
     package = logging.getLogger("pushreduce")
     package.setLevel(logging.INFO if communicator.rank == 0 else logging.WARNING)

@@ -64,20 +64,22 @@ class _Curves:
     declared: Declared
 
 
-def draw_curves(run_dirs: Sequence[Path], png: Path) -> None:
+def draw_curves(run_dirs: Path | Sequence[Path], png: Path, labels: Sequence[str] | None = None) -> None:
     """Draws loss and headline metric, by epoch and by wall clock, from the records of rank 0.
 
     Args:
         run_dirs: one run, or several to be compared; finished or not.
         png: the file to write.
+        labels: one for each run; the default is the directories' names.
 
     Raises:
         ValueError: a record is damaged, or the runs have different headline metrics.
         FileNotFoundError: a run directory has no record.
     """
+    runs = [run_dirs] if isinstance(run_dirs, Path) else run_dirs
     with matplotlib.rc_context(STYLE):
         figure, axes = plt.subplots(2, 2, figsize=(9, 6), sharex="col", sharey="row")
-        _draw_runs(axes, run_dirs, [run.name for run in run_dirs])
+        _draw_runs(axes, runs, labels or [run.name for run in runs])
         figure.savefig(png)
         plt.close(figure)
 

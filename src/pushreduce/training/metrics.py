@@ -1,6 +1,7 @@
 """The record of one rank, `metrics.rankN.jsonl`: one JSON object a line, one line a step or evaluation.
 
-The first line is what the run's algorithm and workload declare (`declared.py`), so that a record explains itself.
+The first line has the format version and what the run's algorithm and workload declare (`declared.py`), so that a
+record explains itself.
 
 Owns the file's format, its repair when a run is resumed, and reading it back. Does not interpret the numbers
 (`summary.py`), show them (`tensorboard_view.py`, `progress_bar.py`) or draw them (`curves.py`).
@@ -15,6 +16,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from pushreduce._compat.formats.old_keys import evaluation_with_old_keys
+from pushreduce._compat.formats.results import migrate_records
+from pushreduce._compat.formats.version import with_format
 from pushreduce.settings.atomic_file import atomic_file
 from pushreduce.training.declared import Declared
 from pushreduce.training.growing_file import GrowingFile, OnFailure
@@ -57,9 +61,10 @@ class MetricsRecord:
         on_failure: OnFailure | None = None,
     ) -> None:
         self._file: GrowingFile | None = None
+        header = with_format({"kind": "declared", "step": 0, **declared.to_json()})
         if path is not None:
             if keep_until_step is not None:
-                _keep_until(path, keep_until_step)
+                _keep_until(path, keep_until_step, header)
             elif path.exists() and path.stat().st_size > 0:
                 raise ValueError(f"{path} is another run's record: remove it, or change --run-dir")
             self._file = GrowingFile(path, on_failure=on_failure)
@@ -67,7 +72,7 @@ class MetricsRecord:
         self._last_flush = time.monotonic()
         # Perhaps there is one, of a run that was killed before it wrote anything.
         if path is not None and path.stat().st_size == 0:
-            self._append({"kind": "declared", "step": 0, **declared.to_json()})
+            self._append(header)
 
     def step(self, loss: float, facts: StepFacts) -> Record:
         """Records one local step.
@@ -112,20 +117,19 @@ class MetricsRecord:
         Returns:
             The record as it reads back; NaN and infinity have become None.
         """
-        record = self._append(
-            {
-                "kind": "evaluation",
-                "step": step,
-                "samples": samples,
-                "epoch": epoch,
-                "wall_seconds": wall_seconds,
-                **measured,
-                "headline_by_rank": list(headline_by_rank),
-                "consensus_distance": consensus_distance,
-                "consensus_distance_updates": consensus_distance / update_norm if update_norm else None,
-                "shown": dict(shown),
-            }
-        )
+        record = {
+            "kind": "evaluation",
+            "step": step,
+            "samples": samples,
+            "epoch": epoch,
+            "wall_seconds": wall_seconds,
+            **measured,
+            "headline_by_rank": list(headline_by_rank),
+            "consensus_distance": consensus_distance,
+            "consensus_distance_updates": consensus_distance / update_norm if update_norm else None,
+            "shown": dict(shown),
+        }
+        record = self._append(evaluation_with_old_keys(record))
         self.flush()
         return record
 
@@ -180,31 +184,30 @@ class MetricsRecord:
 def read_records(path: Path) -> Iterator[Record]:
     """The records of a file in the order of writing, as `MetricsRecord` returned them.
 
-    A last line torn by the death of the run is left out.
+    A last line torn by the death of the run is left out. Records of earlier releases are migrated.
 
     Raises:
-        ValueError: a line other than the last is damaged.
+        ValueError: a line other than the last is damaged, or a newer release wrote the file.
     """
     with path.open("rb") as file:
-        for _, record in _whole_lines(file, path):
-            yield record
+        yield from migrate_records(_whole_lines(file, path), path)
 
 
 def read_declared(path: Path) -> Declared:
     """What the run of the record at `path` declared.
 
     Raises:
-        ValueError: the record does not begin with it.
+        ValueError: the record is empty, or as in `read_records`.
     """
-    first = next(read_records(path), {"kind": "nothing"})
-    if first["kind"] != "declared":
+    first = next(read_records(path), None)
+    if first is None:
         raise ValueError(
-            f"{path} does not begin with what its run declares: was it made by an earlier version?"
+            f"{path} is empty because its run ended before it recorded anything: leave that run out"
         )
     return Declared.from_json(first)
 
 
-def _whole_lines(file: BinaryIO, path: Path) -> Iterator[tuple[bytes, Record]]:
+def _whole_lines(file: BinaryIO, path: Path) -> Iterator[Record]:
     unreadable: int | None = None
     for number, line in enumerate(file, start=1):
         if unreadable is not None:
@@ -216,26 +219,37 @@ def _whole_lines(file: BinaryIO, path: Path) -> Iterator[tuple[bytes, Record]]:
         except ValueError:
             unreadable = number
         else:
-            yield line, record
+            yield record
 
 
 def _decode(line: bytes) -> Record:
     record = json.loads(line)
     if not isinstance(record, dict):
         raise ValueError("not a JSON object")
-    for name, value in record.get("shown", {}).items():
-        if isinstance(value, dict):  # JSON makes strings of the keys
-            record["shown"][name] = {int(k): n for k, n in value.items()}
+    if record.get("kind") == "evaluation":
+        _restore_integer_keys(record)
     return record
 
 
-def _keep_until(path: Path, step: int) -> None:
+def _restore_integer_keys(values: dict[str, Any]) -> None:
+    """JSON turns the keys of a distribution into strings. This turns them back, at any depth."""
+    for name, value in values.items():
+        if isinstance(value, dict):
+            if all(key.removeprefix("-").isdecimal() for key in value):
+                values[name] = {int(key): count for key, count in value.items()}
+            else:
+                _restore_integer_keys(value)
+
+
+def _keep_until(path: Path, step: int, header: Record) -> None:
+    """Rewrites the record in the current format, under `header` and without the lines after `step`."""
     if not path.exists():
         return
-    with path.open("rb") as old, atomic_file(path) as new:
-        for line, record in _whole_lines(old, path):
+    with atomic_file(path) as new:
+        for record in read_records(path):
             if record["step"] <= step:
-                new.write(line.rstrip(b"\n") + b"\n")
+                kept = header if record["kind"] == "declared" else record
+                new.write(f"{_encode(kept)}\n".encode("ascii"))
 
 
 def _finite(value: Any) -> Any:

@@ -58,7 +58,8 @@ class RunDirectory:
         Without `run_dir` and `resume`, which say where a run lies and not what it is: so the file can be
         given to `--settings` for another run, and the directory can be moved.
         """
-        write_atomically(self.settings_yaml, to_yaml(replace(settings, run_dir=None, resume=False)).encode())
+        text = to_yaml(replace(settings, run_dir=None, resume=False), versioned=True)
+        write_atomically(self.settings_yaml, text.encode())
 
     @classmethod
     def create(cls, settings: Settings, communicator: Communicator) -> RunDirectory:

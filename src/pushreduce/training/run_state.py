@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -19,18 +20,18 @@ from pushreduce.training.checkpoint import fingerprint
 from pushreduce.training.checkpoint_draft import CheckpointError
 from pushreduce.training.evaluate import reestimate_batch_norm
 from pushreduce.training.run import Run
-from pushreduce.training.settings.run import Settings, run_settings
+from pushreduce.training.settings.run import Settings
 from pushreduce.training.verified_files import write_state
 
 logger = logging.getLogger(__name__)
 
 
-def save(run: Run, *, in_background: bool) -> None:
-    """Saves a checkpoint of the drained run. Collective; see `Checkpoints.save`."""
+def save(run: Run, *, in_background: bool = False) -> Path:
+    """Saves a checkpoint of the drained run and returns its directory. Collective; see `Checkpoints.save`."""
     samples = run.algorithm.progress.samples
     with run.algorithm.consensus():
         consensus = _weights(run.model) if run.communicator.rank == 0 else None
-    run.checkpoints.save(
+    return run.checkpoints.save(
         run.num_steps,
         own_state={
             "model": run.model.state_dict(),
@@ -70,10 +71,8 @@ def restore(run: Run) -> int:
     if loaded is None:
         return 0
     facts = loaded.facts
-    # Checkpoints from before there was such a choice are of what is now the default.
-    saved = {**_what_states_depend_on(run_settings()), **facts}
     for name, asked in _what_states_depend_on(run.settings).items():
-        if (was := saved[name]) != asked:
+        if (was := facts[name]) != asked:
             given = f"{option(name)} {was}" if isinstance(was, str) else option(name if was else f"no_{name}")
             raise ValueError(
                 f"{loaded.path} is of {given}: go on with that, or start a new run with another --run-dir"

@@ -15,6 +15,9 @@ from typing import Any, TextIO
 
 import numpy as np
 
+from pushreduce._compat.formats.old_keys import summary_with_old_keys
+from pushreduce._compat.formats.results import migrate_records, migrate_summary
+from pushreduce._compat.formats.version import with_format
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.training.declared import Declared
 from pushreduce.training.metrics import Record
@@ -75,7 +78,7 @@ def summarise(
         summary[f"{name}_ms_mean"] = 1000 * float(np.mean(seconds)) if seconds.size else None
     iteration = summary["iteration_ms_mean"]
     summary["loading_percent"] = 100 * summary["loading_ms_mean"] / iteration if iteration else None
-    return {**summary, **facts}
+    return with_format(summary_with_old_keys({**summary, **facts}))
 
 
 def _of_last_evaluation(rank: _Rank) -> Summary:
@@ -110,7 +113,7 @@ class _Rank:
     """What a summary needs of one rank's records."""
 
     def __init__(self, records: Iterable[Record]) -> None:
-        records = iter(records)
+        records = migrate_records(records, "the record")
         self.declared = Declared.from_json(next(records))
         self.last: Record = {}
         self.last_evaluation: Record = {}
@@ -155,10 +158,10 @@ def write_summary(path: Path, summary: Summary) -> None:
 
 
 def read_summary(run_dir: Path) -> Summary:
-    """The summary of a finished run.
+    """The summary of a finished run, migrated if an earlier release wrote it.
 
     Raises:
-        ValueError: there is none (the run has not finished), or it is damaged, or of another version.
+        ValueError: there is none (the run has not finished), or it is damaged, or a newer release wrote it.
     """
     path = run_dir / "summary.json"
     if not path.is_file():
@@ -169,8 +172,10 @@ def read_summary(run_dir: Path) -> Summary:
         summary: Summary = json.loads(path.read_text(encoding="utf-8"))
     except ValueError as error:
         raise ValueError(f"{path} is not JSON ({error})") from error
+    if isinstance(summary, dict):
+        summary = migrate_summary(summary, path)
     if not isinstance(summary, dict) or not isinstance(summary.get("declared"), dict):
-        raise ValueError(f"{path} is not the summary of a run of this version: leave that run out")
+        raise ValueError(f"{path} is not the summary of a run: leave that run out")
     try:
         Declared.from_json(summary["declared"])
     except ValueError as error:

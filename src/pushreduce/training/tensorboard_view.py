@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from pushreduce._compat.formats.old_keys import hyperparameters_with_old_keys, tensorboard_tags
 from pushreduce.algorithms.room import Quantity
 from pushreduce.training.declared import Declared
 from pushreduce.training.event_file import cut_events, open_events
@@ -194,7 +195,8 @@ class TensorBoardView:
             self._writer.add_text(tag, _markdown_table(samples.headings, samples.rows), step)
             return
         grid = _draw_grid(samples.images.detach().float().cpu().numpy(), samples.captions)
-        self._writer.add_image(tag, grid, step, dataformats="HWC")
+        for each in tensorboard_tags(tag):
+            self._writer.add_image(each, grid, step, dataformats="HWC")
 
     def close(self, hparams: Mapping[str, Any], final_metrics: Mapping[str, float | None]) -> None:
         """Adds the hyper-parameters with the final metrics to this same run, and closes the file.
@@ -209,7 +211,7 @@ class TensorBoardView:
         metrics = {f"summary/{name}": value for name, value in final_metrics.items() if value is not None}
         # SummaryWriter.add_hparams would open a run of its own in a subfolder.
         assert self._writer.file_writer is not None
-        for summary in hparam_summaries(_flat(hparams), metrics):
+        for summary in hparam_summaries(hyperparameters_with_old_keys(_flat(hparams)), metrics):
             self._writer.file_writer.add_summary(summary)
         self._add(metrics, self._shown["samples"] if self._shown else 0)
         self._writer.close()
@@ -240,7 +242,8 @@ class TensorBoardView:
     def _add(self, values: Mapping[str, float | None], step: int) -> None:
         for tag, value in values.items():
             if value is not None:
-                self._writer.add_scalar(tag, value, step)
+                for each in tensorboard_tags(tag):
+                    self._writer.add_scalar(each, value, step)
 
     def _add_histogram(self, tag: str, counts: Counter[int], step: int) -> None:
         if not counts:

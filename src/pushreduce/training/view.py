@@ -7,6 +7,7 @@ import math
 from dataclasses import asdict
 from typing import Any
 
+from pushreduce._compat.formats.version import FORMAT_KEY
 from pushreduce.training.declared import Declared
 from pushreduce.training.growing_file import OnFailure
 from pushreduce.training.progress_bar import ProgressBar
@@ -87,7 +88,9 @@ class RunView:
         self._bar.close()
         # TensorBoard's table begins with the first of them.
         foremost = (self._declared.headline.name, "validation_loss", "wall_seconds")
-        names = sorted(final_metrics, key=lambda name: name not in foremost)
+        names = sorted(
+            (name for name in final_metrics if name != FORMAT_KEY), key=lambda name: name not in foremost
+        )
         numbers = {
             name: final_metrics[name] for name in names if isinstance(final_metrics[name], (int, float))
         }

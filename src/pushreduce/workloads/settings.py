@@ -50,4 +50,5 @@ class DataSettings(Section):
         "shard_proportions": "(0, inf)",
         "num_loader_workers": "[0, inf)",
     }
+    FORMER_DEFAULTS: ClassVar = {"num_loader_workers": 0}
     ONLY_WITH = (OnlyWith(("dirichlet_alpha",), "shards", ("dirichlet",)),)

@@ -14,6 +14,7 @@ from typing import Annotated, Any, ClassVar, Literal
 import tyro
 
 from pushreduce import algorithms, workloads
+from pushreduce._compat.formats.settings import migrate_settings
 from pushreduce.algorithms.room import AlgorithmRoom
 from pushreduce.settings import file as settings_file
 from pushreduce.settings import section
@@ -108,12 +109,14 @@ def run_settings(**values: Any) -> Settings:
 
 
 def load(path: Path) -> Settings:
-    """The settings in the file at `path`.
+    """The settings in the file at `path`, which may have the format of an earlier release.
 
     Raises:
         SettingsError: the file cannot be read, or does not hold settings of a run.
     """
-    return settings_file.load_dataclass(settings_class(), path, kind="settings file")
+    return settings_file.load_dataclass(
+        settings_class(), path, kind="settings file", migrate=migrate_settings
+    )
 
 
 def check(settings: Settings) -> None:

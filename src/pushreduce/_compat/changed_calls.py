@@ -1,0 +1,79 @@
+"""Old attributes and signatures of classes and functions that still exist.
+
+A key is "module:name" at the place where the object is defined today, relative to `pushreduce`. An adapter is written
+as "module:name" relative to the package `adapters`, and it is imported on first use.
+"""
+
+OLD_ATTRIBUTES: dict[str, str] = {
+    "algorithms.progress:Stats.messages_kept_back": "algorithms:messages_kept_back",
+    "algorithms.progress:Stats.staleness": "algorithms:staleness",
+    "algorithms.progress:Stats.steps_per_allreduce": "algorithms:steps_per_allreduce",
+    "communication.virtual.cluster.time_line:TimeLine.steps_per_allreduce": "simulation:steps_per_allreduce",
+    "training.evaluate:Evaluation.predictions": "training:evaluation_predictions",
+    "training.evaluate:Evaluation.top1_percent": "training:top1_percent",
+    "training.evaluate:Evaluation.top1_percent_by_rank": "headline_by_rank",
+    "training.evaluate:Evaluation.validation_loss": "training:validation_loss",
+    "training.loop:TrainingLoop.newest_checkpoint": "training:newest_checkpoint",
+    "training.tensorboard_view:TensorBoardView.predictions": "training:show_predictions",
+    "workloads.contract:Workload.describe_predictions": "workloads:describe_predictions",
+}
+"""Maps an old attribute or method to its new name, or to an adapter that is a property or a method."""
+
+RENAMED_ARGUMENTS: dict[str, dict[str, str]] = {
+    "algorithms.progress:Timed.__init__": {"phase": "counter"},
+    "communication.virtual.cluster.time_line:TimeLine.__init__": {"steps_per_allreduce": "steps_per_average"},
+    "settings.section:leaves": {"section": "settings"},
+    "training.console:announce": {"loop": "run"},
+    "training.console:conclude": {"loop": "run"},
+    "training.console:resume_options": {"loop": "run"},
+    "training.run_state:restore": {"loop": "run"},
+    "training.run_state:save": {"loop": "run"},
+    "training.run_state:save_final_model": {"loop": "run"},
+    "training.view:RunView.evaluation": {"predictions": "samples"},
+}
+"""Maps a function to the old and new names of its arguments."""
+
+OLD_SIGNATURES: dict[str, str] = {
+    "algorithms.parts.round_tally:RoundTally.__init__": "algorithms:init_round_tally",
+    "algorithms.progress:Stats.__init__": "algorithms:init_stats",
+    "communication.contract.mailbox:Mailbox.outgoing": "communication:outgoing",
+    "communication.real.horovod_mpi:HorovodHandle.__init__": "communication:init_horovod_handle",
+    "communication.real.horovod_mpi:HorovodMPI.broadcast": "communication:broadcast",
+    "communication.virtual.cluster.time_line:Variant.__init__": "simulation:init_variant",
+    "communication.virtual.communicator:SimulatedCommunicator.broadcast": "communication:broadcast",
+    "simulation.plan_view:draw": "simulation:draw",
+    "simulation.plan_view:to_csv": "simulation:with_accuracies",
+    "simulation.plan_view:to_markdown": "simulation:with_accuracies",
+    "simulation.planning:Prediction.__init__": "simulation:init_prediction",
+    "simulation.recommendation:choose": "simulation:with_accuracies",
+    "simulation.recommendation:recommend": "simulation:with_accuracies",
+    "simulation.replay:build_rule": "simulation:build_rule",
+    "training.evaluate:Evaluation.__init__": "training:init_evaluation",
+    "training.metrics:MetricsRecord.__init__": "training:init_metrics_record",
+    "training.metrics:MetricsRecord.evaluation": "training:record_evaluation",
+    "training.metrics:MetricsRecord.step": "training:record_step",
+    "training.milestones:Milestones.__init__": "training:init_milestones",
+    "training.progress_bar:ProgressBar.__init__": "training:init_progress_bar",
+    "training.tensorboard_view:TensorBoardView.__init__": "training:init_tensorboard_view",
+    "training.view:RunView.__init__": "training:init_run_view",
+    "workloads.batches:SampleStream.__init__": "workloads:init_sample_stream",
+    "workloads.batches:SampleStream.request": "workloads:request",
+    "workloads.batches:TrainBatches.__init__": "workloads:init_train_batches",
+    "workloads.images.arrays:open_cifar10": "workloads:open_dataset",
+    "workloads.images.arrays:open_digits": "workloads:open_dataset",
+    "workloads.images.arrays:open_fashion_mnist": "workloads:open_dataset",
+    "workloads.images.folders:open_image_folder": "workloads:open_dataset",
+    "workloads.images.synthetic:open_synthetic": "workloads:open_dataset",
+    "workloads.images.workload:ImageClassification.__init__": "workloads:init_image_classification",
+    "workloads.images.workload:deal_images": "workloads:deal_images",
+}
+"""Maps a function to the adapter that handles calls which do not fit its current signature.
+
+The adapter receives the current function, followed by the arguments of the old signature.
+"""
+
+INTERCEPTED_CALLS: dict[str, str] = {
+    "training.view:RunView.evaluation": "training:show_evaluation",
+    "workloads:workload_of_rank": "workload_settings:workload_of_rank",
+}
+"""Like `OLD_SIGNATURES`, but the adapter handles every call, because only the types of the arguments have changed."""

@@ -1,0 +1,104 @@
+"""The import hook that makes old import paths, names and signatures work.
+
+A module that no longer exists is created on demand. A module that still exists is extended right after it has been
+executed. Old names are resolved on first use, so the hook itself imports nothing but its tables.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
+from typing import Any
+
+from pushreduce._compat import patches
+from pushreduce._compat.moved_names import MOVED_MODULES, MOVED_NAMES
+
+_PREFIX = "pushreduce."
+_OLD_MODULES = MOVED_MODULES.keys() | MOVED_NAMES.keys()
+
+
+def install() -> None:
+    """Installs the hook. Calling this again has no effect."""
+    if _Finder not in sys.meta_path:
+        sys.meta_path.insert(0, _Finder)
+
+
+class _Finder:
+    """Handles the modules that the tables mention, and leaves all others to Python."""
+
+    @staticmethod
+    def find_spec(
+        fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if not fullname.startswith(_PREFIX):
+            return None
+        name = fullname.removeprefix(_PREFIX)
+        is_old_package = any(old.startswith(f"{name}.") for old in _OLD_MODULES)
+        is_old = is_old_package or name in _OLD_MODULES
+        if not is_old and name not in patches.PATCHED_MODULES:
+            return None
+        spec = PathFinder.find_spec(fullname, path, target)
+        # A spec without a loader is a folder without code, such as one that holds only a stale __pycache__.
+        if spec is not None and spec.loader is not None:
+            spec.loader = _ExtendingLoader(spec.loader)  # type: ignore[assignment]  # It delegates the rest.
+            return spec
+        loader: Any = _RemovedModuleLoader()
+        return ModuleSpec(fullname, loader, is_package=is_old_package) if is_old else None
+
+
+class _RemovedModuleLoader:
+    """Creates an empty module that offers only old names."""
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Asks for Python's default module object."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        _add_old_names(module)
+
+
+class _ExtendingLoader:
+    """Loads an existing module with its own loader, and then adds what earlier releases offered."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._loader.exec_module(module)
+        patches.apply(module)
+        if module.__name__.removeprefix(_PREFIX) in _OLD_MODULES:
+            _add_old_names(module)
+
+
+def _add_old_names(module: ModuleType) -> None:
+    """Gives `module` a `__getattr__` that resolves its old names."""
+    old_path = module.__name__.removeprefix(_PREFIX)
+    successor = MOVED_MODULES.get(old_path)
+    targets = {
+        entry.partition("=")[0]: f"{new_path}:{entry.rpartition('=')[2]}"
+        for new_path, entries in MOVED_NAMES.get(old_path, {}).items()
+        for entry in entries.split()
+    }
+    own_getattr = vars(module).get("__getattr__")
+
+    def public_names() -> list[str]:
+        inherited = dir(import_module(_PREFIX + successor)) if successor else []
+        return sorted({name for name in (*vars(module), *targets, *inherited) if not name.startswith("_")})
+
+    def find(name: str) -> Any:
+        if name in targets:
+            return patches.resolve(targets[name])
+        if name == "__all__":
+            return public_names()
+        if successor and not name.startswith("__") and hasattr(import_module(_PREFIX + successor), name):
+            return patches.resolve(f"{successor}:{name}")
+        if own_getattr is not None:
+            return own_getattr(name)
+        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+
+    vars(module)["__getattr__"] = find

@@ -1,0 +1,112 @@
+"""Applies the tables of `changed_calls.py` to the classes and functions of a module that has just been imported."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import reduce, wraps
+from importlib import import_module
+from types import ModuleType
+from typing import Any, TypeVar
+
+from pushreduce._compat.changed_calls import (
+    INTERCEPTED_CALLS,
+    OLD_ATTRIBUTES,
+    OLD_SIGNATURES,
+    RENAMED_ARGUMENTS,
+)
+
+T = TypeVar("T")
+Function = Callable[..., Any]
+
+PATCHED_MODULES = {
+    target.partition(":")[0]
+    for table in (OLD_ATTRIBUTES, OLD_SIGNATURES, RENAMED_ARGUMENTS, INTERCEPTED_CALLS)
+    for target in table
+}
+
+
+def resolve(target: str) -> Any:
+    """Returns the object that "module:name" refers to. The module's path is relative to `pushreduce`."""
+    module, _, name = target.partition(":")
+    return reduce(getattr, name.split("."), import_module(f"pushreduce.{module}"))
+
+
+def resolve_adapter(adapter: str) -> Any:
+    """Returns the object that "module:name" refers to in the package `adapters`."""
+    return resolve(f"_compat.adapters.{adapter}")
+
+
+def apply(module: ModuleType) -> None:
+    """Applies all table entries that refer to `module`."""
+    for owner, name, source in _entries(OLD_ATTRIBUTES, module):
+        setattr(owner, name, _old_attribute(source))
+    for owner, name, adapter in _entries(INTERCEPTED_CALLS, module):
+        setattr(owner, name, _intercepted(getattr(owner, name), adapter))
+    for owner, name, adapter in _entries(OLD_SIGNATURES, module):
+        setattr(owner, name, _with_old_signature(getattr(owner, name), adapter))
+    for owner, name, new_names in _entries(RENAMED_ARGUMENTS, module):
+        setattr(owner, name, _with_old_keywords(getattr(owner, name), new_names))
+
+
+def _entries(table: Mapping[str, T], module: ModuleType) -> Iterator[tuple[Any, str, T]]:
+    """Yields the class or module, the attribute's name and the table's value for each entry of `module`."""
+    for target, value in table.items():
+        path, _, qualified_name = target.partition(":")
+        if f"pushreduce.{path}" == module.__name__:
+            *classes, name = qualified_name.split(".")
+            yield reduce(getattr, classes, module), name, value
+
+
+def _old_attribute(source: str) -> property:
+    if ":" in source:
+        return property(
+            lambda self: resolve_adapter(source).__get__(self),
+            lambda self, value: resolve_adapter(source).__set__(self, value),
+        )
+    return property(lambda self: getattr(self, source), lambda self, value: setattr(self, source, value))
+
+
+def _intercepted(current: Function, adapter: str) -> Function:
+    @wraps(current)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return resolve_adapter(adapter)(current, *args, **kwargs)
+
+    return call
+
+
+def _with_old_signature(current: Function, adapter: str) -> Function:
+    @wraps(current)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        # Some of these functions run in every step, so the signatures are inspected only after a call has failed.
+        try:
+            return current(*args, **kwargs)
+        except TypeError:
+            if _accepts(current, args, kwargs):
+                raise
+            if not _accepts(resolve_adapter(adapter), (current, *args), kwargs):
+                raise
+        return resolve_adapter(adapter)(current, *args, **kwargs)
+
+    return call
+
+
+def _with_old_keywords(current: Function, new_names: Mapping[str, str]) -> Function:
+    @wraps(current)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        for old in new_names.keys() & kwargs.keys():
+            if new_names[old] in kwargs:
+                raise TypeError(f"{old} is the old name of the argument {new_names[old]}: pass only one")
+            kwargs[new_names[old]] = kwargs.pop(old)
+        return current(*args, **kwargs)
+
+    return call
+
+
+def _accepts(function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    from inspect import signature  # Importing it would double the time of `import pushreduce`.
+
+    try:
+        signature(function).bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
