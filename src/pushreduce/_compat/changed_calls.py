@@ -73,7 +73,9 @@ The adapter receives the current function, followed by the arguments of the old 
 """
 
 INTERCEPTED_CALLS: dict[str, str] = {
+    "algorithms.lasgd.oracle:replay_lasgd": "traces:replay_lasgd",
+    "training.run_directory:RunDirectory.create": "run_directory:create",
     "training.view:RunView.evaluation": "training:show_evaluation",
     "workloads:workload_of_rank": "workload_settings:workload_of_rank",
 }
-"""Like `OLD_SIGNATURES`, but the adapter handles every call, because only the types of the arguments have changed."""
+"""Like `OLD_SIGNATURES`, but the adapter handles every call, because old calls fit the current signature too."""

@@ -73,6 +73,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.lasgd": {"algorithms.lasgd.page": "LASGD"},
     "algorithms.sgp": {"algorithms.sgp.page": "SGP"},
     "command_line": {"_compat.adapters.settings": "parse"},
+    "communication.base": {"_compat.adapters.communicator": "Communicator"},
     "communication.mpi_settings": {"communication.contract.averages": "RING_THRESHOLD_BYTES SEGMENT_BYTES"},
     "communication.startup": {
         "communication.real.ending": "BAD_INPUT abort before_shut_down exit_with_bad_input has_lost_a_rank "

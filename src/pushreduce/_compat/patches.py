@@ -41,11 +41,11 @@ def apply(module: ModuleType) -> None:
     for owner, name, source in _entries(OLD_ATTRIBUTES, module):
         setattr(owner, name, _old_attribute(source))
     for owner, name, adapter in _entries(INTERCEPTED_CALLS, module):
-        setattr(owner, name, _intercepted(getattr(owner, name), adapter))
+        _wrap(owner, name, _intercepted, adapter)
     for owner, name, adapter in _entries(OLD_SIGNATURES, module):
-        setattr(owner, name, _with_old_signature(getattr(owner, name), adapter))
+        _wrap(owner, name, _with_old_signature, adapter)
     for owner, name, new_names in _entries(RENAMED_ARGUMENTS, module):
-        setattr(owner, name, _with_old_keywords(getattr(owner, name), new_names))
+        _wrap(owner, name, _with_old_keywords, new_names)
 
 
 def _entries(table: Mapping[str, T], module: ModuleType) -> Iterator[tuple[Any, str, T]]:
@@ -55,6 +55,14 @@ def _entries(table: Mapping[str, T], module: ModuleType) -> Iterator[tuple[Any, 
         if f"pushreduce.{path}" == module.__name__:
             *classes, name = qualified_name.split(".")
             yield reduce(getattr, classes, module), name, value
+
+
+def _wrap(owner: Any, name: str, wrapper: Callable[[Function, T], Function], entry: T) -> None:
+    member = vars(owner)[name]
+    if isinstance(member, classmethod | staticmethod):
+        setattr(owner, name, type(member)(wrapper(member.__func__, entry)))
+    else:
+        setattr(owner, name, wrapper(member, entry))
 
 
 def _old_attribute(source: str) -> property:

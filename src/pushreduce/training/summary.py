@@ -16,7 +16,7 @@ from typing import Any, TextIO
 import numpy as np
 
 from pushreduce._compat.formats.old_keys import summary_with_old_keys
-from pushreduce._compat.formats.results import migrate_records, migrate_summary
+from pushreduce._compat.formats.results import FORMAT_1_DECLARED, migrate_records, migrate_summary
 from pushreduce._compat.formats.version import with_format
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.training.declared import Declared
@@ -114,7 +114,7 @@ class _Rank:
 
     def __init__(self, records: Iterable[Record]) -> None:
         records = migrate_records(records, "the record")
-        self.declared = Declared.from_json(next(records))
+        self.declared = Declared.from_json(next(records, FORMAT_1_DECLARED))  # An empty record has no header.
         self.last: Record = {}
         self.last_evaluation: Record = {}
         self.num_steps = self.num_checkpoints = 0

@@ -110,13 +110,16 @@ messages_kept_back = _entry_of("counters", "messages_kept_back")
 def init_stats(
     current: Callable[..., None],
     self: Stats,
-    *totals: float,
+    bytes_sent: int = 0,
+    messages: int = 0,
+    local_update_seconds: float = 0.0,
+    communication_seconds: float = 0.0,
+    blocked_seconds: float = 0.0,
     steps_per_allreduce: Counter[int] | None = None,
     staleness: Counter[int] | None = None,
     messages_kept_back: int = 0,
-    **named_totals: float,
 ) -> None:
-    current(self, *totals, **named_totals)
+    current(self, bytes_sent, messages, local_update_seconds, communication_seconds, blocked_seconds)
     self.distributions["steps_per_allreduce"].update(steps_per_allreduce)
     self.distributions["staleness"].update(staleness)
     self.counters["messages_kept_back"] = messages_kept_back

@@ -6,7 +6,7 @@ have moved to another section are `InitVar`s: `dataclasses.replace` keeps them, 
 
 from __future__ import annotations
 
-from dataclasses import InitVar, dataclass, field, fields, replace
+from dataclasses import InitVar, astuple, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -24,9 +24,20 @@ INTERVALS = {name: text for each in sections(run.run_settings()) for name, text 
 USED_ONLY_WITH = tuple(run.all_rules())
 
 
+class _EqualToItsSection:
+    """Makes an algorithm's settings equal to the section of a run that has the same values, whose class differs."""
+
+    def __eq__(self, other: object) -> bool:
+        names = [item.name for item in fields(self)]  # type: ignore[arg-type]  # Subclasses are dataclasses.
+        return all(hasattr(other, name) and getattr(other, name) == getattr(self, name) for name in names)
+
+    def __hash__(self) -> int:
+        return hash(astuple(self))  # type: ignore[call-overload]
+
+
 @positional_order("tau_max elastic_alpha elastic_beta")
-@dataclass(frozen=True)
-class LASGDSettings(lasgd.LASGDSettings):
+@dataclass(frozen=True, eq=False)
+class LASGDSettings(_EqualToItsSection, lasgd.LASGDSettings):
     """The settings of LASGD. Gradients are taken at the worker's own weights, whatever the number of workers."""
 
     gradient_point: float | None = 1.0
@@ -35,8 +46,8 @@ class LASGDSettings(lasgd.LASGDSettings):
 @positional_order(
     "tau graph num_peers two_peer_rounds average_rounds biased wire_dtype slot_patience_seconds"
 )
-@dataclass(frozen=True)
-class SGPSettings(sgp.SGPSettings):
+@dataclass(frozen=True, eq=False)
+class SGPSettings(_EqualToItsSection, sgp.SGPSettings):
     """The settings of SGP."""
 
 

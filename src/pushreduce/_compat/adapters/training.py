@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from torch import Tensor
 
 from pushreduce._compat.adapters.workloads import Predictions, predictions_of, samples_of
-from pushreduce._compat.formats.results import FORMAT_1_DECLARED
+from pushreduce._compat.formats.results import FORMAT_1_DECLARED, record_from_format_1
 from pushreduce.training.declared import Declared
 from pushreduce.training.metrics import MetricsRecord, Record
 from pushreduce.workloads.contract import Samples
@@ -105,12 +105,14 @@ def init_progress_bar(
     now: Callable[[], float] = time.monotonic,
 ) -> None:
     current(self, total_samples, _DECLARED, initial_samples=initial_samples, stream=stream, now=now)
+    _accept_old_records(self)
 
 
 def init_tensorboard_view(
     current: Callable[..., None], self: TensorBoardView, directory: Path, *, purge_step: int | None
 ) -> None:
     current(self, directory, _DECLARED, purge_step=purge_step)
+    _accept_old_records(self)
 
 
 def show_predictions(self: TensorBoardView, images: Tensor, captions: Sequence[str], step: int) -> None:
@@ -134,6 +136,16 @@ def init_run_view(
         num_samples=num_samples,
         resumed_from_samples=resumed_from_samples,
     )
+    _accept_old_records(self)
+
+
+def _accept_old_records(view: Any) -> None:
+    """A view that was constructed in the old way may be given records that its caller has built by hand."""
+
+    def migrating(show: Callable[..., None]) -> Callable[..., None]:
+        return lambda record, *args, **kwargs: show(record_from_format_1(record), *args, **kwargs)
+
+    view.step, view.evaluation = migrating(view.step), migrating(view.evaluation)
 
 
 def show_evaluation(current: Callable[..., None], self: object, record: Record, samples: Any) -> None:

@@ -59,16 +59,17 @@ def migrate_summary(summary: Content, source: object) -> Content:
     return with_format(migrate(summary, version, _SUMMARY_MIGRATIONS))
 
 
-def _record_from_format_1(record: Content) -> Content:
+def record_from_format_1(record: Content) -> Content:
+    """Returns one line of a record in format 2. A line that already has that format keeps its values."""
     if record.get("kind") == "step":
         # Format 1 did not time data loading. That time remains part of the iteration's total.
         return {"loading_seconds": 0.0, **record}
     if record.get("kind") == "evaluation" and "shown" not in record:
         return {
             **record,
-            "headline_by_rank": record["top1_percent_by_rank"],
+            "headline_by_rank": record.get("top1_percent_by_rank", []),
             "consensus_distance_updates": None,
-            "shown": {each["name"]: record[each["name"]] for each in FORMAT_1_DECLARED["shows"]},
+            "shown": {each["name"]: record.get(each["name"]) for each in FORMAT_1_DECLARED["shows"]},
         }
     return record
 
@@ -89,5 +90,5 @@ def _summary_from_format_1(summary: Content) -> Content:
     }
 
 
-_RECORD_MIGRATIONS: Migrations = {1: _record_from_format_1}
+_RECORD_MIGRATIONS: Migrations = {1: record_from_format_1}
 _SUMMARY_MIGRATIONS: Migrations = {1: _summary_from_format_1}

@@ -1,0 +1,45 @@
+"""Makes the launch helpers of the end-to-end tests importable, and unpacks the stored runs."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import tarfile
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from stored import RELEASES
+
+sys.path.append(str(Path(__file__).parents[1] / "end_to_end"))
+
+
+@pytest.fixture
+def runs_of(tmp_path: Path) -> Callable[[str], Path]:
+    """Returns a function that unpacks the runs of a release into a new folder."""
+
+    def unpack(release: str) -> Path:
+        with tarfile.open(RELEASES / release / "runs.tar.xz") as archive:
+            archive.extractall(tmp_path / release, filter="data")
+        return tmp_path / release
+
+    return unpack
+
+
+@pytest.fixture
+def simulate(monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
+    """Returns a function that runs `scripts/simulate` in this process, without a figure, and returns its exit code."""
+    from pushreduce.communication.real import stop_signals
+    from pushreduce.programs.simulate import main
+    from pushreduce.training import console
+
+    monkeypatch.setattr(stop_signals, "install_signal_flag", lambda *_: lambda: None)
+    monkeypatch.setattr(console, "draw_curves", lambda *_: None)
+
+    def run(*arguments: object) -> int:
+        monkeypatch.setattr(logging.getLogger("pushreduce"), "handlers", [])
+        with pytest.raises(SystemExit) as ending:
+            main([str(each) for each in arguments])
+        return ending.value.code
+
+    return run

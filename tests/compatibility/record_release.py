@@ -1,0 +1,197 @@
+"""Records what a release offers and what it writes, into `releases/NAME/`.
+
+    git archive COMMIT | tar -x -C TREE
+    PYTHONPATH=TREE/src python tests/compatibility/record_release.py NAME TREE
+
+Run it once for each release. The tests need only its results, which must never be edited afterwards.
+"""
+
+from __future__ import annotations
+
+import copy
+import io
+import json
+import lzma
+import multiprocessing
+import os
+import re
+import runpy
+import shutil
+import socket
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch._dynamo  # Every optimizer imports it, so the forks should inherit it.
+from output_keys import output_keys
+from public_names import list_names
+from script_flags import flags_of, list_scripts
+from stored import RELEASES
+
+import pushreduce
+
+SMALL = (
+    "--dataset synthetic --image-size 1 --num-synthetic-samples 64 --num-synthetic-classes 2 --model mlp "
+    "--batch-size-per-rank 4 --base-lr 1 --epochs 1 --emulated-step-seconds 0.1"
+)
+FIRST_RUNS = {
+    "allreduce": "--num-workers 2 -- --algorithm allreduce",
+    "lasgd": "--num-workers 2 -- --algorithm lasgd --trace --dtype float64",
+    "lasgd-elastic": "--num-workers 2 -- --algorithm lasgd --elastic-beta 0.5 --optimizer adam --base-lr 0.1",
+    "lasgd-hosts": "--num-workers 4 --ranks-per-host 2 -- --algorithm lasgd --worker host",
+    "sgp": "--num-workers 2 -- --algorithm sgp --wire-dtype bfloat16",
+    "sgp-overlap": "--num-workers 2 -- --algorithm sgp --tau 1",
+}
+"""The runs of a release that had only these three algorithms."""
+RUNS_WITH_OUTPUT_KEYS = ("lasgd", "sgp")
+MORE_OPTIMIZERS = {
+    "allreduce-rounded": {"algorithm": "allreduce", "wire_dtype": "bfloat16"},
+    "lasgd-elastic": {"algorithm": "lasgd", "elastic_beta": 0.5},
+    "localsgd-slowmo": {"algorithm": "localsgd", "local_steps": 2, "outer": "slowmo"},
+    "pipesgd-low-rank": {"algorithm": "pipesgd", "sent_rank": 1},
+    "powersgd-feedback": {"algorithm": "powersgd", "matrix_rank": 1, "gradient_rest": "feedback"},
+}
+"""Settings with which an algorithm keeps more state than with its defaults."""
+
+
+def main(name: str, tree: Path) -> None:
+    assert Path(pushreduce.__file__).is_relative_to(tree), "set PYTHONPATH to the release's src/"
+    folder = RELEASES / name
+    (folder / "programs").mkdir(parents=True, exist_ok=True)
+    (folder / "names.txt").write_text(
+        "".join(f"{line}\n" for line in list_names(tree / "src" / "pushreduce"))
+    )
+    documents = "\n".join(path.read_text() for path in [tree / "README.md", *sorted(tree.glob("docs/*.md"))])
+    record_programs(documents, folder / "programs")
+    runs = dict(FIRST_RUNS)
+    if hasattr(pushreduce, "DistributedOptimizer"):
+        from pushreduce.algorithms import rooms
+
+        runs = {each: f"--num-workers 2 -- --algorithm {each}" for each in rooms()} | {
+            each: runs[each] for each in RUNS_WITH_OUTPUT_KEYS
+        }
+        record_optimizers({each: {"algorithm": each} for each in rooms()} | MORE_OPTIMIZERS, folder)
+    runs = {run: options.replace(" -- ", f" -- {SMALL} ") for run, options in runs.items()}
+    interface = {
+        "scripts": {command: flags_of(tree, command) for command in list_scripts(tree)},
+        "documented_options": documented_options(documents),
+        "runs": runs,
+        "output_keys": record_runs(runs, tree, folder),
+        "table_columns": table_columns(tree),
+    }
+    (folder / "interface.json").write_text(json.dumps(interface, indent=1) + "\n")
+
+
+def record_programs(documents: str, folder: Path) -> None:
+    """Stores the complete programs of the documents. Of a diff it stores the new side."""
+    for name, language, text in re.findall(
+        r"<!-- tested: (\w+) -->\n```(python|diff)\n(.*?)```", documents, re.DOTALL
+    ):
+        if language == "diff":
+            text = "".join(f"{line[1:]}\n" for line in text.splitlines() if line[0] != "-")
+        (folder / f"documented_{name}.py").write_text(text)
+
+
+def documented_options(documents: str) -> list[str]:
+    """Returns the options of the documented calls of src/train.py that do not need an existing run."""
+    blocks = "\n".join(re.findall(r"```bash\n(.*?)```", documents, re.DOTALL)).replace("\\\n", " ")
+    calls = {" ".join(each.split()) for each in re.findall(r"src/train\.py( --[^#\n]*)", blocks)}
+    return sorted(each for each in calls if not re.search("--resume|--evaluate|--help", each))
+
+
+def table_columns(tree: Path) -> dict[str, list[str]]:
+    """Returns the columns of the CSV files that scripts/plan and scripts/experiment write for images."""
+    from pushreduce.simulation.plan_view import CSV_FIELDS
+
+    if (tree / "src" / "pushreduce" / "programs").is_dir():
+        from pushreduce.programs.experiment import COLUMNS_AFTER, COLUMNS_BEFORE
+
+        columns = [*COLUMNS_BEFORE, "top1_percent", *COLUMNS_AFTER]
+    else:
+        sys.path.append(str(tree / "scripts"))
+        columns = list(runpy.run_path(str(tree / "scripts" / "experiment"))["COLUMNS"])
+    return {"plan.csv": list(CSV_FIELDS), "results.csv": columns}
+
+
+def record_runs(runs: dict[str, str], tree: Path, folder: Path) -> dict[str, Any]:
+    """Stores each run after one epoch, and the model that the release itself reaches by resuming it for another."""
+    keys = {}
+    with tempfile.TemporaryDirectory() as temporary:
+        work = Path(temporary)
+
+        def simulate(options: str) -> None:
+            """Runs the release's script in a fork, which saves importing torch for every run."""
+            arguments = ([str(tree / "scripts" / "simulate"), *options.split()], work)
+            process = multiprocessing.get_context("fork").Process(target=run_script, args=arguments)
+            process.start()
+            process.join(300)
+            process.kill()
+            assert process.exitcode == 0, options
+
+        for name, options in runs.items():
+            simulate(f"{options} --run-dir {name}")
+            shutil.copytree(work / name, work / "resumed")
+            simulate("-- --run-dir resumed --resume --no-trace --epochs 2")
+            (work / "resumed" / "model.pt").rename(work / f"{name}-resumed.pt")
+            shutil.rmtree(work / "resumed")
+            if name in RUNS_WITH_OUTPUT_KEYS:
+                keys[name] = output_keys(work / name)
+            remove_machine_details(work / name, tree, keep_tensorboard=name == "lasgd")
+        with tarfile.open(folder / "runs.tar.xz", "w:xz") as archive:
+            for path in sorted(work.iterdir()):
+                archive.add(path, path.name, filter=without_owner)
+    return keys
+
+
+def run_script(command: list[str], folder: Path) -> None:
+    os.chdir(folder)
+    sys.argv = command
+    runpy.run_path(command[0], run_name="__main__")
+
+
+def without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+    entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
+    return entry
+
+
+def remove_machine_details(run: Path, tree: Path, *, keep_tensorboard: bool) -> None:
+    """Removes paths and host names, and large files that no release reads."""
+    for name in ("log.txt", "curves.png", ".lock"):
+        (run / name).unlink()
+    environment = run / "environment.json"
+    text = environment.read_text().replace(f'"{socket.gethostname()}"', '"host"')
+    environment.write_text(text.replace(f"{tree}/", ""))
+    (events,) = (run / "tensorboard").iterdir()
+    events.rename(events.with_name("events.out.tfevents.0.host"))
+    if not keep_tensorboard:
+        shutil.rmtree(run / "tensorboard")
+
+
+def record_optimizers(optimizers: dict[str, dict[str, Any]], folder: Path) -> None:
+    """Stores each rank's own state and the consensus state, with the models that belong to them."""
+    from optimizer_program import NUM_RANKS, build, train
+
+    from pushreduce.communication.virtual.communicator import SimulatedCluster
+
+    stored = {}
+    for name, options in optimizers.items():
+
+        def run_rank(communicator: Any, options: dict[str, Any] = options) -> tuple[Any, Any]:
+            model, optimizer = build(communicator, options)
+            train(model, optimizer, communicator.rank)
+            own = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+            with optimizer.consensus():
+                return own, copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+
+        own, consensus = zip(*SimulatedCluster(NUM_RANKS).run(run_rank), strict=True)
+        stored[name] = {"options": options, "own": own, "consensus": consensus[0]}
+    file = io.BytesIO()
+    torch.save(stored, file)
+    (folder / "optimizer_states.pt.xz").write_bytes(lzma.compress(file.getvalue()))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], Path(sys.argv[2]).resolve())

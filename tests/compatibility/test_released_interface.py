@@ -1,0 +1,117 @@
+"""Every name, script, flag and output key of an earlier release is still offered."""
+
+from __future__ import annotations
+
+import csv
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from launch import ROOT, environment, python, run_command
+from output_keys import output_keys
+from stored import RELEASE_NAMES, RELEASES, interface_of
+
+from pushreduce.programs import experiment
+from pushreduce.simulation.plan_view import CSV_FIELDS
+from pushreduce.training.settings import command_line
+
+every_release = pytest.mark.parametrize("release", RELEASE_NAMES)
+
+
+def test_all_names_scripts_and_flags_are_offered(tmp_path: Path) -> None:
+    """The check runs in a process of its own, because it imports Horovod, MPI and every trainer."""
+    program = Path(__file__).with_name("check_interface.py")
+    finished = run_command(python(str(program)), cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
+    assert finished.exit_code == 0, finished.output
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "pushreduce.no_such_module:name",
+        "pushreduce.settings:no_such_name",
+        "pushreduce.algorithms.base:Progress.no_such_attribute",
+        "pushreduce.settings:option(other_name)",
+        "pushreduce.settings:option(name=)",
+        "pushreduce.settings:LASGDSettings(elastic_alpha=, tau_max=)",
+    ],
+)
+def test_the_check_of_names_notices_a_loss(line: str) -> None:
+    from public_names import problem_of
+
+    assert problem_of(line)
+
+
+@every_release
+def test_documented_options_are_accepted(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(ROOT)  # Some commands name settings files of the repository.
+    for options in interface_of(release)["documented_options"]:
+        command_line.parse(options.split())
+
+
+@pytest.mark.parametrize("run", ["lasgd", "sgp"])
+def test_a_new_run_writes_all_earlier_output_keys(run: str, simulate, tmp_path: Path) -> None:
+    assert simulate(*interface_of("fa42fe1")["runs"][run].split(), "--run-dir", tmp_path) == 0
+    written = output_keys(tmp_path)
+    for release in RELEASE_NAMES:
+        for output, keys in interface_of(release)["output_keys"][run].items():
+            assert not set(keys) - set(written[output]), f"{output} of {release}"
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert summary["images_per_second"] == summary["samples_per_second"] > 0
+
+
+@every_release
+def test_tables_have_all_earlier_columns(release: str, runs_of, tmp_path: Path) -> None:
+    """The experiment's results are made from a run that the release has stored."""
+    columns = interface_of(release)["table_columns"]
+    assert set(columns["plan.csv"]) <= set(CSV_FIELDS)
+    run = experiment.Run(tmp_path, "", "lasgd", 0)
+    shutil.copytree(runs_of(release) / "lasgd", run.path)
+    shutil.copy(run.path / "settings.yaml", tmp_path)
+    experiment.write_results(tmp_path, [run], None)
+    (row,) = csv.DictReader((tmp_path / "results.csv").read_text().splitlines())
+    assert [name for name in columns["results.csv"] if not row.get(name)] == ["group", "commit"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "passed_on"), [([], "--cpu --replace"), (["--gpu"], "--cpu --replace --gpu")]
+)
+def test_build_horovod_calls_its_successor(flags: list[str], passed_on: str, tmp_path: Path) -> None:
+    script = shutil.copy(ROOT / "scripts" / "build_horovod.sh", tmp_path)
+    successor = tmp_path / "install_horovod.sh"
+    successor.write_text('#!/bin/sh\necho "$@"\n')
+    successor.chmod(0o755)
+    assert run_command([script, *flags], cwd=tmp_path).output.strip() == passed_on
+
+
+def test_old_paths_of_settings_load_neither_torch_nor_mpi() -> None:
+    program = """
+import sys
+import pushreduce
+assert not [name for name in sys.modules if name.startswith("pushreduce.") and "._compat" not in name]
+from pushreduce.command_line import parse
+from pushreduce.settings import LASGDSettings
+assert parse(["--tau-max", "5"]).lasgd == LASGDSettings(5)
+assert not {"torch", "numpy", "mpi4py", "horovod"} & set(sys.modules)
+"""
+    variables = environment({"PYTHONPATH": str(ROOT / "src")})
+    subprocess.run([sys.executable, "-c", program], env=variables, timeout=60, check=True)
+
+
+def test_nothing_else_in_the_package_uses_a_removed_module() -> None:
+    """mypy finds old names in imports. This also finds old module paths in strings, such as a registry's."""
+    from pushreduce._compat.moved_names import MOVED_MODULES
+
+    package = ROOT / "src" / "pushreduce"
+    for path in package.rglob("*.py"):
+        if not path.is_relative_to(package / "_compat"):
+            text = path.read_text()
+            assert not [old for old in MOVED_MODULES if f'"pushreduce.{old}:' in text], path
+
+
+@every_release
+def test_the_stored_files_are_small(release: str) -> None:
+    assert sum(path.stat().st_size for path in (RELEASES / release).rglob("*.*")) < 600_000

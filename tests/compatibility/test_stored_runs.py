@@ -1,0 +1,105 @@
+"""Runs that earlier releases have stored are resumed, compared, drawn and replayed."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+from launch import ROOT, run
+from stored import RELEASE_NAMES, interface_of
+
+from pushreduce._compat.formats.version import FORMAT
+from pushreduce.programs import compare, replay
+from pushreduce.training.curves import STYLE
+from pushreduce.training.metrics import read_records
+from pushreduce.training.settings.run import load
+from pushreduce.training.summary import read_summary, summarise
+
+RUNS = [(release, name) for release in RELEASE_NAMES for name in interface_of(release)["runs"]]
+DEPEND_ON_TIMING = {"adpsgd", "easgd", "parameter-server", "preduce", "sgp-overlap"}
+"""In these runs the result depends on when messages arrive, which a release is free to change."""
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize(("release", "name"), RUNS)
+def test_a_run_resumes_as_it_did_in_its_own_release(release: str, name: str, runs_of, simulate) -> None:
+    folder = runs_of(release) / name
+    checkpoints = contents(folder / "checkpoints")
+    steps = [each for each in read_records(folder / "metrics.rank0.jsonl") if each["kind"] == "step"]
+    assert simulate("--", "--run-dir", folder, "--resume", "--no-trace", "--epochs", 2) == 0
+
+    assert "resumed at epoch 1." in (folder / "log.txt").read_text()
+    assert checkpoints.items() <= contents(folder / "checkpoints").items()
+    resumed = [each for each in read_records(folder / "metrics.rank0.jsonl") if each["kind"] == "step"]
+    assert resumed[: len(steps)] == steps
+    assert [each["step"] for each in resumed] == list(range(1, len(resumed) + 1))
+    assert read_summary(folder)["epochs"] >= 2
+    if name not in DEPEND_ON_TIMING:
+        expected = torch.load(folder.with_name(f"{name}-resumed.pt"))
+        torch.testing.assert_close(torch.load(folder / "model.pt"), expected, rtol=1e-3, atol=1e-4)
+
+    newest = max((folder / "checkpoints").iterdir())
+    written = [
+        yaml.safe_load((folder / "settings.yaml").read_text()),
+        json.loads((folder / "summary.json").read_text()),
+        json.loads((folder / "metrics.rank0.jsonl").read_text().splitlines()[0]),
+        json.loads((newest / "manifest.json").read_text()),
+        torch.load(newest / "rank0.pt")["algorithm"],
+    ]
+    assert [each["format"] for each in written] == [FORMAT] * 5
+
+
+def test_a_run_of_the_first_release_resumes_on_real_ranks(runs_of, tmp_path: Path) -> None:
+    folder = runs_of("fa42fe1") / "sgp"
+    options = ["--run-dir", str(folder), "--resume", "--epochs", "2", "--emulated-step-seconds", "0"]
+    finished = run(2, options, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
+    assert finished.exit_code == 0, finished.output
+    expected = torch.load(folder.with_name("sgp-resumed.pt"))
+    torch.testing.assert_close(torch.load(folder / "model.pt"), expected, rtol=1e-3, atol=1e-4)
+
+
+def test_all_runs_are_compared_and_drawn_without_being_changed(
+    runs_of, tmp_path: Path, monkeypatch, capsys
+) -> None:
+    folders = {release: runs_of(release) for release in RELEASE_NAMES}
+    before = contents(tmp_path)
+    runs = [folders[release] / name for release, name in RUNS]
+    monkeypatch.setitem(
+        STYLE, "figure.constrained_layout.use", False
+    )  # The legend is too long to be laid out.
+    monkeypatch.setitem(STYLE, "savefig.dpi", 50)
+    figure = tmp_path / "compare.png"
+    monkeypatch.setattr(sys, "argv", ["compare", *map(str, runs), "--output", str(figure)])
+    compare.main()
+    rows = {line.split("  ")[0]: line.split()[-len(runs) :] for line in capsys.readouterr().out.splitlines()}
+    stored = [json.loads((each / "summary.json").read_text()) for each in runs]
+    assert rows["top-1 %"] == [f"{each['top1_percent']:.2f}" for each in stored]
+    assert "-" not in rows["samples/s"]
+    assert contents(tmp_path).keys() - before.keys() == {figure}
+    assert before.items() <= contents(tmp_path).items()
+
+
+@pytest.mark.parametrize("release", RELEASE_NAMES)
+def test_settings_and_records_are_read_whole(release: str, runs_of) -> None:
+    folder = runs_of(release) / "sgp"
+    settings = load(folder / "settings.yaml")
+    assert (settings.of_algorithm.wire_dtype, settings.of_workload.num_synthetic_samples) == ("bfloat16", 64)
+    stored = json.loads((folder / "summary.json").read_text())
+    assert stored.items() <= read_summary(folder).items()
+    first, second = (read_records(folder / f"metrics.rank{rank}.jsonl") for rank in range(2))
+    recomputed = summarise(first, [second])
+    for key in stored.keys() & recomputed.keys():
+        assert recomputed[key] == stored[key], key
+
+
+@pytest.mark.parametrize("release", RELEASE_NAMES)
+def test_a_trace_is_replayed(release: str, runs_of, monkeypatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["replay", str(runs_of(release) / "lasgd")])
+    assert not replay.main()
