@@ -18,12 +18,16 @@ The rooms, lowest first; a room knows those above it in this list, and import-li
     simulation     calibration, prediction, and the oracle along a recorded run
     integrations   other people's loops and trainers
     programs       what `scripts/` and `src/train.py` start
+
+`_compat` keeps the import paths and the stored runs of earlier releases working.
 """
 
 from __future__ import annotations
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from pushreduce._compat import importer as _importer
 
 if TYPE_CHECKING:
     from pushreduce.integrations.horovod_style import (
@@ -66,6 +70,8 @@ __all__ = [
     "rank",
     "size",
 ]
+
+_importer.install()
 
 
 def __getattr__(name: str) -> Any:

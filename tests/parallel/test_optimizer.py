@@ -133,7 +133,7 @@ def test_reduce_on_plateau_takes_the_mean_over_ranks(ranks):
     assert ranks.size % 2 or first == [0.02, 0.02, 0.01, 0.005]
 
 
-def test_a_mean_drains_what_others_wait_for(ranks):
+def test_a_mean_after_unequal_steps_drains_what_others_wait_for(ranks):
     """With tau_max above 1 ranks have no common number of messages: one that just waited would be waited for."""
 
     def body(communicator):
