@@ -137,7 +137,9 @@ class PushReduceStrategy(ParallelStrategy):
                     "optimizer from configure_optimizers"
                 )
             return optimizer
-        wrapper = DistributedOptimizer(optimizer, self.lightning_module, worker=self._worker, **self._arguments)
+        wrapper = DistributedOptimizer(
+            optimizer, self.lightning_module, worker=self._worker, **self._arguments
+        )
         vars(wrapper)["optimizer"] = optimizer  # LearningRateMonitor names its metrics after this one's class
         return wrapper
 

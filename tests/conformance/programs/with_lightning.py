@@ -95,7 +95,12 @@ def logged(trainer):
 def checkpoints(side):
     saved = {path.name: torch.load(path, weights_only=False) for path in sorted(side.folder.rglob("*.ckpt"))}
     return {
-        name: [each["state_dict"], each["global_step"], each["optimizer_states"][0]["state"], each["lr_schedulers"]]
+        name: [
+            each["state_dict"],
+            each["global_step"],
+            each["optimizer_states"][0]["state"],
+            each["lr_schedulers"],
+        ]
         for name, each in saved.items()
     }
 

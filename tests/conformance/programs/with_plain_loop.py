@@ -173,7 +173,9 @@ def an_unusual_model(side):
     run = Setup(side, model, sgd(model))
     run.train(range(5))
     if not side.is_ddp:  # one average a step, although there are three backward passes
-        assert run.optimizer.algorithm.stats.messages == 5 * len(run.optimizer.algorithm.parameters.parameters)
+        assert run.optimizer.algorithm.stats.messages == 5 * len(
+            run.optimizer.algorithm.parameters.parameters
+        )
     safetensors.torch.save_model(model, side.folder / f"{RANK}.safetensors")
     dist.barrier()
     return safetensors.torch.load_file(side.folder / "0.safetensors")
@@ -360,7 +362,9 @@ def horovod_calls_equal_horovods(side):
             api.broadcast(own[:2], 1, name="broadcast"),
         ]
         results.append([outputs, api.broadcast_object({"epoch": RANK}, 1), api.allgather_object(RANK)])
-        if api is pushreduce:  # Horovod's backward passes have no names, and would be confused with our averages
+        if (
+            api is pushreduce
+        ):  # Horovod's backward passes have no names, and would be confused with our averages
             (outputs[0].sum() * (1 + RANK) + outputs[2].square().sum()).backward()
             expected = 2 * own.detach()
             expected[:2] += (1 + SIZE) / 2
@@ -413,7 +417,9 @@ def what_is_refused(side):
         pushreduce.DistributedOptimizer(sgd(model), model)
     with pytest.raises(ValueError, match="groups of only some ranks"):
         dist.new_group([0])
-    with pytest.raises(RuntimeError, match=r"rank 0: barrier\(\) at with_plain_loop.py:\d+; rank 1: all_reduce"):
+    with pytest.raises(
+        RuntimeError, match=r"rank 0: barrier\(\) at with_plain_loop.py:\d+; rank 1: all_reduce"
+    ):
         dist.all_reduce(torch.ones(1)) if RANK else dist.barrier()
 
 

@@ -27,13 +27,15 @@ def save(worker: Worker, algorithm_name: str, *, with_own: bool) -> dict[str, An
     else:
         samples = algorithm.progress.samples
         own = algorithm.state_dict() if with_own and not algorithm.is_in_flight else None
-    return with_format({
-        "algorithm": algorithm_name,
-        "samples": samples,
-        "own": own if with_own else None,
-        "rank": algorithm.communicator.rank,
-        "size": algorithm.communicator.size,
-    })
+    return with_format(
+        {
+            "algorithm": algorithm_name,
+            "samples": samples,
+            "own": own if with_own else None,
+            "rank": algorithm.communicator.rank,
+            "size": algorithm.communicator.size,
+        }
+    )
 
 
 def load(worker: Worker, algorithm_name: str, part: dict[str, Any] | None) -> None:

@@ -1,0 +1,220 @@
+"""What scripts do between and inside steps, under every algorithm: collective calls, writes, loads and evaluations."""
+
+from __future__ import annotations
+
+import copy
+import random
+
+import least_squares
+import numpy as np
+import pytest
+import torch
+from catalogue import DEPENDS_ON_TIME, MOVES_THE_MEAN, keywords, trials
+from least_squares import vector
+
+import pushreduce
+from pushreduce import algorithms
+from pushreduce.algorithms.lasgd.settings import LASGDSettings
+from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.integrations.collectives.coordinator import coordinator_of
+from pushreduce.integrations.optimizer import DistributedOptimizer
+
+RATE = 0.02
+POINTS = ("before forward", "before backward", "between backward passes", "before step", "after step")
+LOCAL_ACTIONS = ("state_dict", "swap")
+COLLECTIVE_ACTIONS = ("mean", "mean of a tensor")
+DRAINING_ACTIONS = ("consensus", "finish")
+every_algorithm = pytest.mark.parametrize("trial", trials())
+
+
+def build(communicator, trial, rate=RATE, **arguments):
+    model = least_squares.model()
+    inner = torch.optim.SGD(model.parameters(), lr=rate, **arguments)
+    return model, DistributedOptimizer(
+        inner, model, trial[0].name, communicator=communicator, **keywords(trial)
+    )
+
+
+def train(communicator, model, optimizer, steps):
+    for step in steps:
+        optimizer.zero_grad()
+        least_squares.backward(model, communicator.rank, step)
+        optimizer.step()
+
+
+def consensus_of(model, optimizer):
+    with optimizer.consensus():
+        weights = vector(model)
+    optimizer.close()
+    return weights
+
+
+def run_with_actions(trial, size, seed, actions):
+    """Each rank's consensus model, and the sum of its gradients. `actions` maps (step, point) to an action."""
+
+    def body(communicator):
+        model, optimizer = build(communicator, trial)
+        pauses, total = random.Random(seed * 100 + communicator.rank), 0.0
+
+        def act(step, point):
+            action = actions.get((step, point))
+            weights, gradient = vector(model), copy.deepcopy(model.weight.grad)
+            if action == "mean":
+                assert pushreduce.mean(communicator.rank, communicator=communicator) == (size - 1) / 2
+            elif action == "mean of a tensor":
+                assert pushreduce.mean(torch.ones(200), communicator=communicator).sum() == 200
+            elif action == "state_dict" and communicator.rank == 0:
+                optimizer.state_dict()
+            elif action == "swap" and communicator.rank == 0:
+                backup = model.weight.data.clone()
+                model.weight.data.zero_()
+                model.weight.data.copy_(backup)
+            elif action == "consensus":
+                with optimizer.consensus():
+                    assert len({each.tobytes() for each in communicator.allgather(vector(model))}) == 1
+            elif action == "finish":
+                optimizer.finish()
+            torch.testing.assert_close(model.weight.grad, gradient, rtol=0, atol=0)
+            assert action in DRAINING_ACTIONS or np.array_equal(vector(model), weights)
+
+        for step in range(16):
+            optimizer.zero_grad()
+            act(step, "before forward")
+            loss = least_squares.loss(model, communicator.rank, step)
+            act(step, "before backward")
+            loss.backward()
+            act(step, "between backward passes")
+            least_squares.backward(model, communicator.rank, 100 + step)
+            communicator.clock.sleep(pauses.choice([0.0, 1e-4, 1e-3]) * (1 + 2 * communicator.rank))
+            act(step, "before step")
+            total = total + model.weight.grad.numpy().ravel()
+            optimizer.step()
+            act(step, "after step")
+        return consensus_of(model, optimizer), total
+
+    return SimulatedCluster(size, seed=seed, jitter=3.0).run(body)
+
+
+def draw_actions(seed, kinds):
+    draw = random.Random(seed)
+    actions = {
+        (draw.randrange(16), draw.choice(POINTS)): draw.choice(kinds) for _ in range(draw.randint(2, 14))
+    }
+    # A drain changes the weights, which autograd refuses between a forward and a backward pass.
+    return {key: each for key, each in actions.items() if key[1] != POINTS[1] or each not in DRAINING_ACTIONS}
+
+
+@every_algorithm
+def test_random_actions_at_random_points_change_nothing_that_a_drain_does_not(trial):
+    for seed in range(4):
+        size = 2 + seed % 3
+        drains = draw_actions(seed + 50, DRAINING_ACTIONS) if seed % 2 else {}
+        actions = draw_actions(seed, LOCAL_ACTIONS + COLLECTIVE_ACTIONS) | drains
+        results = run_with_actions(trial, size, seed, actions)
+        for weights, _ in results:
+            np.testing.assert_array_equal(weights, results[0][0])
+        if trial[1] not in DEPENDS_ON_TIME:
+            np.testing.assert_allclose(
+                results[0][0], run_with_actions(trial, size, seed, drains)[0][0], rtol=1e-13
+            )
+        elif trial[1] not in MOVES_THE_MEAN:  # every gradient has counted exactly once
+            expected = vector(least_squares.model()) - RATE * sum(total for _, total in results) / size
+            np.testing.assert_allclose(results[0][0], expected, rtol=1e-10, atol=1e-12)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_rank_that_waits_in_a_mean_keeps_averaging_with_a_slower_one(seed):
+    def body(communicator):
+        model, optimizer = build(communicator, (algorithms.room("lasgd"), LASGDSettings(tau_max=4)))
+        for step in range(40):
+            communicator.clock.sleep(1e-5 if communicator.rank == 0 else 1e-2)
+            train(communicator, model, optimizer, [step])
+        pushreduce.mean(0.0, communicator=communicator)
+        is_in_flight, stats = optimizer.algorithm.is_in_flight, optimizer.algorithm.stats
+        optimizer.finish()
+        return is_in_flight, max(stats.distributions["steps_per_allreduce"]), stats.messages
+
+    for is_in_flight, most_steps, num_messages in SimulatedCluster(2, seed=seed).run(body):
+        assert is_in_flight
+        assert most_steps <= 5  # tau_max, and one more where it was waited for
+        assert num_messages > 10
+
+
+@every_algorithm
+@pytest.mark.filterwarnings("ignore:parameters were changed inside consensus")
+@pytest.mark.parametrize("when", ["at the start", "in flight", "inside consensus"])
+def test_loaded_weights_take_effect(ranks, trial, when):
+    loaded = torch.full((1, least_squares.NUM_FEATURES), 30.0, dtype=torch.float64)
+
+    def body(communicator):
+        model, optimizer = build(communicator, trial, rate=1e-6)
+        train(communicator, model, optimizer, range(0 if when == "at the start" else 5))
+        if when == "inside consensus":
+            with optimizer.consensus():
+                model.load_state_dict({"weight": loaded})
+        else:
+            model.weight.data.copy_(loaded)
+        for step in range(10):
+            train(communicator, model, optimizer, [step])
+            np.testing.assert_allclose(vector(model), 30.0, rtol=1e-2)
+        return consensus_of(model, optimizer)
+
+    np.testing.assert_allclose(ranks.run(body), 30.0, rtol=1e-3)
+
+
+@every_algorithm
+def test_weights_that_only_rank_0_loads_reach_all_or_are_refused(trial):
+    def body(communicator):
+        model, optimizer = build(communicator, trial, rate=1e-6)
+        if communicator.rank == 0:
+            model.weight.data.fill_(30.0)
+        train(communicator, model, optimizer, range(12))
+        return consensus_of(model, optimizer)
+
+    if trial[0].name in ("allreduce", "pipesgd", "powersgd"):
+        with pytest.raises(ValueError, match=r"'weight' differs between ranks .* on all ranks alike"):
+            SimulatedCluster(3).run(body)
+    else:
+        np.testing.assert_allclose(SimulatedCluster(3).run(body), 30.0, rtol=1e-3)
+
+
+@every_algorithm
+@pytest.mark.parametrize("how", ["in place", "by assignment"])
+def test_a_clamp_holds(trial, how):
+    def body(communicator):
+        model, optimizer = build(communicator, trial, rate=0.01)
+        for _ in range(60):
+            model.weight.grad = -torch.ones_like(model.weight)
+            communicator.clock.sleep(1e-2)
+            optimizer.step()
+            if how == "in place":
+                model.weight.data.clamp_(max=1.0)
+            else:
+                model.weight.data = model.weight.data.clamp(max=1.0)
+        return consensus_of(model, optimizer)
+
+    for weights in SimulatedCluster(3).run(body):
+        assert 0.9 < weights.max() < 1.1  # it began at 1, and would end at 1.6
+
+
+@every_algorithm
+def test_all_ranks_resume_from_what_rank_0_saved_at_any_time(trial):
+    def body(communicator, is_drained):
+        model, optimizer = build(communicator, trial, momentum=0.9)
+        train(communicator, model, optimizer, range(6))
+        if is_drained:
+            optimizer.finish()
+        saved = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+        model_state, state = coordinator_of(communicator).meet("broadcast", saved)[0]
+        train(communicator, model, optimizer, range(3))
+        optimizer.load_state_dict(copy.deepcopy(state))
+        model.load_state_dict(model_state)
+        with optimizer.consensus():
+            torch.testing.assert_close(model.state_dict(), model_state, rtol=1e-14, atol=1e-14)
+            torch.testing.assert_close(optimizer.state_dict()["state"], state["state"], rtol=0, atol=0)
+        train(communicator, model, optimizer, range(3))
+        return consensus_of(model, optimizer)
+
+    for is_drained in (False, True):
+        first, *others = SimulatedCluster(3).run(lambda c, is_drained=is_drained: body(c, is_drained))
+        np.testing.assert_array_equal(others, [first] * 2)
