@@ -1,6 +1,7 @@
 """What the runs that tests make up declare: that of image classification by LASGD and SGP, in one."""
 
 from pushreduce import algorithms, workloads
+from pushreduce._compat.formats.version import FORMAT
 from pushreduce.training.declared import Declared
 
 DECLARED = Declared(
@@ -8,4 +9,4 @@ DECLARED = Declared(
     shows=(*algorithms.room("lasgd").shows, *algorithms.room("sgp").shows),
     sample_noun="images",
 )
-FIRST_RECORD = {"kind": "declared", "step": 0, **DECLARED.to_json()}
+FIRST_RECORD = {"format": FORMAT, "kind": "declared", "step": 0, **DECLARED.to_json()}

@@ -10,7 +10,7 @@ import torch
 
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.virtual.communicator import Aborted, SimulatedCluster
-from pushreduce.training import run_state
+from pushreduce.training import checkpoint, run_state
 from pushreduce.training.evaluate import EvaluationStoppedError, score
 from pushreduce.training.loop import TrainingLoop
 from pushreduce.training.metrics import read_records
@@ -199,6 +199,7 @@ def test_a_checkpoint_from_before_there_was_a_choice_goes_on_without_it(tmp_path
     """The optimizer's state is in another order with it."""
     settings = with_run_dir(tmp_path)
     with monkeypatch.context() as earlier:
+        earlier.setattr(checkpoint, "with_format", dict)  # Such a manifest had no format version.
         earlier.setattr(
             run_state, "_what_states_depend_on", lambda _: {"algorithm": "lasgd", "optimizer": "sgd"}
         )

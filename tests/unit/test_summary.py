@@ -145,5 +145,5 @@ def test_a_run_without_a_summary_has_not_finished(tmp_path: Path) -> None:
         read_summary(tmp_path)
     for content in ("[]", "{}", '{"declared": 1}', '{"declared": {"metrics": 3}}'):
         (tmp_path / "summary.json").write_text(content)
-        with pytest.raises(ValueError, match="version"):
+        with pytest.raises(ValueError, match=r"not the summary of a run|not what a run declares"):
             read_summary(tmp_path)
