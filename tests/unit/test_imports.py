@@ -63,6 +63,8 @@ def test_an_algorithm_is_named_in_its_room_and_the_catalogue_only(name: str) -> 
         if not relative(path).startswith((f"algorithms/{folder}/", "programs/benchmark", "_compat/"))
     ]
     naming = {relative(path) for path in elsewhere if {name, folder} & words_of_the_program(path)}
+    if name in pushreduce.__all__:  # Horovod's function has the name of an algorithm
+        naming.remove("__init__.py")
     assert naming == {"algorithms/__init__.py"}
 
 

@@ -109,7 +109,7 @@ class _Linear(torch.autograd.Function):
         return function(tensor)
 
     @staticmethod
-    def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None]:  # type: ignore[override]
+    def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None]:
         return context.transposed(gradient), None, None
 
 

@@ -87,6 +87,9 @@ class PushReduceStrategy(ParallelStrategy):
             optimizers with them, unless the module returns `DistributedOptimizer`s itself.
     """
 
+    model: Any
+    optimizers: list[Any]
+
     def __init__(
         self, *, worker: Any = "process", checkpoint_io: CheckpointIO | None = None, **arguments: Any
     ) -> None:
@@ -126,6 +129,8 @@ class PushReduceStrategy(ParallelStrategy):
         self.optimizers = [self._wrap(optimizer) for optimizer in self.optimizers]
         self._rendezvous = Rendezvous(process.own_communicator(), self.optimizers)
         self._let_lightning_unscale()
+        # With a process group, Lightning would broadcast a signal flag before every batch, for which all ranks wait.
+        trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
         if not any(isinstance(callback, _EndOfEpoch) for callback in trainer.callbacks):
             trainer.callbacks.insert(0, _EndOfEpoch())
 

@@ -11,6 +11,7 @@ wide generator is touched.
 from __future__ import annotations
 
 import multiprocessing
+import multiprocessing.context
 import os
 import threading
 import warnings
@@ -226,11 +227,29 @@ def _requests(order: Order, position: int) -> Iterator[Request]:
         position += order.stride
 
 
+class _Flag:
+    """An event without a lock. A loader that was killed while it held the lock would block the rank for ever."""
+
+    def __init__(self, shared: Any) -> None:
+        self._shared = shared
+
+    def set(self) -> None:
+        self._shared.value = True
+
+    def is_set(self) -> bool:
+        return self._shared.value
+
+
+class _LoaderContext(multiprocessing.context.ForkServerContext):
+    def Event(self) -> Any:  # noqa: N802  # DataLoader makes its "done" event by this name
+        return _Flag(self.RawValue("b", False))
+
+
 def _load(source: Source, requests: Iterator[Request], num_loader_workers: int) -> Iterator[Loaded]:
     if num_loader_workers == 0:
         return (source[request] for request in requests)
     # A fork of this process would inherit MPI's and Horovod's threads and locks in an undefined state.
-    context = multiprocessing.get_context("forkserver")
+    context = _LoaderContext()
     context.set_forkserver_preload(["pushreduce.workloads.loader_server"])
     loader: DataLoader[Any] = DataLoader(
         source,  # type: ignore[arg-type]  # a Dataset by its methods

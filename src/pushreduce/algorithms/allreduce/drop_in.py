@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 import math
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -32,7 +33,7 @@ _NUM_SAMPLED_TENSORS, _NUM_SAMPLED_ELEMENTS = 16, 1024
 
 
 class _Vote(NamedTuple):
-    """What a rank is doing in a round. A finishing rank says nothing."""
+    """What a rank is doing in a round. A finishing rank neither averages nor steps."""
 
     averages: float = 0.0
     steps: float = 0.0
@@ -41,6 +42,9 @@ class _Vote(NamedTuple):
     sampled_norm: float = 0.0
     """Of the mean that it holds. It shows whether all ranks have changed the mean in the same way."""
     changed_buffers: float = 0.0
+    learning_rates: float = 0.0
+    """The sum over the optimizer's groups."""
+    stop_wanted: float = 0.0
 
 
 class DropInAllReduce(AllReduceSGD, EarlyAverage):
@@ -96,20 +100,35 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             self._post_gradients()
         votes = self._read_votes(vote)
         if all(each.holds_mean for each in votes) and not _irregularity(votes):
-            self._update_with_mean(counters, num_samples)
+            self._update(counters, votes, num_samples, has_mean=True)
         else:
             self._average_again(votes, counters, own, missing)
         if all(each.steps for each in votes) and any(each.changed_buffers for each in votes):
             broadcast_tensors(self.communicator, self._buffers(), self._name("buffers"))
         self._buffer_versions = _versions(self._buffers())
 
-    def _update_with_mean(self, counters: Handle, num_samples: int) -> None:
-        sums = self._wait(counters) * self.communicator.size
-        counts, told = sums.split(
-            [len(sums) - self._contributions.num_elements, self._contributions.num_elements]
-        )
-        self._contributions.place([parameter.grad for parameter in self._trainable], told, num_samples)
-        self._end_round(num_samples, num_samples * self.communicator.size, stop_wanted=bool(counts[3] > 0.5))
+    def _update(self, counters: Handle, votes: list[_Vote], num_samples: int, *, has_mean: bool) -> bool:
+        """Ends a round in which no rank only averages. Returns whether all ranks were finishing.
+
+        Ranks that take different numbers of steps are at different points of their schedules. They update at the mean
+        of their learning rates, so that the replicas stay identical.
+        """
+        with self._timed("blocked_seconds"):
+            sums = self._wait(counters) * self.communicator.size
+        told = sums[-self._contributions.num_elements :]
+        groups = self.optimizer.param_groups
+        own_rates = [group["lr"] for group in groups]
+        if has_mean:
+            self._contributions.place([parameter.grad for parameter in self._trainable], told, num_samples)
+        else:
+            self._place_means(counters, num_samples)
+        for group, rate in zip(groups, own_rates, strict=True):
+            group["lr"] = rate
+        samples = round(told[-1].item())
+        rates_differ = samples > 0 and len({each.learning_rates for each in votes}) > 1
+        with self._contributions.at_mean_rates(told) if rates_differ else nullcontext():
+            self._end_round(num_samples, samples, stop_wanted=any(each.stop_wanted for each in votes))
+        return not any(each.steps for each in votes)
 
     def _average_again(self, votes: list[_Vote], counters: Handle, own: _Vote, missing: list[int]) -> None:
         """The step in which gradients are sent."""
@@ -123,7 +142,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             self._discard_round(counters, missing)
             self._step(round(own.num_samples))
         else:
-            self._complete_round(counters, round(own.num_samples))
+            self._update(counters, votes, round(own.num_samples), has_mean=False)
 
     def _finish(self) -> Waits[None]:
         if not self._votes:
@@ -135,9 +154,10 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             vote, counters = self._post_vote(_Vote()), self._begin_round(0, finishing=True)
             with self._timed("blocked_seconds"):
                 yield Wait(vote.done)
-            if any(each.averages for each in self._read_votes(vote)):
+            votes = self._read_votes(vote)
+            if any(each.averages for each in votes):
                 self._discard_round(counters, missing)
-            elif self._complete_round(counters, 0):
+            elif self._update(counters, votes, 0, has_mean=False):
                 break
         self.is_averaged = False  # the rounds above have reused the memory of this rank's own gradients
 
@@ -168,6 +188,8 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             self._trainable[index].grad = None
 
     def _post_vote(self, own: _Vote) -> Handle:
+        rates = sum(float(group["lr"]) for group in self.optimizer.param_groups)
+        own = own._replace(learning_rates=rates, stop_wanted=self._stop_wanted)
         rows = torch.zeros(self.communicator.size, len(own), dtype=torch.float64)
         rows[self.communicator.rank] = torch.tensor(own, dtype=torch.float64)
         return self.communicator.average_async(rows, self._name("vote"))

@@ -62,7 +62,7 @@ class Contributions:
         rates = [float(group["lr"]) for group in self._optimizer.param_groups]
         return [num_samples * value for value in (*present, *rates, 1.0)]
 
-    def place(self, gradients: Sequence[torch.Tensor], told: torch.Tensor, num_samples: int) -> None:
+    def place(self, gradients: Sequence[torch.Tensor | None], told: torch.Tensor, num_samples: int) -> None:
         """Leaves the mean gradients in `.grad`; a rank without samples takes the others' rates as well.
 
         Where no rank had a gradient it is None, since optimizers treat None (no update) and zero (momentum, weight

@@ -26,15 +26,16 @@ from pushreduce.integrations.patching import replace_everywhere
 
 BACKEND = "pushreduce"
 _Tensors = Sequence[torch.Tensor]
+_Base: Any = dist.ProcessGroup  # its type hints describe the C++ overloads, which Python cannot repeat
 
 
-class ProcessGroupOverMPI(dist.ProcessGroup):
+class ProcessGroupOverMPI(_Base):
     """A group of all ranks. The methods have the names and arguments that torch.distributed calls."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._rank, self._size = coordinator.communicator.rank, coordinator.communicator.size
-        super().__init__(self._rank, self._size)  # type: ignore[call-arg, arg-type]
+        super().__init__(self._rank, self._size)
 
     def getBackendName(self) -> str:  # noqa: N802
         return BACKEND
@@ -43,58 +44,58 @@ class ProcessGroupOverMPI(dist.ProcessGroup):
     def group_name(self) -> Any:
         return dist.distributed_c10d._world.pg_names[self]
 
-    def barrier(self, opts: Any = None) -> Any:  # type: ignore[override]
+    def barrier(self, opts: Any = None) -> Any:
         self._coordinator.meet("barrier()")
         return _done([])
 
-    def allreduce(self, inputs: _Tensors, opts: Any = None) -> Any:  # type: ignore[override]
+    def allreduce(self, inputs: _Tensors, opts: Any = None) -> Any:
         return _fill(inputs, [self._reduce("all_reduce()", each, opts) for each in inputs])
 
     allreduce_coalesced = allreduce
 
-    def reduce(self, inputs: _Tensors, opts: Any) -> Any:  # type: ignore[override]
+    def reduce(self, inputs: _Tensors, opts: Any) -> Any:
         results = [self._reduce("reduce()", each, opts) for each in inputs]
         return _fill(inputs, results) if self._rank == opts.rootRank else _done(inputs)
 
-    def broadcast(self, inputs: _Tensors, opts: Any) -> Any:  # type: ignore[override]
+    def broadcast(self, inputs: _Tensors, opts: Any) -> Any:
         results = [
             tensors.broadcast(self._coordinator, "broadcast()", each, opts.rootRank) for each in inputs
         ]
         return _done(inputs) if self._rank == opts.rootRank else _fill(inputs, results)
 
-    def allgather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: Any = None) -> Any:  # type: ignore[override]
+    def allgather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: Any = None) -> Any:
         return _fill(outputs[0], self._gather("all_gather()", inputs[0]))
 
-    def all_gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Any:  # type: ignore[override]
+    def all_gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Any:
         return _fill([output], [torch.stack(self._gather("all_gather()", own))])
 
     _allgather_base = all_gather_single  # its name before torch 2.14
 
-    def gather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: Any) -> Any:  # type: ignore[override]
+    def gather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: Any) -> Any:
         parts = self._gather("gather()", inputs[0])
         return _fill(outputs[0], parts) if self._rank == opts.rootRank else _done([])
 
-    def scatter(self, outputs: _Tensors, inputs: Sequence[_Tensors], opts: Any) -> Any:  # type: ignore[override]
+    def scatter(self, outputs: _Tensors, inputs: Sequence[_Tensors], opts: Any) -> Any:
         output, root = outputs[0], opts.rootRank
         stacked = (
             torch.stack(list(inputs[0])) if self._rank == root else output.expand(self._size, *output.shape)
         )
         return _fill(outputs, [tensors.broadcast(self._coordinator, "scatter()", stacked, root)[self._rank]])
 
-    def reduce_scatter(self, outputs: _Tensors, inputs: Sequence[_Tensors], opts: Any = None) -> Any:  # type: ignore[override]
+    def reduce_scatter(self, outputs: _Tensors, inputs: Sequence[_Tensors], opts: Any = None) -> Any:
         return _fill(
             outputs, [[self._reduce("reduce_scatter()", each, opts) for each in inputs[0]][self._rank]]
         )
 
-    def reduce_scatter_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Any:  # type: ignore[override]
+    def reduce_scatter_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Any:
         return _fill([output], [self._reduce("reduce_scatter()", own, opts).view(self._size, -1)[self._rank]])
 
     _reduce_scatter_base = reduce_scatter_single  # its name before torch 2.14
 
-    def alltoall(self, outputs: _Tensors, inputs: _Tensors, opts: Any = None) -> Any:  # type: ignore[override]
+    def alltoall(self, outputs: _Tensors, inputs: _Tensors, opts: Any = None) -> Any:
         return _fill(outputs, [self._gather("all_to_all()", each) for each in inputs][self._rank])
 
-    def all_to_all_single(  # type: ignore[override]
+    def all_to_all_single(
         self, output: torch.Tensor, own: torch.Tensor, _: Any, own_sizes: Sequence[int], opts: Any = None
     ) -> Any:
         parts = own.split(list(own_sizes)) if own_sizes else own.tensor_split(self._size)

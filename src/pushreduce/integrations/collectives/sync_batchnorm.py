@@ -22,7 +22,7 @@ class _SumOverRanks(torch.autograd.Function):
         return tensors.reduce(coordinator, "SyncBatchNorm's forward pass", own, "sum")
 
     @staticmethod
-    def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:  # type: ignore[override]
+    def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:
         return tensors.reduce(context.coordinator, "SyncBatchNorm's backward pass", gradient, "sum"), None
 
 

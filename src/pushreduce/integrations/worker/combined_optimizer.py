@@ -27,7 +27,9 @@ class CombinedOptimizer(torch.optim.Optimizer):
         self.optimizers: list[torch.optim.Optimizer] = []
         super().__init__([{"params": []}], {})  # for its hooks
         self.optimizers = list(optimizers)
-        owners = {each: optimizer for optimizer in optimizers for each in parameters_of(optimizer)}
+        owners: dict[torch.Tensor, torch.optim.Optimizer] = {
+            each: optimizer for optimizer in optimizers for each in parameters_of(optimizer)
+        }
         if len(owners) < sum(len(set(parameters_of(optimizer))) for optimizer in optimizers):
             raise UsageError("two of the optimizers train the same parameter: give each parameter to one")
         self.state = _JointState(owners)  # type: ignore[assignment]

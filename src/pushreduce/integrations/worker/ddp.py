@@ -51,7 +51,7 @@ class PassiveDDP(DistributedDataParallel):
             yield
 
     @contextmanager
-    def join(self, *_: Any, **__: Any) -> Iterator[None]:  # type: ignore[override]
+    def join(self, *_: Any, **__: Any) -> Iterator[None]:
         """Ranks may always take different numbers of steps."""
         yield
 
