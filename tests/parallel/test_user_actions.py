@@ -141,6 +141,26 @@ def test_a_rank_that_waits_in_a_mean_keeps_averaging_with_a_slower_one(seed):
 
 
 @every_algorithm
+def test_a_mean_between_forward_and_backward_after_unequal_steps(trial):
+    """Rank 0 is ahead. The others drain to let it pass, which must not change its weights under autograd."""
+
+    def body(communicator):
+        model, optimizer = build(communicator, trial)
+        train(communicator, model, optimizer, range(6 if communicator.rank == 0 else 2))
+        optimizer.zero_grad()
+        weights, loss = vector(model), model.weight.square().sum()
+        pushreduce.mean(1.0, communicator=communicator)
+        if communicator.rank == 0:
+            loss.backward()
+            np.testing.assert_array_equal(model.weight.grad[0], 2 * weights)
+            optimizer.step()
+        return consensus_of(model, optimizer)
+
+    first, *others = SimulatedCluster(3).run(body)
+    np.testing.assert_array_equal(others, [first] * 2)
+
+
+@every_algorithm
 @pytest.mark.filterwarnings("ignore:parameters were changed inside consensus")
 @pytest.mark.parametrize("when", ["at the start", "in flight", "inside consensus"])
 def test_loaded_weights_take_effect(ranks, trial, when):

@@ -18,5 +18,5 @@ class EarlyAverage(ABC):
         """Replaces the gradients in `.grad` by their mean over ranks. Collective."""
 
     @abstractmethod
-    def before_accumulating(self) -> None:
-        """Call it before a backward pass adds to `.grad`."""
+    def before_accumulating(self) -> bool:
+        """Call it before a backward pass adds to `.grad`. Returns whether it has taken the mean out of `.grad`."""

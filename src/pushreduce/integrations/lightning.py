@@ -23,7 +23,7 @@ from torch import nn
 from pushreduce.communication.contract.errors import UsageError
 from pushreduce.integrations import process
 from pushreduce.integrations.optimizer import DistributedOptimizer
-from pushreduce.integrations.rendezvous import Rendezvous
+from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
 
 
 class _Ranks(ClusterEnvironment):
@@ -224,7 +224,7 @@ class PushReduceStrategy(ParallelStrategy):
     # -- the consensus model ---------------------------------------------------------------------------------------
 
     def on_validation_start(self) -> None:
-        if self._is_fitting and self._rendezvous.meet("validation") is not None:
+        if self._is_fitting and self._rendezvous.meet(VALIDATION) is not None:
             self._rendezvous.enter_consensus()
 
     def on_validation_end(self) -> None:  # after the callbacks', of which some save

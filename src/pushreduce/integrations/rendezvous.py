@@ -20,6 +20,8 @@ from pushreduce.integrations.optimizer import DistributedOptimizer
 
 _END = "the end of training"
 _END_OF_EPOCH = "the end of an epoch"
+VALIDATION = "validation"
+_AFTER_LAST_BATCH = (_END_OF_EPOCH, VALIDATION)
 
 
 class Rendezvous:
@@ -41,7 +43,7 @@ class Rendezvous:
 
         Args:
             value: anything that can be pickled.
-            needs_all: False leaves out the ranks that wait in `end_epoch`, and is not an error then.
+            needs_all: False leaves out the ranks that have used up their data, which is not an error then.
 
         Raises:
             RuntimeError: on all ranks alike, which have come for different things and would wait for ever.
@@ -57,10 +59,10 @@ class Rendezvous:
             if _END in purposes:
                 self.others_ended = purpose != _END
                 return None
-            active = [each for each in told if each[0] != _END_OF_EPOCH]
-            if {each[:2] for each in active} != {(active[0][0], False)}:
+            active = [each for each in told if each[0] not in _AFTER_LAST_BATCH]
+            if not active or {each[:2] for each in active} != {(active[0][0], False)}:
                 raise _different_points(purposes)
-            if purpose != _END_OF_EPOCH:
+            if purpose not in _AFTER_LAST_BATCH:
                 return [each for _, _, each in active]
 
     def end_epoch(self) -> None:

@@ -75,14 +75,15 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         self.is_averaged = True
         self._placed, self._placed_norm = _versions(self._gradients()), self._sampled_norm()
 
-    def before_accumulating(self) -> None:
-        # Going on from the own gradient keeps it available, should this step turn out to need other weights.
-        if self.is_averaged and (_versions(self._gradients()), self._sampled_norm()) == (
-            self._placed,
-            self._placed_norm,
-        ):
-            self._restore_own(scale=1.0)
+    def before_accumulating(self) -> bool:
+        if not self.is_averaged:
+            return False
         self.is_averaged = False
+        if _versions(self._gradients()) != self._placed or self._sampled_norm() != self._placed_norm:
+            return False  # the loop has cleared or changed the mean, and goes on from what it made of it
+        # Going on from the own gradient keeps it available, should this step turn out to need other weights.
+        self._restore_own(scale=1.0)
+        return True
 
     def _step(self, num_samples: int) -> None:
         if not self._votes:

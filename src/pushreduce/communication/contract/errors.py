@@ -8,7 +8,11 @@ class UsageError(ValueError):
 
 
 class CoordinationError(UsageError, RuntimeError):
-    """Ranks made different collective calls, or one of them did not come within the time limit."""
+    """Ranks made different collective calls."""
+
+
+class TimeLimitError(CoordinationError):
+    """A rank has waited for the others longer than the time limit allows. They know nothing of it."""
 
 
 class RankEndedError(RuntimeError):

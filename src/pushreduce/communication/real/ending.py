@@ -18,7 +18,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, NoReturn
 
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.communication.contract.errors import TimeLimitError, UsageError
 from pushreduce.communication.real import emulated_host, heartbeat
 from pushreduce.communication.real.last_meeting import LastMeeting
 from pushreduce.communication.real.mpi_start import rank_without_horovod, read_launch, start_mpi
@@ -106,7 +106,7 @@ def install_exception_hook() -> None:
         # torch.distributed wraps this hook and collects standard error until it returns, which it never does.
         sys.stderr = sys.__stderr__ or sys.stderr
         if isinstance(value, UsageError):
-            if rank_without_horovod() > 0:
+            if rank_without_horovod() > 0 and not isinstance(value, TimeLimitError):
                 time.sleep(_SECONDS_FOR_RANK_0)
             abort(f"error: {value}", BAD_INPUT)
         name = f"[rank {rank_without_horovod()} on {socket.gethostname()}] "

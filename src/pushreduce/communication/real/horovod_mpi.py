@@ -29,7 +29,7 @@ from pushreduce.communication.contract.communicator import (
     HostSplit,
     dtype_of_sum,
 )
-from pushreduce.communication.contract.errors import CoordinationError, RankEndedError
+from pushreduce.communication.contract.errors import RankEndedError, TimeLimitError
 from pushreduce.communication.contract.locked_vectors import LockedVectors
 from pushreduce.communication.contract.mailbox import Mailbox
 from pushreduce.communication.contract.rounding import split_rounded
@@ -92,10 +92,13 @@ class HorovodMPI(Communicator):
             source = work.copy_(buffer)
         self._claim(name)
         # With input and output apart, which Horovod has no public call for, its own thread does the copying.
-        handles = [
-            _allreduce_async(*segment, f"{name}.{index}", hvd.Average, 1.0, 1.0, self._process_set)
-            for index, segment in enumerate(_segments(_linear(source), _linear(work)))
-        ]
+        try:
+            handles = [
+                _allreduce_async(*segment, f"{name}.{index}", hvd.Average, 1.0, 1.0, self._process_set)
+                for index, segment in enumerate(_segments(_linear(source), _linear(work)))
+            ]
+        except HorovodInternalError as error:
+            raise _other_rank_ended(name, self.rank, error) from error
         return self._under_way(name, handles, work, result)
 
     def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> Handle:
@@ -229,14 +232,18 @@ class HorovodHandle:
         """Horovod reports a time limit and a rank that has ended in the same words."""
         rank, limit = self._communicator.rank, time_limit_seconds(os.environ)
         if 0 < limit <= time.perf_counter() - self._posted_at:
-            return CoordinationError(
+            return TimeLimitError(
                 f"rank {rank} has waited more than {limit} s for the other ranks: if one of them works alone for "
                 f"that long, for example to evaluate or save, raise {TIME_LIMIT_VARIABLE} (0 means no limit)"
             )
-        return RankEndedError(
-            f"'{self._name}' failed on rank {rank}, since another rank ended or failed: "
-            f"look for the first error among the other ranks' output ({error})"
-        )
+        return _other_rank_ended(self._name, rank, error)
+
+
+def _other_rank_ended(name: str, rank: int, error: HorovodInternalError) -> RankEndedError:
+    return RankEndedError(
+        f"'{name}' failed on rank {rank}, since another rank ended or failed, or waited longer than "
+        f"{TIME_LIMIT_VARIABLE} allows: look for the first error among the other ranks' output ({error})"
+    )
 
 
 class MeanOfOne:

@@ -26,7 +26,7 @@ from pushreduce.algorithms.contract import Algorithm
 from pushreduce.algorithms.several import company_of
 from pushreduce.algorithms.waiting import Wait, Waits
 from pushreduce.communication.contract.communicator import Communicator
-from pushreduce.communication.contract.errors import CoordinationError, RankEndedError
+from pushreduce.communication.contract.errors import CoordinationError, RankEndedError, TimeLimitError
 from pushreduce.communication.contract.side_channel import Gathering
 from pushreduce.integrations.collectives import messages
 from pushreduce.integrations.collectives.messages import Header, Position, Status
@@ -52,8 +52,8 @@ class Member(Protocol):
     algorithm: Algorithm
     is_in_consensus: bool
 
-    def draining(self) -> AbstractContextManager[None]:
-        """Surrounds the algorithm's finish."""
+    def draining(self, *, defers_changes: bool) -> AbstractContextManager[None]:
+        """Surrounds the algorithm's finish. With `defers_changes`, the parameters change only at the next step."""
 
     def report(self) -> Any:
         """What the other ranks need to know after a drain."""
@@ -191,7 +191,7 @@ class Coordinator:
                 max(0.0, deadline - self._clock.now()),
             ):
                 if self._channel.statuses() == seen:
-                    raise CoordinationError(
+                    raise TimeLimitError(
                         f"rank {self.communicator.rank} has waited more than {limit:g} s in {own.description}: "
                         "all ranks must make this call; if one of them works alone for that long, raise "
                         f"{self._channel.time_limit_setting} (0 means no limit)"
@@ -212,6 +212,11 @@ class Coordinator:
         """Finishes the algorithms that any rank has stepped or asks for. Not all of them may be known yet."""
         drained: dict[int, Member] = {}
         final: list[set[int]] = []
+        # A rank that is ahead drains only to release the others. It may be between its forward and backward pass.
+        is_for_others = gathering.done() and not any(
+            header.drains or Position(steps=header.steps).is_ahead_of(Position(steps=own.steps))
+            for header in _headers(gathering)
+        )
 
         def wanted() -> set[int]:
             if not final and gathering.done():
@@ -229,7 +234,7 @@ class Coordinator:
             if member.is_in_consensus:
                 call = f"{own.description} inside consensus()"
                 raise messages.left_alone(self.communicator.rank, call, "another rank has left consensus()")
-            with member.draining():
+            with member.draining(defers_changes=is_for_others):
                 yield from self._company.finishing(member.algorithm)
             drained[number] = member
 

@@ -3,50 +3,50 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
 from torch.autograd import Variable
-from torch.autograd.graph import get_gradient_edge
 
 _touched: dict[BackwardHook, None] = {}
 """The hooks whose parameters the present backward pass has reached."""
 
 
 class BackwardHook:
-    """Watches the backward passes that add to the gradients of `parameters`. `torch.autograd.grad` does not.
+    """Watches the backward passes that reach `parameters`.
 
     Args:
         order: where a pass reaches the parameters of several hooks, their `at_end` runs in this order on all ranks.
-        at_start: is called before the first of the gradients changes.
-        at_end: is called when the pass has ended, before `backward()` returns.
+        before_gradient: is called before a gradient changes. If it returns True, `at_end` is called in any case.
+        at_end: is called before `backward()` returns, if the pass has added to `.grad`.
     """
 
     def __init__(
         self,
         parameters: Sequence[torch.Tensor],
         order: int,
-        at_start: Callable[[], None],
+        before_gradient: Callable[[], bool],
         at_end: Callable[[], None],
     ) -> None:
-        self._order, self._at_start, self._at_end = order, at_start, at_end
+        self._order, self._at_end = order, at_end
         self._pass = -1
-        with torch.inference_mode(False), torch.enable_grad():
-            # A parameter refers to its node only weakly.
-            self._nodes = [get_gradient_edge(parameter).node for parameter in parameters]
-        self._handles = [node.register_prehook(self._before_gradient) for node in self._nodes]
+
+        def before(_: torch.Tensor) -> None:
+            if before_gradient():
+                self._touch()
+
+        self._handles = [each.register_hook(before) for each in parameters]
+        self._handles += [each.register_post_accumulate_grad_hook(self._touch) for each in parameters]
 
     def remove(self) -> None:
         for handle in self._handles:
             handle.remove()
         _touched.pop(self, None)
 
-    def _before_gradient(self, _: Any) -> None:
+    def _touch(self, _: torch.Tensor | None = None) -> None:
         number = torch._C._current_graph_task_id()
         if number != self._pass:
             self._pass = number
             _touched[self] = None
-            self._at_start()
             _at_end_of_this_pass()
 
     @staticmethod

@@ -21,6 +21,7 @@ from pushreduce.integrations.worker import ddp
 from pushreduce.integrations.worker.backward_hook import BackwardHook
 from pushreduce.integrations.worker.clipping import DeferredClipping
 from pushreduce.integrations.worker.combined_optimizer import parts_of
+from pushreduce.integrations.worker.deferred_change import DeferredChange
 from pushreduce.integrations.worker.drift import DriftCheck
 from pushreduce.integrations.worker.initial_state import broadcast_optimizer_state
 from pushreduce.integrations.worker.master_weights import MasterWeights
@@ -46,6 +47,7 @@ class Worker:
         self.coordinator, self._model, self._optimizer, self._build = coordinator, model, optimizer, build
         self.is_in_consensus = self.is_closed = False
         self.loaded: LoadedState | None = None
+        self._deferred: DeferredChange | None = None
         self._written: list[torch.Tensor] | None = None
         self._syncs_after_backward = True
         self._has_stepped = False
@@ -119,7 +121,8 @@ class Worker:
             if self.early_average is None:
                 self._clipping = DeferredClipping(algorithm)
             elif communicator.can_wait_in_backward:
-                self._watch_backward(self.early_average)
+                before = self.early_average.before_accumulating
+                self._hook = BackwardHook(flat.parameters, algorithm.number, before, self._after_backward)
         if self.early_average is None and not is_alone:
             self.master_weights = [
                 MasterWeights(each)
@@ -127,17 +130,6 @@ class Worker:
                 if not type(each).__module__.startswith("torch.optim.")
             ]
         algorithm.updating.step_optimizer = self._update
-
-    def _watch_backward(self, early: EarlyAverage) -> None:
-        if self._hook is not None:
-            self._hook.remove()
-        number = self.algorithm.number
-        self._hook = BackwardHook(self.parameters, number, early.before_accumulating, self._after_backward)
-
-    def _reclaim_parameters(self) -> None:
-        """Takes in writes of the form `parameter.data = ...`, which `model.to()` makes as well."""
-        if self.algorithm.parameters.reclaim() and self._hook is not None and self.early_average is not None:
-            self._watch_backward(self.early_average)  # a move between devices replaces autograd's nodes
 
     def _stop(self) -> None:
         self.algorithm.close()
@@ -152,6 +144,7 @@ class Worker:
         if not self.is_closed:
             with self.coordinator.lock:
                 self.coordinator.meet("close()")
+                self._apply_deferred_change()
                 self._stop()
             ddp.unregister(self)
             self.is_closed = True
@@ -248,8 +241,14 @@ class Worker:
             raise RuntimeError("the consensus model is in place of the worker's own: leave consensus() first")
         self.coordinator.meet("finish()", drains=[self.algorithm.number])
 
+    def _apply_deferred_change(self) -> None:
+        if self._deferred is not None:
+            self._deferred.apply()
+            self._deferred = None
+
     def _must_restart(self) -> bool:
-        self._reclaim_parameters()
+        self.algorithm.parameters.reclaim()  # after `parameter.data = ...`, which `model.to()` does as well
+        self._apply_deferred_change()
         return self.loaded is not None or (self._replaced is not None and self._replaced.are_replaced())
 
     def _restart_if_needed(self) -> None:
@@ -257,10 +256,11 @@ class Worker:
             self.coordinator.meet(RESTART, drains=[self.algorithm.number])
 
     @contextmanager
-    def draining(self) -> Iterator[None]:
+    def draining(self, *, defers_changes: bool) -> Iterator[None]:
         """Keeps accumulated gradients, and weights that the script has loaded, from being changed by a drain."""
         buffers = self.algorithm.parameters.buffers
         self._written = [buffer.clone() for buffer in buffers] if self._must_restart() else None
+        self._deferred = DeferredChange(self.algorithm.parameters) if defers_changes else None
         gradients = [parameter.grad for parameter in self.parameters]
         for parameter in self.parameters:
             parameter.grad = None
@@ -288,3 +288,5 @@ class Worker:
                     self.drift.check_now()
             if self._replaced is not None:
                 self._replaced.accept()
+            if self._deferred is not None:
+                self._deferred.take_back()
