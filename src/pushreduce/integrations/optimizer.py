@@ -21,7 +21,7 @@ from pushreduce.algorithms.contract import Algorithm
 from pushreduce.communication.contract.agreement import agree, build_on_all
 from pushreduce.communication.contract.communicator import Communicator
 from pushreduce.communication.contract.errors import UsageError
-from pushreduce.integrations import process
+from pushreduce.integrations import process, trainers
 from pushreduce.integrations.choice import settings_of
 from pushreduce.integrations.collectives.coordinator import apart_from_gradients, coordinator_of
 from pushreduce.integrations.worker import state as algorithm_state
@@ -131,11 +131,17 @@ class DistributedOptimizer(torch.optim.Optimizer):
             )
 
         self._worker = Worker(coordinator, model, wrapped, build)
+        trainers.register(self)
 
     @property
     def algorithm(self) -> Algorithm:
         """The algorithm, with its `progress` and `stats`."""
         return self._worker.algorithm
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close()` has been called."""
+        return self._worker.is_closed
 
     # -- what is the wrapped optimizer's ---------------------------------------------------------------------------
 

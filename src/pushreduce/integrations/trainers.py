@@ -1,0 +1,58 @@
+"""Loads the support for Accelerate and Transformers if a script uses them, without importing either by itself.
+
+A script can hand a `DistributedOptimizer` to those libraries without importing anything else of ours. Their set-up
+must be checked in that case, too.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from functools import cache
+from importlib import import_module
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
+from typing import Any
+from weakref import WeakSet
+
+import torch
+
+_SUPPORT = {
+    "accelerate.accelerator": "pushreduce.integrations.accelerate",
+    "transformers.trainer": "pushreduce.integrations.transformers",
+}
+
+optimizers: WeakSet[torch.optim.Optimizer] = WeakSet()
+"""The distributed optimizers of this process."""
+
+
+def register(optimizer: torch.optim.Optimizer) -> None:
+    """Makes a new distributed optimizer known to the checks, and loads them."""
+    optimizers.add(optimizer)
+    _load_support()
+
+
+@cache
+def _load_support() -> None:
+    sys.meta_path.insert(0, _LaterImports())
+    for library, support in _SUPPORT.items():
+        if library in sys.modules:
+            import_module(support)
+
+
+class _LaterImports(MetaPathFinder):
+    """Loads the support for a library that is imported after the first optimizer was made."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name in _SUPPORT else None
+        if spec is None or spec.loader is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def exec_module(module: ModuleType) -> None:
+            execute(module)
+            import_module(_SUPPORT[name])
+
+        spec.loader.exec_module = exec_module  # type: ignore[method-assign]
+        return spec
