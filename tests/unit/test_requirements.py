@@ -17,7 +17,7 @@ from packaging.requirements import Requirement
 ROOT = Path(__file__).parents[2]
 NEEDED_TO_BUILD = {"torch", "setuptools", "wheel", "packaging", "cffi", "psutil", "pyyaml", "cloudpickle"}
 PACKAGE_OF_MODULE = {"sklearn": "scikit-learn", "yaml": "pyyaml", "typing_extensions": "typing-extensions"}
-FROM_ELSEWHERE = {"horovod", "torchvision", "PIL", "lightning", "transformers"}
+FROM_ELSEWHERE = {"horovod", "torchvision", "PIL", "lightning", "transformers", "accelerate"}
 """Built here; the environment's own, needed by some data sets only; with matplotlib; trainers that users bring."""
 
 

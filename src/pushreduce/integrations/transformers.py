@@ -1,47 +1,115 @@
-"""Transformers: what a `Trainer` a rank needs, so that all of them train one model by `DistributedOptimizer`.
+"""Transformers: lets a `Trainer` on every rank train one model with a `DistributedOptimizer`.
 
-Owns the arguments of a trainer that is alone but for who writes, and the callback that has it evaluate, save and end
-together with the others. What a step does is the optimizer's. Accelerate starts no process group.
+There are two forms, which differ in the class of the trainer's arguments:
+
+    transformers.TrainingArguments   The trainer runs its usual multi-process code on the process group of
+                                     `pushreduce.init()`: it shards the data and gathers the metrics.
+    TrainingArguments of this file   The trainer sees one process, and the script shards the data. Ranks may take
+                                     different numbers of steps, and the callback averages their metrics.
 """
 
 from __future__ import annotations
 
+import functools
+import logging
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from numbers import Real
 from typing import Any
 
+import torch
 import transformers
+from torch import nn
+from transformers.trainer import Trainer
+from transformers.trainer_callback import CallbackHandler
 
+from pushreduce import algorithms
+from pushreduce.communication.contract.errors import UsageError
 from pushreduce.integrations import process
+from pushreduce.integrations.accelerate import check_accelerator, distributed_optimizer_in, with_own_data
+from pushreduce.integrations.collectives.coordinator import coordinator_of
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import Rendezvous
 
-_SIZES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE", "WORLD_SIZE")
-"""By these Accelerate, on processors, takes a launcher's ranks for a process group that it is to start."""
+__all__ = ["PushReduceCallback", "TrainingArguments", "distribute"]
+
+_LAUNCHER_VARIABLES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE", "WORLD_SIZE", "LOCAL_RANK")
+"""Accelerate concludes from these that it is one of several processes."""
+
+
+def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings: Any) -> None:
+    """Makes `trainer.train()` use an algorithm in place of DDP. All ranks call it, after the trainer is made.
+
+    Each `train()` wraps the trainer's optimizer in a `DistributedOptimizer`, and closes that at its end.
+
+    Args:
+        algorithm: a name of `--algorithm`.
+        settings: further arguments of `DistributedOptimizer`, such as `tau_max=5`.
+
+    Raises:
+        UsageError: the trainer does not see all ranks, shards the model, or is distributed already.
+    """
+    _check_trainer(trainer)
+    callback = _callback_of(trainer.callback_handler)
+    if distributed_optimizer_in(trainer.optimizer) or (callback is not None and callback.closes_optimizer):
+        raise UsageError(
+            "the trainer is distributed already: call distribute() once, and give the trainer a plain optimizer or none"
+        )
+    if callback is None:
+        callback = PushReduceCallback()
+        trainer.callback_handler.callbacks.insert(1, callback)  # behind the one that schedules evaluations
+    callback.closes_optimizer = True
+    create = trainer.create_optimizer
+    previous: DistributedOptimizer | None = None
+
+    def create_optimizer(*arguments: Any, **keywords: Any) -> torch.optim.Optimizer:
+        nonlocal previous
+        if (
+            previous is not None
+            and previous.is_closed
+            and distributed_optimizer_in(trainer.optimizer) is previous
+        ):
+            trainer.optimizer = previous.wrapped
+        create(*arguments, **keywords)
+        if distributed_optimizer_in(trainer.optimizer) is None:
+            if previous is not None:
+                previous.close()
+            previous = DistributedOptimizer(trainer.optimizer, trainer.model, algorithm, **settings)
+            trainer.optimizer = previous
+        return trainer.optimizer
+
+    trainer.create_optimizer = create_optimizer
 
 
 @contextmanager
 def _alone() -> Iterator[None]:
-    kept = {name: os.environ.pop(name) for name in _SIZES if name in os.environ}
+    """Hides the other ranks from Accelerate, and drops the Trainer's warning that it does not use them."""
+
+    def is_wanted(record: logging.LogRecord) -> bool:
+        return "process group is initialized, but" not in record.getMessage()
+
+    logger = logging.getLogger("transformers.training_args")
+    kept = {name: os.environ.pop(name) for name in _LAUNCHER_VARIABLES if name in os.environ}
+    logger.addFilter(is_wanted)
     try:
         yield
     finally:
+        logger.removeFilter(is_wanted)
         os.environ.update(kept)
 
 
 class TrainingArguments(transformers.TrainingArguments):
-    """Transformers', for a trainer that trains alone on its own share of the data, and of which rank 0's alone writes.
+    """Arguments for trainers that each get their own share of the data from the script. Only rank 0 writes files.
 
-    To be made after `pushreduce.init()`.
+    Make them after `pushreduce.init()`.
     """
 
     def __post_init__(self) -> None:
         process.own_communicator()  # says so if init() is missing
         with _alone():
             super().__post_init__()
-        if process.rank() > 0:  # what rank 0 has saved and loads, all get from it
+        if process.rank() > 0:  # rank 0 saves and loads, and sends the result to the others
             self.save_only_model, self.load_best_model_at_end = True, False
 
     @property
@@ -61,52 +129,143 @@ class TrainingArguments(transformers.TrainingArguments):
 class PushReduceCallback(transformers.TrainerCallback):
     """The first of `Trainer(..., callbacks=[PushReduceCallback(), ...], optimizers=(DistributedOptimizer(...), None))`.
 
-    Evaluation and checkpoints are of the consensus model, and so is `model` after `train()` (or the best one, with
-    `load_best_model_at_end`), the same on all ranks. Metrics become their means over all ranks' evaluation samples, by
-    which the callbacks behind this one, the best model and schedulers decide alike. A rank that comes to its end has
-    the others stop.
+    Evaluations and checkpoints use the consensus model. After `train()` all ranks hold that model, or the best one
+    with `load_best_model_at_end`. `distribute` adds this callback by itself.
+
+    With this file's `TrainingArguments`, it also replaces metrics by their means over all ranks' evaluation samples,
+    so that later callbacks decide alike, and it stops the other ranks when one has ended.
     """
 
     def __init__(self) -> None:
-        self._rendezvous: Rendezvous | None = None
+        self.closes_optimizer = False
+        self._trainer: Any = None
+        self._run: _Run | None = None
+
+    def attach(self, trainer: Trainer) -> None:
+        """Wraps the trainer's methods for which there is no event that comes early enough. `train()` calls it."""
+        self._run = None
+        if trainer is self._trainer:
+            return
+        self._trainer, handler = trainer, trainer.callback_handler
+        self._wrap(trainer, "_load_best_model", _Run.at_end)
+        if isinstance(trainer.args, TrainingArguments):
+            self._wrap(trainer, "get_batch_samples", _Run.with_mean_token_count)
+            self._wrap(trainer.accelerator, "no_sync", lambda run, _: run.optimizer.no_sync())
+            return
+        for name in ("evaluate", "predict", "_save_checkpoint"):
+            self._wrap(trainer, name, _Run.in_consensus)
+        self._wrap(trainer, "save_model", _Run.in_consensus_if_replicas_differ)
+        self._wrap(trainer, "_maybe_log_save_evaluate", _Run.in_consensus_if_due)
+        self._wrap(handler, "on_epoch_end", _Run.in_consensus_if_replicas_differ)
+        handler.callbacks.remove(self)
+        handler.callbacks.insert(0, self)  # loggers that upload the final model come later
+
+    def _wrap(self, owner: Any, name: str, around: Callable[[_Run, Callable[[], Any]], Any]) -> None:
+        method = getattr(owner, name)
+
+        @functools.wraps(method)
+        def wrapped(*arguments: Any, **keywords: Any) -> Any:
+            call = functools.partial(method, *arguments, **keywords)
+            return call() if self._run is None else around(self._run, call)
+
+        setattr(owner, name, wrapped)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if not isinstance(args, TrainingArguments):
-            raise ValueError(
-                "args are Transformers' own: take TrainingArguments from pushreduce.integrations.transformers"
+        optimizer = distributed_optimizer_in(kwargs["optimizer"])
+        if optimizer is None:
+            raise UsageError(
+                "the trainer's optimizer is not a DistributedOptimizer: call "
+                "pushreduce.integrations.transformers.distribute(trainer, algorithm=...) before train()"
             )
-        optimizer = kwargs["optimizer"]
-        while not isinstance(optimizer, DistributedOptimizer):
-            if not hasattr(optimizer, "optimizer"):
-                raise ValueError(
-                    f"the trainer's optimizer is {type(optimizer).__name__}: give it "
-                    "optimizers=(pushreduce.DistributedOptimizer(optimizer, model, algorithm=...), None)"
-                )
-            optimizer = optimizer.optimizer  # inside Accelerate's
-        self._rendezvous = Rendezvous(optimizer.communicator, [optimizer])
-        if args.eval_on_start:
-            self._visit(self._rendezvous, control)
-
-    def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        self._leave()
+        self._run = _Run(self._trainer, optimizer)
+        if self._run.has_own_data and args.eval_on_start:
+            self._run.meet_for_consensus(control)
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        self._leave()
+        if self._run is not None:
+            self._run.rendezvous.leave_consensus()
+
+    on_epoch_begin = on_step_begin
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if self._rendezvous is not None and (control.should_evaluate or control.should_save):
-            self._visit(self._rendezvous, control)
+        if (
+            self._run is not None
+            and self._run.has_own_data
+            and (control.should_evaluate or control.should_save)
+        ):
+            self._run.meet_for_consensus(control)
 
     on_epoch_end = on_step_end
 
     def on_evaluate(
         self, args: Any, state: Any, control: Any, metrics: dict[str, Any], **kwargs: Any
     ) -> None:
-        if self._rendezvous is None:  # after training all have one model, and a rank may evaluate alone
-            return
-        dataset: Any = getattr(kwargs.get("eval_dataloader"), "dataset", None)
+        # After training all ranks have the same model, and one of them may evaluate alone.
+        if self._run is not None and self._run.has_own_data:
+            self._run.average_metrics(metrics, getattr(kwargs.get("eval_dataloader"), "dataset", None))
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        run, self._run = self._run, None
+        assert run is not None
+        run.at_end(lambda: run.rendezvous.keep(_changing_part(kwargs["model"])))
+        if self.closes_optimizer:
+            run.optimizer.close()
+
+
+class _Run:
+    """One rank's side of one `train()`. The methods that take `call` run a method of the trainer through it."""
+
+    def __init__(self, trainer: Trainer, optimizer: DistributedOptimizer) -> None:
+        self._trainer, self.optimizer = trainer, optimizer
+        self.rendezvous = Rendezvous(optimizer.communicator, [optimizer])
+        self.has_own_data = isinstance(trainer.args, TrainingArguments)
+        self._has_ended = False
+        # Counting makes the ranks wait for each other in every step, which the other algorithms exist to avoid.
+        self._counts_tokens = (
+            self.has_own_data
+            and trainer.args.average_tokens_across_devices
+            and optimizer.algorithm.replicas_are_identical
+        )
+
+    def at_end(self, call: Callable[[], Any]) -> Any:
+        """Ends training on all ranks first, so that no message in flight can change what `call` loads."""
+        if not self._has_ended:
+            self._has_ended = True
+            self.rendezvous.leave_consensus()
+            self._wait_for_steps_of_others()
+            self.rendezvous.end()
+            self.rendezvous.enter_consensus()
+        return call()
+
+    # -- where the trainer sees all ranks --------------------------------------------------------------------------
+
+    def in_consensus(self, call: Callable[[], Any], *, is_needed: bool = True) -> Any:
+        context: AbstractContextManager[None] = self.optimizer.consensus() if is_needed else nullcontext()
+        with context:
+            return call()
+
+    def in_consensus_if_due(self, call: Callable[[], Any]) -> Any:
+        control = self._trainer.control
+        return self.in_consensus(call, is_needed=control.should_evaluate or control.should_save)
+
+    def in_consensus_if_replicas_differ(self, call: Callable[[], Any]) -> Any:
+        return self.in_consensus(call, is_needed=not self.optimizer.algorithm.replicas_are_identical)
+
+    # -- where the script shards the data --------------------------------------------------------------------------
+
+    def meet_for_consensus(self, control: Any) -> None:
+        """Lets the ranks evaluate and save one model. If another rank has ended, this one ends without either."""
+        self.rendezvous.leave_consensus()
+        self._wait_for_steps_of_others()
+        if self.rendezvous.meet("an evaluation or a checkpoint") is None:
+            control.should_evaluate = control.should_save = False
+            control.should_training_stop = True
+        else:
+            self.rendezvous.enter_consensus()
+
+    def average_metrics(self, metrics: dict[str, Any], dataset: Any) -> None:
         weight = len(dataset) if hasattr(dataset, "__len__") else 1
-        told = self._rendezvous.meet("the metrics of an evaluation", (weight, metrics))
+        told = self.rendezvous.meet("the metrics of an evaluation", (weight, metrics))
         if told is None:
             return
         total = sum(each for each, _ in told)
@@ -114,31 +273,77 @@ class PushReduceCallback(transformers.TrainerCallback):
             if isinstance(value, Real) and all(name in others for _, others in told):
                 metrics[name] = sum(each * others[name] for each, others in told) / total
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        meeting, self._rendezvous = self._rendezvous, None
-        assert meeting is not None
-        model, best = kwargs["model"], None
-        if args.load_best_model_at_end and state.best_model_checkpoint is not None:
-            best = {name: tensor.clone() for name, tensor in model.state_dict().items()}
-        meeting.leave_consensus()
-        meeting.end()
-        meeting.enter_consensus()
-        if best is not None:
-            model.load_state_dict(best)
-        meeting.keep(model)
+    def with_mean_token_count(self, call: Callable[[], Any]) -> tuple[Any, Any]:
+        """If every rank divides its loss by the mean count, the mean of the gradients weights all tokens alike."""
+        batches, count = call()
+        if count is None or not self._counts_tokens or self.rendezvous.others_ended:
+            return batches, count
+        self.rendezvous.leave_consensus()
+        count = torch.as_tensor(count).float()
+        counts = self._exchange_counts(count.mean().item())
+        return batches, torch.full_like(count, sum(counts) / len(counts))
 
-    def _visit(self, meeting: Rendezvous, control: Any) -> None:
-        """Has the ranks evaluate and save one model; where others have ended, this one ends without either."""
-        self._leave()
-        if (
-            meeting.meet("an evaluation or a checkpoint", (control.should_evaluate, control.should_save))
-            is None
-        ):
-            control.should_evaluate = control.should_save = False
-            control.should_training_stop = True
-        else:
-            meeting.enter_consensus()
+    def _wait_for_steps_of_others(self) -> None:
+        """Ranks with more data still count their tokens in every step, and need this rank's answer."""
+        while self._counts_tokens and not self.rendezvous.others_ended and self._exchange_counts(None):
+            pass
 
-    def _leave(self) -> None:
-        if self._rendezvous is not None:
-            self._rendezvous.leave_consensus()
+    def _exchange_counts(self, own: float | None) -> list[float]:
+        told = coordinator_of(self.optimizer.communicator).meet("the trainer's count of tokens", own)
+        return [each for each in told if each is not None]
+
+
+def _changing_part(model: nn.Module) -> nn.Module:
+    """The model without the frozen weights under an adapter, which are too large to be copied and sent needlessly."""
+    if not hasattr(model, "peft_config"):
+        return model
+    part = nn.ParameterList(each for each in model.parameters() if each.requires_grad)
+    for index, buffer in enumerate(model.buffers()):
+        part.register_buffer(f"buffer{index}", buffer)
+    return part
+
+
+def _callback_of(handler: CallbackHandler) -> PushReduceCallback | None:
+    return next((each for each in handler.callbacks if isinstance(each, PushReduceCallback)), None)
+
+
+def _check_trainer(trainer: Trainer) -> None:
+    optimizer = distributed_optimizer_in(trainer.optimizer)
+    if isinstance(trainer.args, TrainingArguments):
+        with_own_data.add(trainer.accelerator)
+    check_accelerator(
+        trainer.accelerator, process.size() if optimizer is None else optimizer.communicator.size
+    )
+    name = getattr(trainer.args.optim, "value", trainer.args.optim)
+    if name.endswith(("lomo", "layerwise")):
+        raise UsageError(
+            f"optim={name!r} updates weights during backward(), without the algorithm: choose another"
+        )
+
+
+def _watch_trainers() -> None:
+    """Gives the callback its trainer, which no event passes on, and notices when the callback is missing."""
+    original_train, original_begin = Trainer.train, CallbackHandler.on_train_begin
+
+    @functools.wraps(original_train)
+    def train(self: Trainer, *arguments: Any, **keywords: Any) -> Any:
+        callback = _callback_of(self.callback_handler)
+        if callback is not None or distributed_optimizer_in(self.optimizer) is not None:
+            _check_trainer(self)
+        if callback is not None:
+            callback.attach(self)
+        return original_train(self, *arguments, **keywords)
+
+    @functools.wraps(original_begin)
+    def on_train_begin(self: CallbackHandler, *arguments: Any, **keywords: Any) -> Any:
+        if distributed_optimizer_in(self.optimizer) is not None and _callback_of(self) is None:
+            raise UsageError(
+                "the trainer has a DistributedOptimizer but no PushReduceCallback, so it would evaluate and save one "
+                "rank's own model: pass callbacks=[pushreduce.integrations.transformers.PushReduceCallback()]"
+            )
+        return original_begin(self, *arguments, **keywords)
+
+    Trainer.train, CallbackHandler.on_train_begin = train, on_train_begin
+
+
+_watch_trainers()

@@ -36,7 +36,7 @@ assert rank > 0 or trainer.state.best_model_checkpoint
 for checkpoint in Path("checkpoints").iterdir():
     state = json.loads((checkpoint / "trainer_state.json").read_text())
     assert f"checkpoint-{state['global_step']}" == checkpoint.name
-metrics = trainer.evaluate()  # after training, of its own share
+metrics = trainer.evaluate()
 assert metrics["eval_loss"] > 0
 
 
@@ -107,19 +107,33 @@ patient.train()
 assert patient.state.global_step == 8, patient.state.global_step
 assert all_equal(patient.state.global_step)
 
-# Ranks with different amounts of data have different numbers of steps, and meet after every epoch all the same.
-watch = Watch()
-unequal = again(
-    watch, own=data[128 : 192 + 32 * rank], num_train_epochs=2, eval_strategy="epoch", save_strategy="no"
-)
-unequal.train()
-assert not all_equal(unequal.state.global_step)
-assert watch.num_evaluations == 2
-assert all_equal(digest(unequal.model))
+# Under all-reduce SGD, the ranks also exchange their counts of tokens in every step.
+for algorithm in ("lasgd", "allreduce"):
+    # Ranks with different amounts of data take different numbers of steps, and still meet after every epoch.
+    watch = Watch()
+    unequal = again(
+        watch,
+        algorithm=algorithm,
+        own=data[128 : 192 + 32 * rank],
+        num_train_epochs=2,
+        eval_strategy="epoch",
+        save_strategy="no",
+    )
+    unequal.train()
+    assert not all_equal(unequal.state.global_step)
+    assert watch.num_evaluations == 2
+    assert all_equal(digest(unequal.model))
 
-# One rank stops alone: the others are told of it, and nobody waits.
-alone = again(Watch(stops_at=6), max_steps=200, eval_strategy="steps", eval_steps=4, save_strategy="no")
-alone.train()
-assert alone.state.global_step <= 8
-assert all_equal(digest(alone.model))
+    # One rank stops alone: the others are told of it, and nobody waits.
+    alone = again(
+        Watch(stops_at=6),
+        algorithm=algorithm,
+        max_steps=200,
+        eval_strategy="steps",
+        eval_steps=4,
+        save_strategy="no",
+    )
+    alone.train()
+    assert alone.state.global_step <= 8
+    assert all_equal(digest(alone.model))
 kept()

@@ -7,7 +7,6 @@ import runpy
 import sys
 from typing import Any
 
-import torch
 from torch import nn
 
 import pushreduce
@@ -32,7 +31,6 @@ def digest(model: nn.Module) -> str:
 
 def kept() -> None:
     """The last line of all checks."""
-    assert not (torch.distributed.is_available() and torch.distributed.is_initialized())
     assert all_equal("done")
     if pushreduce.rank() == 0:
         print("all promises kept", flush=True)

@@ -1,0 +1,119 @@
+"""Accelerate: checks the set-up of an `Accelerator` that trains with a `DistributedOptimizer`.
+
+Accelerate runs its usual multi-process code on the process group of `pushreduce.init()`. Scripts need not import this
+module, because `trainers.py` loads it. An accelerator without a `DistributedOptimizer` behaves as it always does.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Iterable
+from typing import Any
+from weakref import WeakSet
+
+import torch
+from accelerate.accelerator import Accelerator
+
+from pushreduce.communication.contract.errors import UsageError
+from pushreduce.integrations import trainers
+from pushreduce.integrations.optimizer import DistributedOptimizer
+from pushreduce.integrations.worker.parameters import parameters_of
+
+_SHARDING = {"FSDP": "FSDP", "DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM"}
+
+with_own_data: WeakSet[Any] = WeakSet()
+"""Accelerators that are meant to see one process, because the script gives each rank its own share of the data."""
+
+
+def distributed_optimizer_in(optimizer: Any) -> DistributedOptimizer | None:
+    """The optimizer itself or the one inside Accelerate's wrappers, if that is a `DistributedOptimizer`."""
+    while isinstance(optimizer, torch.optim.Optimizer) and not isinstance(optimizer, DistributedOptimizer):
+        optimizer = getattr(optimizer, "optimizer", None)
+    return optimizer if isinstance(optimizer, DistributedOptimizer) else None
+
+
+def check_accelerator(accelerator: Any, num_ranks: int) -> None:
+    """Raises UsageError if the accelerator shards the model, or does not share the data out among all ranks."""
+    if problem := _problem_of(accelerator, num_ranks):
+        raise UsageError(problem)
+
+
+def _problem_of(accelerator: Any, num_ranks: int) -> str | None:
+    sharding = _SHARDING.get(accelerator.distributed_type.name)
+    parallelism = getattr(accelerator, "parallelism_config", None)
+    if sharding is None and parallelism is not None and parallelism.non_data_parallel_size > 1:
+        sharding = "tensor or context parallelism"
+    if sharding is not None:
+        return (
+            f"the trainer uses {sharding}, but under DistributedOptimizer every rank must hold and train the whole "
+            f"model: turn {sharding} off"
+        )
+    if accelerator.num_processes < num_ranks and accelerator not in with_own_data:
+        return (
+            f"Accelerate sees {accelerator.num_processes} of {num_ranks} ranks, so they would train on the same "
+            "batches: call pushreduce.init() first, and on CPUs use Accelerator(cpu=True) or "
+            "TrainingArguments(use_cpu=True)"
+        )
+    return None
+
+
+def _check_when_preparing(name: str) -> None:
+    original = getattr(Accelerator, name)
+
+    @functools.wraps(original)
+    def prepare(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        for each in (*arguments, *keywords.values()):
+            if (optimizer := distributed_optimizer_in(each)) is not None:
+                check_accelerator(self, optimizer.communicator.size)
+        return original(self, *arguments, **keywords)
+
+    setattr(Accelerator, name, prepare)
+
+
+def _check_in_backward() -> None:
+    """Covers an optimizer that is wrapped after `prepare()`, which the accelerator therefore never sees."""
+    original = Accelerator.backward
+
+    @functools.wraps(original)
+    def backward(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        for optimizer in _open_optimizers():
+            problem = _problem_of(self, optimizer.communicator.size)
+            if problem and (not self._models or _trains_a_model_of(optimizer, self)):
+                raise UsageError(problem)
+        return original(self, *arguments, **keywords)
+
+    Accelerator.backward = backward
+
+
+def _clip_with_torch() -> None:
+    """Accelerate clips by code of its own, which would miss the algorithms that clip the mean gradient later."""
+    original = Accelerator.clip_grad_norm_
+
+    @functools.wraps(original)
+    def clip_grad_norm_(
+        self: Any, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: Any = 2
+    ) -> Any:
+        if math.isfinite(max_norm) and any(_trains_a_model_of(each, self) for each in _open_optimizers()):
+            self.unscale_gradients()
+            return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
+        return original(self, parameters, max_norm, norm_type)
+
+    Accelerator.clip_grad_norm_ = clip_grad_norm_
+
+
+def _open_optimizers() -> list[DistributedOptimizer]:
+    return [
+        each for each in trainers.optimizers if isinstance(each, DistributedOptimizer) and not each.is_closed
+    ]
+
+
+def _trains_a_model_of(optimizer: DistributedOptimizer, accelerator: Any) -> bool:
+    own = set(parameters_of(optimizer))
+    return any(not own.isdisjoint(model.parameters()) for model in accelerator._models)
+
+
+_check_when_preparing("prepare")
+_check_when_preparing("prepare_optimizer")
+_check_in_backward()
+_clip_with_torch()
