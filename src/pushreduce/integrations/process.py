@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
 
 import torch
 
@@ -17,6 +17,18 @@ if TYPE_CHECKING:
 
 _communicator: Communicator | None = None
 _worker = "process"
+
+
+class Drains(Protocol):
+    """Something other than a `DistributedOptimizer` that may have messages in flight."""
+
+    communicator: Communicator
+
+    def drain(self) -> None:
+        """Waits until nothing is in flight. Collective."""
+
+
+_in_use: list[Drains] = []
 
 
 def init(*, worker: Literal["process", "host"] = "process", process_group: bool = True) -> None:
@@ -89,6 +101,7 @@ def mean(value: N, *, communicator: Communicator | None = None) -> N:
         A float for a number; for a tensor one of its shape and device, without a gradient.
     """
     coordinator = coordinator_of(communicator or own_communicator())
+    _drain_others(coordinator.communicator)
     if not isinstance(value, torch.Tensor):
         return tensors.reduce(
             coordinator, "mean()", torch.tensor(float(value), dtype=torch.float64), "mean"
@@ -103,3 +116,20 @@ def drain_all(communicator: Communicator) -> None:
     coordinator = coordinator_of(communicator)
     numbers = [number for number, member in coordinator.members.items() if not member.is_in_consensus]
     coordinator.meet("finish()", drains=numbers)
+    _drain_others(communicator)
+
+
+def use(user: Drains) -> None:
+    """From now on `mean` and `drain_all` drain `user` first. All ranks call it in the same order."""
+    _in_use.append(user)
+
+
+def release(user: Any) -> None:
+    """Undoes `use`. A second call does nothing."""
+    _in_use[:] = [each for each in _in_use if each is not user]
+
+
+def _drain_others(communicator: Communicator) -> None:
+    for each in _in_use:
+        if each.communicator is communicator:
+            each.drain()

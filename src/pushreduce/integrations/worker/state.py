@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from pushreduce._compat.formats.version import check_format, with_format
 from pushreduce.communication.contract.errors import UsageError
 from pushreduce.integrations.worker.restart import LoadedState
 from pushreduce.integrations.worker.worker import Worker
@@ -26,13 +27,13 @@ def save(worker: Worker, algorithm_name: str, *, with_own: bool) -> dict[str, An
     else:
         samples = algorithm.progress.samples
         own = algorithm.state_dict() if with_own and not algorithm.is_in_flight else None
-    return {
+    return with_format({
         "algorithm": algorithm_name,
         "samples": samples,
         "own": own if with_own else None,
         "rank": algorithm.communicator.rank,
         "size": algorithm.communicator.size,
-    }
+    })
 
 
 def load(worker: Worker, algorithm_name: str, part: dict[str, Any] | None) -> None:
@@ -41,9 +42,10 @@ def load(worker: Worker, algorithm_name: str, part: dict[str, Any] | None) -> No
     This is local, unless messages are in flight: then it drains them, so that they cannot change what is loaded.
 
     Raises:
-        UsageError: it is a rank's own state under another algorithm.
+        ValueError: it is a rank's own state under another algorithm, or it comes from a later release.
     """
     part = part or {"samples": 0, "own": None}
+    check_format(part, "the optimizer's state")
     algorithm, own = worker.algorithm, part["own"]
     place = algorithm.communicator.rank, algorithm.communicator.size
     if own is not None and part["algorithm"] != algorithm_name:
