@@ -15,6 +15,7 @@ from weakref import WeakSet
 
 import torch
 from torch import nn
+from torch.distributed.algorithms.join import JoinHook
 from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel import DistributedDataParallel
 
@@ -54,6 +55,10 @@ class PassiveDDP(DistributedDataParallel):
     def join(self, *_: Any, **__: Any) -> Iterator[None]:  # type: ignore[override]
         """Ranks may always take different numbers of steps."""
         yield
+
+    def join_hook(self, **_: Any) -> JoinHook:
+        """For torch's `Join`, which Accelerate's `join_uneven_inputs` uses. There are no all-reduces to answer."""
+        return JoinHook()
 
     def register_comm_hook(self, *_: Any, **__: Any) -> NoReturn:
         raise UsageError(
