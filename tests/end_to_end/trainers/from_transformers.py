@@ -73,6 +73,12 @@ def again(*callbacks, lr=1e-2, own=None, algorithm="lasgd", schedule=None, **arg
     )
 
 
+# The rest uses pushreduce's own arguments, with data that the script shares out, whichever form the page shows.
+first = again(max_steps=20, eval_strategy="steps", eval_steps=10, save_steps=10, load_best_model_at_end=True)
+first.train()
+assert all_equal(digest(first.model))
+assert abs(loss_of(first.model) - first.state.best_metric) < 1e-4 * first.state.best_metric
+
 # It goes on from a checkpoint, by another algorithm and a scheduler of Transformers, accumulating gradients.
 watch = Watch()
 resumed = again(
@@ -87,7 +93,7 @@ resumed = again(
     save_strategy="no",
     ignore_data_skip=True,
 )
-resumed.train(resume_from_checkpoint="checkpoints/checkpoint-20")
+resumed.train(resume_from_checkpoint="again/checkpoint-20")
 assert resumed.state.global_step == 30
 assert watch.num_evaluations == 2  # at the start, and at step 30: the intervals are the checkpoint's
 assert all_equal(digest(resumed.model))
@@ -116,6 +122,8 @@ for algorithm in ("lasgd", "allreduce"):
         algorithm=algorithm,
         own=data[128 : 192 + 32 * rank],
         num_train_epochs=2,
+        # A schedule over each rank's own number of steps would move identical replicas apart.
+        lr_scheduler_type="constant" if algorithm == "allreduce" else "linear",
         eval_strategy="epoch",
         save_strategy="no",
     )
