@@ -1,10 +1,11 @@
 """Other people's loops on real ranks: the pages of docs/your_own_loop.md as they stand, and what trainers promise.
 
-Each trainer is launched once on 2 ranks and once on 4: `trainers/NAME.py` runs the page, then checks.
+Each trainer is launched on 2 ranks, and all but Accelerate also on 4: `trainers/NAME.py` runs the page, then checks.
 """
 
 from __future__ import annotations
 
+import itertools
 import re
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from launch import ROOT, launched, python, run_command
 PAGE = (ROOT / "docs" / "your_own_loop.md").read_text()
 CHECKS = Path(__file__).parent / "trainers"
 TIMEOUT_SECONDS = 420.0  # four ranks import a trainer each
-NAMES = ["ddp", "horovod", "lightning", "transformers"]
+NAMES = ["accelerate", "ddp", "horovod", "lightning", "transformers"]
 
 
 def sides(name: str) -> tuple[str, str]:
@@ -27,8 +28,9 @@ def sides(name: str) -> tuple[str, str]:
 
 
 @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
-@pytest.mark.parametrize("num_ranks", [2, 4])
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize(
+    ("name", "num_ranks"), [*itertools.product(NAMES, [2]), *itertools.product(NAMES[1:], [4])]
+)
 def test_the_page_trains_and_the_trainer_keeps_its_promises(name: str, num_ranks: int, tmp_path: Path):
     _, after = sides(name)
     (tmp_path / "mine.py").write_text(after)

@@ -122,7 +122,7 @@ def common_options_and_callbacks(side):
         callbacks.LearningRateMonitor(log_momentum=True),
         gradient_clip_val=0.3,
         accumulate_grad_batches=2,
-        val_check_interval=3,  # in the middle of an accumulation
+        val_check_interval=2,
     )
     trainer.fit(module := Classifier(), *loaders())
     results = {"weights": trained(module), "logged": logged(trainer), "saved": checkpoints(side)}
@@ -132,6 +132,14 @@ def common_options_and_callbacks(side):
     resumed.fit(module := Classifier(), *loaders(), ckpt_path=side.folder / "step=4.ckpt")
     resumed.save_checkpoint(side.folder / "after.ckpt")
     return results | {"resumed": trained(module), "saved after": checkpoints(side)["after.ckpt"]}
+
+
+@compared
+def validation_in_the_middle_of_an_accumulation(side):
+    """Without BatchNorm: at this point, DDP validates with each rank's own running statistics."""
+    trainer = make_trainer(side, max_epochs=1, accumulate_grad_batches=2, val_check_interval=3)
+    trainer.fit(module := Classifier(normalises=False), *loaders())
+    return [trained(module), logged(trainer)]
 
 
 @compared
