@@ -49,11 +49,13 @@ def test_one_part(tmp_path):
 
 @pytest.mark.parametrize(
     ("piece", "num_ranks", "num_figures"),
-    [("loop", 1, 2), ("allreduce", 2, 4), ("memory", 2, 1), ("overhead", 2, 3)],
+    [("loop", 1, 2), ("allreduce", 2, 4), ("memory", 2, 1), ("overhead", 2, 3), ("checks", 2, 1)],
 )
 def test_piece(tmp_path, piece, num_ranks, num_figures):
     workbench.write_data(tmp_path)
     counts = ["--pairs=2", "--steps=1", "--warm-up=1", "--algorithm=allreduce", f"--directory={tmp_path}"]
+    if piece == "checks":
+        counts += ["--model=resnet18", "--batch-size=2"]
     program = [sys.executable, "-m", f"{PACKAGE}.{piece}", *counts]
     output = output_of(program if num_ranks == 1 else ["mpirun", "-np", str(num_ranks), *program])
     figures = [json.loads(line) for line in output.splitlines() if line.startswith("{")]

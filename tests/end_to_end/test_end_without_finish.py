@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from launch import ROOT, launched, python, run_command
 
@@ -80,6 +82,76 @@ def test_equal_steps_end_in_order_however_late_a_rank_is(tmp_path):
     finished = run(tmp_path, 3, EQUAL_STEPS)
     assert finished.exit_code == 0, finished.output
     assert "error" not in finished.output.lower()
+
+
+SCRIPT = """
+import time
+import torch
+import pushreduce
+from pushreduce.communication.real import ending
+
+ending._SECONDS_TO_COME = 0.5
+pushreduce.init()
+model = torch.nn.Linear(10, 1)
+optimizer = pushreduce.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+
+def train():
+    for _ in range(5):
+        model(torch.ones(10)).sum().backward()
+        optimizer.step()
+
+train()
+"""
+MISTAKES = {
+    "a call on one rank": (
+        "if pushreduce.rank() == 0:\n    pushreduce.mean(1.0)\n",
+        r"rank 1 has ended, but rank 0 waits for it in mean\(\) .* at script.py:\d+",
+    ),
+    "a last finish() that meets an earlier one": (
+        "if pushreduce.rank() == 0:\n    optimizer.finish()\ntrain()\noptimizer.finish()\n",
+        r"rank 0 waits in step\(\) at script.py:\d+ for a rank that has ended",
+    ),
+    "long work before a step": (
+        "if pushreduce.rank() == 0:\n    time.sleep(100)\ntrain()\n",
+        "rank 1 has waited more than 2 s .* raise HOROVOD_STALL_SHUTDOWN_TIME_SECONDS",
+    ),
+    "long work before a call": (
+        "if pushreduce.rank() == 0:\n    time.sleep(100)\npushreduce.barrier()\n",
+        r"rank 1 has waited more than 2 s in barrier\(\) .* raise HOROVOD_STALL_SHUTDOWN_TIME_SECONDS",
+    ),
+}
+
+
+def run_script(tmp_path, body, num_ranks=2, **variables):
+    (tmp_path / "script.py").write_text(SCRIPT + body)
+    command = launched(num_ranks, python("script.py"))
+    return run_command(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src"), **variables})
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_script_that_leaves_a_rank_waiting_ends_with_one_line(mistake, tmp_path):
+    body, message = MISTAKES[mistake]
+    limits = {"HOROVOD_STALL_CHECK_TIME_SECONDS": "1", "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS": "2"}
+    finished = run_script(tmp_path, body, **limits if mistake.startswith("long work") else {})
+    assert finished.exit_code == 2, finished.output
+    (line,) = finished.error_lines
+    assert re.search(message, line), line
+    assert "Traceback" not in finished.output
+
+
+def test_a_traceback_is_shown_although_torch_wraps_the_exception_hook(tmp_path):
+    finished = run_script(
+        tmp_path, "assert torch.distributed.is_initialized()\nraise KeyError('a mistake')\n"
+    )
+    assert finished.exit_code == 1
+    assert "KeyError: 'a mistake'" in finished.output
+
+
+def test_a_start_by_torchrun_is_refused(tmp_path):
+    finished = run_script(tmp_path, "", num_ranks=1, RANK="0", WORLD_SIZE="2", TORCHELASTIC_RUN_ID="none")
+    assert finished.exit_code == 2
+    (line,) = finished.error_lines
+    assert re.search("torchrun .* 2 processes .* mpirun -np 2", line)
 
 
 SEVERAL = """

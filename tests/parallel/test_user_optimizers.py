@@ -177,7 +177,7 @@ def test_all_ranks_begin_with_the_optimizer_state_of_rank_0(ranks, name):
         assert after["param_groups"] == results[0][0]["param_groups"]
 
 
-@pytest.mark.parametrize("name", ["pipesgd", "powersgd"])
+@pytest.mark.parametrize("name", ["allreduce", "pipesgd", "powersgd"])
 def test_clip_grad_norm_clips_the_mean_where_gradients_are_averaged(ranks, name):
     def body(communicator, **settings):
         model, optimizer = with_sgd(communicator, name, **settings)

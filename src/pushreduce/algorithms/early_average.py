@@ -9,7 +9,7 @@ class EarlyAverage(ABC):
     """With it, code between `backward()` and `step()`, such as clipping, sees the mean gradient of all ranks."""
 
     averages_early: bool
-    """False on one rank, and after ranks have turned out to differ in their passes or their numbers of samples."""
+    """False on one rank, with rounded gradients, and after ranks have differed in their passes or samples."""
     is_averaged: bool
     """Whether `.grad` holds the mean over ranks."""
 

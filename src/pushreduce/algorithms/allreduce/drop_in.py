@@ -54,7 +54,9 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         super().__init__(*arguments, **keywords)
         for hook in self._hooks:  # the loop may accumulate or change gradients after a hook has sent them
             hook.remove()
-        self.averages_early = self._votes = self.communicator.size > 1
+        self._votes = self.communicator.size > 1
+        # What rounding leaves is added to the next gradient, so it must not come from one that is scaled or overflowed.
+        self.averages_early = self._votes and not self._rounded
         self.is_averaged = False
         self._placed: list[tuple[int, int]] = []
         self._placed_norm = 0.0
@@ -173,8 +175,6 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
 
     def _restore_own(self, *, scale: float) -> None:
         """Puts this rank's own gradients back in place of the mean."""
-        if self._rounded:  # the residual of rounding has been sent with the mean, and would be lost
-            return
         for index, parameter in enumerate(self._trainable):
             own = self._averages[index]
             if parameter.grad is not None and own is not None:

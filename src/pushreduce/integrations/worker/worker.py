@@ -118,10 +118,11 @@ class Worker:
         self.master_weights: list[MasterWeights] = []
         if algorithm.replicas_are_identical and not is_alone:
             self.drift = DriftCheck(communicator, flat, f"drift.{algorithm.number}", algorithm.name_of)
-            if self.early_average is None:
+            early = self.early_average
+            if early is None or not (early.averages_early and communicator.can_wait_in_backward):
                 self._clipping = DeferredClipping(algorithm)
-            elif communicator.can_wait_in_backward:
-                before = self.early_average.before_accumulating
+            else:
+                before = early.before_accumulating
                 self._hook = BackwardHook(flat.parameters, algorithm.number, before, self._after_backward)
         if self.early_average is None and not is_alone:
             self.master_weights = [

@@ -1,7 +1,7 @@
 """Measures what the program promises of its own speed and memory, and prints each figure beside its bound.
 
     scripts/benchmark                                   all of it, under ten minutes on two cores
-    scripts/benchmark loop|allreduce|memory|overhead|put    one part
+    scripts/benchmark loop|allreduce|memory|overhead|checks|put    one part
 
 Run it in the activated environment (scripts/setup.sh), on a machine that does nothing else. The pieces are the
 modules beside this one; each launches its ranks with the environment's mpirun. Writes results.csv and log.jsonl (every
@@ -35,6 +35,7 @@ BOUNDS = {
     "extra memory, model sizes": ("<=", 2.0),
     "extra memory, tau 1, after steps": ("<=", 4.0),
     "step() over compute": ("<=", 0.03),
+    "checks, % of compute": ("<=", 1.0),
     "the same, with its writing": (">=", 0.90),
 }
 COLUMNS = (
@@ -196,6 +197,26 @@ def measure_overhead(bench: Bench) -> list[dict[str, Any]]:
     ]
 
 
+def measure_checks(bench: Bench) -> list[dict[str, Any]]:
+    """What `DistributedOptimizer` checks in every step, at real model sizes."""
+    return [
+        figure
+        for model, batch_size in (("resnet50", 4), ("gpt2", 2))
+        for algorithm in ("lasgd", "sgp", "pipesgd", "allreduce")
+        for figure in bench.run(
+            "checks",
+            2,
+            {},
+            algorithm=algorithm,
+            model=model,
+            batch_size=batch_size,
+            pairs=6,
+            steps=1,
+            warm_up=1,
+        )
+    ]
+
+
 def measure_put(bench: Bench) -> list[dict[str, Any]]:
     """The mailbox against raw MPI, two ranks."""
     return bench.run("put", 2, KEEP_FREED_MEMORY, pairs=40, steps=1)
@@ -206,6 +227,7 @@ PARTS = {
     "allreduce": measure_allreduce,
     "memory": measure_memory,
     "overhead": measure_overhead,
+    "checks": measure_checks,
     "put": measure_put,
 }
 
