@@ -147,6 +147,24 @@ def test_a_traceback_is_shown_although_torch_wraps_the_exception_hook(tmp_path):
     assert "KeyError: 'a mistake'" in finished.output
 
 
+ALONE_AFTER_TRAINING = """
+optimizer = pushreduce.DistributedOptimizer(optimizer.wrapped, model, "allreduce")
+train()
+optimizer.finish()
+if pushreduce.rank() == 0:
+    for _ in range(2):
+        model.zero_grad()
+        model(torch.ones(10)).sum().backward()
+    print("gradient", model.bias.grad.item())
+"""
+
+
+def test_one_rank_may_run_a_backward_pass_after_training(tmp_path):
+    finished = run_script(tmp_path, ALONE_AFTER_TRAINING)
+    assert finished.exit_code == 0, finished.output
+    assert "gradient 1.0" in finished.output
+
+
 def test_a_start_by_torchrun_is_refused(tmp_path):
     finished = run_script(tmp_path, "", num_ranks=1, RANK="0", WORLD_SIZE="2", TORCHELASTIC_RUN_ID="none")
     assert finished.exit_code == 2

@@ -83,8 +83,10 @@ def run_with_actions(trial, size, seed, actions):
             loss = least_squares.loss(model, communicator.rank, step)
             act(step, "before backward")
             loss.backward()
+            optimizer.synchronize()  # simulated ranks cannot do this at the end of backward()
             act(step, "between backward passes")
             least_squares.backward(model, communicator.rank, 100 + step)
+            optimizer.synchronize()
             communicator.clock.sleep(pauses.choice([0.0, 1e-4, 1e-3]) * (1 + 2 * communicator.rank))
             act(step, "before step")
             total = total + model.weight.grad.numpy().ravel()
@@ -162,18 +164,23 @@ def test_a_mean_between_forward_and_backward_after_unequal_steps(trial):
 
 @every_algorithm
 @pytest.mark.filterwarnings("ignore:parameters were changed inside consensus")
-@pytest.mark.parametrize("when", ["at the start", "in flight", "inside consensus"])
+@pytest.mark.parametrize("when", ["at the start", "in flight", "in flight, by .data", "inside consensus"])
 def test_loaded_weights_take_effect(ranks, trial, when):
     loaded = torch.full((1, least_squares.NUM_FEATURES), 30.0, dtype=torch.float64)
 
     def body(communicator):
         model, optimizer = build(communicator, trial, rate=1e-6)
         train(communicator, model, optimizer, range(0 if when == "at the start" else 5))
-        if when == "inside consensus":
+        if when == "in flight":
+            model.load_state_dict({"weight": loaded})
+        elif when == "inside consensus":
             with optimizer.consensus():
                 model.load_state_dict({"weight": loaded})
         else:
             model.weight.data.copy_(loaded)
+        if when != "in flight, by .data":
+            with optimizer.consensus():
+                np.testing.assert_allclose(vector(model), 30.0, rtol=1e-14)
         for step in range(10):
             train(communicator, model, optimizer, [step])
             np.testing.assert_allclose(vector(model), 30.0, rtol=1e-2)
@@ -215,6 +222,84 @@ def test_a_clamp_holds(trial, how):
 
     for weights in SimulatedCluster(3).run(body):
         assert 0.9 < weights.max() < 1.1  # it began at 1, and would end at 1.6
+
+
+@every_algorithm
+def test_a_small_write_after_training_is_in_the_consensus_model(trial):
+    def body(communicator):
+        model, optimizer = build(communicator, trial)
+        train(communicator, model, optimizer, range(5))
+        optimizer.finish()
+        with optimizer.consensus():
+            before = vector(model)
+        model.weight.data[0, 0] += 1e-4
+        return consensus_of(model, optimizer)[0] - before[0]
+
+    changes = SimulatedCluster(3).run(body)
+    if trial[1] in MOVES_THE_MEAN:  # the consensus model was not the mean of the workers
+        assert np.all(np.abs(changes) > 0)
+    else:
+        np.testing.assert_allclose(changes, 1e-4, rtol=1e-6)
+
+
+def test_large_writes_of_one_rank_in_every_step_are_local_updates():
+    def body(communicator):
+        model, optimizer = build(communicator, (algorithms.room("localsgd"), None), rate=0.01)
+        for _ in range(20):
+            model.weight.grad = torch.full_like(model.weight, 1.0 + communicator.rank)
+            optimizer.step()
+            model.weight.data -= 1.0 if communicator.rank == 0 else 0.01
+        return consensus_of(model, optimizer)
+
+    expected = vector(least_squares.model()) - 20 * (0.015 + 0.505)
+    np.testing.assert_allclose(SimulatedCluster(2).run(body), [expected] * 2)
+
+
+@pytest.mark.parametrize("trial", [each for each in trials() if each.values[0][1] in DEPENDS_ON_TIME])
+def test_weights_that_are_swapped_in_for_an_evaluation_reach_no_other_rank(trial):
+    def body(communicator):
+        model, optimizer = build(communicator, trial)
+        for step in range(12):
+            communicator.clock.sleep(1e-2 * communicator.rank)
+            train(communicator, model, optimizer, [step])
+            assert np.abs(vector(model)).max() < 3
+        backup = copy.deepcopy(model.state_dict())
+        model.load_state_dict({"weight": torch.full_like(model.weight, 100.0)})
+        pushreduce.mean(0.0, communicator=communicator)
+        model.load_state_dict(backup)
+        train(communicator, model, optimizer, range(2))
+        return np.abs(vector(model)).max(), consensus_of(model, optimizer)
+
+    assert all(largest < 3 for largest, _ in SimulatedCluster(2).run(body))
+
+
+@pytest.mark.parametrize("logs", [False, True])
+def test_a_mean_before_the_step_after_unequal_numbers_of_backward_passes(logs):
+    def body(communicator):
+        model, optimizer = build(communicator, (algorithms.room("allreduce"), None), rate=1.0)
+        for _ in range(1 + communicator.rank):
+            (model.weight.sum() * (1 + 9 * communicator.rank)).backward()
+            optimizer.synchronize()
+        if logs:
+            pushreduce.mean(0.0, communicator=communicator)
+        optimizer.step()
+        return consensus_of(model, optimizer)
+
+    np.testing.assert_allclose(SimulatedCluster(2).run(body), [vector(least_squares.model()) - 10.5] * 2)
+
+
+def test_a_mask_on_the_gradients_holds_when_ranks_have_different_numbers_of_samples():
+    def body(communicator):
+        model, optimizer = build(communicator, (algorithms.room("allreduce"), None))
+        for step in range(3):
+            optimizer.zero_grad()
+            least_squares.backward(model, communicator.rank, step)
+            optimizer.synchronize()
+            model.weight.grad.data[0, 0] = 0.0
+            optimizer.step(num_samples=1 + communicator.rank)
+        return consensus_of(model, optimizer)[0]
+
+    assert SimulatedCluster(2).run(body) == [-1.0, -1.0]
 
 
 @every_algorithm

@@ -89,6 +89,43 @@ def test_a_hidden_copy_of_the_weights_is_refused():
         SimulatedCluster(2).run(body)
 
 
+def test_a_fixed_anchor_in_the_state_stays_where_it_is():
+    class Anchored(torch.optim.SGD):
+        def step(self):
+            for parameter in self.param_groups[0]["params"]:
+                self.state[parameter].setdefault("anchor", parameter.detach().clone())
+            super().step()
+
+    def body(communicator):
+        model = least_squares.model()
+        optimizer = DistributedOptimizer(
+            Anchored(model.parameters(), lr=0.01), model, communicator=communicator
+        )
+        train(communicator, model, optimizer, range(8))
+        optimizer.finish()
+        assert torch.equal(optimizer.state[model.weight]["anchor"], least_squares.model().weight)
+
+    SimulatedCluster(2).run(body)
+
+
+def test_a_second_wrapper_of_the_same_parameters_replaces_the_first(ranks):
+    def body(communicator):
+        model, first = with_sgd(communicator, "allreduce")
+        train(communicator, model, first, range(3))
+        first.finish()
+        second = DistributedOptimizer(first.wrapped, model, "localsgd", communicator=communicator)
+        train(communicator, model, second, range(3))
+        gradient = model.weight.grad.numpy().tobytes()
+        first.finish()
+        with second.consensus():
+            weights = least_squares.vector(model).tobytes()
+        second.close()
+        return gradient, weights
+
+    gradients, weights = zip(*ranks.run(body), strict=True)
+    assert (len(set(gradients)), len(set(weights))) == (ranks.size, 1)
+
+
 def test_further_attributes_are_the_wrapped_optimizers_and_copies_are_refused():
     def body(communicator):
         model = least_squares.model()

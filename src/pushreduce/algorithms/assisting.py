@@ -34,14 +34,18 @@ class Assisting(LocalUpdate):
         """Sends what another rank waits for. It changes no parameter, gradient or optimizer state."""
 
     @contextmanager
-    def _deferring_changes(self) -> Iterator[None]:
-        """Inside it, the algorithm works on a copy of the parameters, because autograd may be using the real ones."""
-        before = self.parameters.new_payload()
-        self.parameters.copy_to(before)
-        shadow = before.clone() if self._deferred is None else self._deferred.add_(before)
-        with self.parameters.redirected_to(shadow):
+    def _deferring_changes(self, weights: torch.Tensor) -> Iterator[None]:
+        """Inside it, the algorithm works on `weights` in place of the parameters.
+
+        Autograd may be using the parameters, or the script may have swapped in other weights for an evaluation.
+
+        Args:
+            weights: a new payload with the weights as the algorithm last saw them.
+        """
+        deferred = -weights if self._deferred is None else self._deferred.sub_(weights)
+        with self.parameters.redirected_to(weights):
             yield
-        self._deferred = shadow.sub_(before)
+        self._deferred = deferred.add_(weights)
 
     def _apply_deferred(self) -> None:
         if self._deferred is not None:

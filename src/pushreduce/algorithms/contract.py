@@ -271,7 +271,7 @@ class Algorithm(Assisting, ABC):
 
     @property
     def is_in_flight(self) -> bool:
-        """Whether what others know of this rank may not be in its state."""
+        """Whether messages may be in flight, so that `state_dict()` would be incomplete."""
         return self._unfinished.has_steps
 
     def refuse_in_flight(self) -> None:

@@ -18,5 +18,9 @@ class EarlyAverage(ABC):
         """Replaces the gradients in `.grad` by their mean over ranks. Collective."""
 
     @abstractmethod
+    def after_finish(self) -> None:
+        """Call it after putting back the gradients that were taken out of `.grad` for a `finish()`."""
+
+    @abstractmethod
     def before_accumulating(self) -> bool:
         """Call it before a backward pass adds to `.grad`. Returns whether it has taken the mean out of `.grad`."""

@@ -149,7 +149,7 @@ class PushReduceStrategy(ParallelStrategy):
         return wrapper
 
     def _let_lightning_unscale(self) -> None:
-        """Lightning refuses to clip for an optimizer that `GradScaler` calls at an overflow, so only that is told."""
+        """Lightning refuses to clip if an optimizer says that it handles overflows, so only the scaler is told."""
         for optimizer in self.optimizers:
             optimizer.trainer_unscales = True
         scaler = getattr(self.precision_plugin, "scaler", None)

@@ -418,7 +418,7 @@ def what_is_refused(side):
     with pytest.raises(ValueError, match="groups of only some ranks"):
         dist.new_group([0])
     with pytest.raises(
-        RuntimeError, match=r"rank 0: barrier\(\) at with_plain_loop.py:\d+; rank 1: all_reduce"
+        RuntimeError, match=r"rank 0: dist.barrier\(\) at with_plain_loop.py:\d+; rank 1: dist.all_reduce"
     ):
         dist.all_reduce(torch.ones(1)) if RANK else dist.barrier()
 

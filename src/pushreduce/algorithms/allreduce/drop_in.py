@@ -14,7 +14,6 @@ mean was the wrong one. All ranks then go back to their own gradients, and from 
 from __future__ import annotations
 
 import logging
-import math
 from contextlib import nullcontext
 from typing import Any, NamedTuple
 
@@ -26,6 +25,7 @@ from pushreduce.algorithms.early_average import EarlyAverage
 from pushreduce.algorithms.waiting import Wait, Waits
 from pushreduce.communication.contract.broadcast import broadcast_tensors
 from pushreduce.communication.contract.communicator import Handle
+from pushreduce.communication.contract.errors import RankEndedError, UsageError
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,10 @@ class _Vote(NamedTuple):
     num_samples: float = 0.0
     holds_mean: float = 0.0
     sampled_norm: float = 0.0
-    """Of the mean that it holds. It shows whether all ranks have changed the mean in the same way."""
+    sampled_sum: float = 0.0
+    """Both are of the mean that it holds. They show whether all ranks have changed the mean in the same way."""
+    is_edited: float = 0.0
+    """The loop has done more to the mean than to unscale it."""
     changed_buffers: float = 0.0
     learning_rates: float = 0.0
     """The sum over the optimizer's groups."""
@@ -59,7 +62,8 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         self.averages_early = self._votes and not self._rounded
         self.is_averaged = False
         self._placed: list[tuple[int, int]] = []
-        self._placed_norm = 0.0
+        self._placed_sample = torch.empty(0)
+        self._mean_is_outdated = False
         self._buffer_places = _buffers_that_affect_training(self.model)
         self._buffer_versions = _versions(self._buffers())
 
@@ -69,19 +73,27 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         self._refuse_unready()
         self._company.begin_step(self)
         missing = self._missing()
-        vote, counters = self._post_vote(_Vote(averages=1)), self._begin_round(1)
-        if _irregularity(self._read_votes(vote)):
+        try:
+            vote, counters = self._post_vote(_Vote(averages=1)), self._begin_round(1)
+            votes = self._read_votes(vote)
+        except RankEndedError:
+            # One rank may go on alone after training, for example to compute a saliency map. A step would still fail.
+            self.averages_early = False
+            return
+        if _irregularity(votes):
             self._discard_round(counters, missing)
             return
         self._place_means(counters, 1)
         self.is_averaged = True
-        self._placed, self._placed_norm = _versions(self._gradients()), self._sampled_norm()
+        self._placed, self._placed_sample = _versions(self._gradients()), self._sample()
 
     def before_accumulating(self) -> bool:
         if not self.is_averaged:
             return False
         self.is_averaged = False
-        if _versions(self._gradients()) != self._placed or self._sampled_norm() != self._placed_norm:
+        if _versions(self._gradients()) != self._placed or not torch.equal(
+            self._sample(), self._placed_sample
+        ):
             return False  # the loop has cleared or changed the mean, and goes on from what it made of it
         # Going on from the own gradient keeps it available, should this step turn out to need other weights.
         self._restore_own(scale=1.0)
@@ -93,11 +105,18 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             return
         holds_mean = self.is_averaged and num_samples > 0
         self.is_averaged = False
-        norm = self._sampled_norm() if holds_mean else 0.0
         changed_buffers = _versions(self._buffers()) != self._buffer_versions
         missing = self._missing()
-        # A vote must stay finite, because all ranks' votes are read from one average.
-        own = _Vote(0, 1, num_samples, holds_mean, norm if math.isfinite(norm) else -1.0, changed_buffers)
+        own = _Vote(steps=1, num_samples=num_samples, changed_buffers=changed_buffers)
+        if holds_mean:
+            # A vote must stay finite, because all ranks' votes are read from one average.
+            sample = self._sample().nan_to_num(0.0, 0.0, 0.0)
+            own = own._replace(
+                holds_mean=1,
+                sampled_norm=float(sample.norm()),
+                sampled_sum=float(sample @ torch.arange(len(sample), dtype=sample.dtype).cos()),
+                is_edited=_versions(self._gradients()) != self._placed or self._scale() is None,
+            )
         vote, counters = self._post_vote(own), self._post_counters(num_samples)
         if not holds_mean:
             self._post_gradients()
@@ -136,10 +155,17 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
     def _average_again(self, votes: list[_Vote], counters: Handle, own: _Vote, missing: list[int]) -> None:
         """The step in which gradients are sent."""
         if own.holds_mean:
-            if _irregularity(votes):
-                # Unscaling and clipping by norm multiply all gradients by one number.
-                is_known = self._placed_norm > 0 and own.sampled_norm >= 0
-                self._restore_own(scale=own.sampled_norm / self._placed_norm if is_known else 1.0)
+            # Otherwise all ranks hold the mean, and keeping it keeps their edits.
+            if _irregularity(votes) and (
+                any(each.averages or (each.num_samples and not each.holds_mean) for each in votes)
+                or not any(each.is_edited for each in votes)
+            ):
+                if (scale := self._scale()) is None:
+                    raise UsageError(
+                        f"{_irregularity(votes)}, and the mean gradient was edited before that was known: put "
+                        "backward() inside `with optimizer.no_sync():`"
+                    )
+                self._restore_own(scale=scale)
             self._post_gradients()
         if any(each.averages for each in votes):  # they will send again, in their own step()
             self._discard_round(counters, missing)
@@ -151,6 +177,9 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         if not self._votes:
             yield from super()._finish()
             return
+        own = self._averages
+        if self.is_averaged:  # the rounds below would overwrite this rank's own gradients
+            self._averages = [None] * len(own)
         while True:
             self._contributions.withdraw()
             missing = self._missing()
@@ -162,7 +191,14 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
                 self._discard_round(counters, missing)
             elif self._update(counters, votes, 0, has_mean=False):
                 break
-        self.is_averaged = False  # the rounds above have reused the memory of this rank's own gradients
+            self._mean_is_outdated = True  # the others have gone on without this rank
+        if self.is_averaged:
+            self._averages = own
+
+    def after_finish(self) -> None:
+        if self._mean_is_outdated:
+            self._mean_is_outdated = False
+            self.before_accumulating()
 
     def _stop_averaging_early(self, cause: str) -> None:
         if self.averages_early and self.communicator.rank == 0:
@@ -211,12 +247,22 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
     def _buffers(self) -> list[torch.Tensor]:
         return [module.get_buffer(name) for module, name in self._buffer_places]
 
-    def _sampled_norm(self) -> float:
-        """The norm of a few thousand elements of the gradients. `GradScaler.unscale_` leaves no other trace."""
+    def _sample(self) -> torch.Tensor:
+        """A few thousand elements of the gradients. `GradScaler.unscale_` and `.data` leave no other trace."""
         gradients = self._gradients()
         chosen = gradients[:: max(1, len(gradients) // _NUM_SAMPLED_TENSORS)]
         parts = [each.as_strided((min(each.numel(), _NUM_SAMPLED_ELEMENTS),), (1,)) for each in chosen]
-        return float(torch.cat(parts).detach().double().norm()) if parts else 0.0
+        return (torch.cat(parts) if parts else torch.empty(0)).detach().cpu().double()
+
+    def _scale(self) -> float | None:
+        """The number by which the loop has multiplied the mean, as unscaling and clipping do; None if there is none."""
+        now, placed = self._sample(), self._placed_sample
+        if now.shape != placed.shape:
+            return None
+        scale = float(now.norm() / placed.norm()) if placed.any() else 1.0
+        return (
+            scale if torch.dist(now, scale * placed) <= 1e-2 * now.norm() else None
+        )  # bfloat16 rounds that coarsely
 
 
 def _irregularity(votes: list[_Vote]) -> str:
@@ -226,7 +272,8 @@ def _irregularity(votes: list[_Vote]) -> str:
     norms = [each.sampled_norm for each in votes if each.holds_mean]
     if norms and len({round(each.num_samples) for each in votes} - {0}) > 1:
         return "ranks gave step() different numbers of samples"
-    if norms and not math.isclose(min(norms), max(norms), rel_tol=1e-3):
+    sums = [each.sampled_sum for each in votes if each.holds_mean]
+    if norms and max(max(norms) - min(norms), max(sums) - min(sums)) > 1e-3 * max(norms):
         return "ranks scaled or changed their gradients in different ways before step()"
     return ""
 

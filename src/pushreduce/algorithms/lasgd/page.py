@@ -94,8 +94,8 @@ class LASGD(WeightAveraging):
 
     def assist(self) -> None:
         """Lines 4.1 to 4.3 before the next local step, because another rank waits for this rank's message."""
-        tau = self._tau
-        with self._deferring_changes():
+        tau, sent = self._tau, self._fragments[0].sent
+        with self._deferring_changes(sent.clone() if self._beyond is None else sent - self._beyond):
             self._synchronise()
             self._send()
         self._tau = tau

@@ -138,6 +138,15 @@ class ParameterServer(Exchanging):
         """Nobody is to wait for the steps of a worker that takes none; its last ones come to the servers."""
         self._tally.rounds_begun = _MORE_THAN_ANY
         yield from super()._drain()
+        if self._servers is not None and self._has_unpushed_change():
+            self._begin_exchange()
+            yield from self._end_exchange()
+
+    def _has_unpushed_change(self) -> bool:
+        """Whether the user has written parameters after the last push. Without that, x is y up to rounding."""
+        pulled = self._last_pulled.to(self.parameters.device)
+        precision = max(torch.finfo(buffer.dtype).eps for buffer in self.parameters.buffers)
+        return self.parameters.squared_distance(pulled) > (4 * precision * float(pulled.norm())) ** 2
 
     def _settle(self) -> Waits[None]:
         """x <- y: all hold the same, without a rounding error."""

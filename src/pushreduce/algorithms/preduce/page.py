@@ -82,6 +82,7 @@ class PReduce(AtOwnPace):
         super().__init__(model, optimizer, communicator, **shared)
         self.settings = settings = settings or PReduceSettings()
         self._membership: _Membership | None = None
+        self._has_taken = False  # since the last snapshot; then `_mean` holds mean - s
         self._forming: FormingGroup | None = None
         if communicator.size == 1:
             return
@@ -119,7 +120,8 @@ class PReduce(AtOwnPace):
     def assist(self) -> None:
         """Joins the group that is forming, without a local step since the last one."""
         assert self._forming is not None
-        with self._deferring_changes():
+        last_seen = self._sent + self._mean if self._has_taken else self._sent.clone()
+        with self._deferring_changes(last_seen.to(self.parameters.device)):
             if self._membership is not None:
                 self._run(self._take())
             self._run(self._join(self._forming))
@@ -131,6 +133,7 @@ class PReduce(AtOwnPace):
         sent, rank = self._sent, self.communicator.rank
         with self._timed("communication_seconds"):
             self.parameters.copy_to(sent)
+        self._has_taken = False
 
         def offer(vector: torch.Tensor) -> bool:
             vector.copy_(sent)
@@ -210,6 +213,7 @@ class PReduce(AtOwnPace):
                     "look for another rank's first error"
                 )
             self.parameters.add_(mean.sub_(self._sent).to(self.parameters.device))
+        self._has_taken = True
         self._record("take", exchange=self._num_exchanges, group=membership.group)
         self.stats.distributions["group_steps"][membership.steps] += 1
         self._num_exchanges += 1

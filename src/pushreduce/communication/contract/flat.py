@@ -250,5 +250,6 @@ def _view(buffer: torch.Tensor, offset: int, layout: torch.Tensor) -> torch.Tens
     storage object for tied weights, and drop all but one.
     """
     part = buffer[offset : offset + layout.numel()]
-    own = torch.from_dlpack(part) if part.numel() > 0 else part.clone()
+    with torch.cuda.device_of(part):  # DLPack exports only from the current GPU
+        own = torch.from_dlpack(part) if part.numel() > 0 else part.clone()
     return own.as_strided(layout.size(), layout.stride())

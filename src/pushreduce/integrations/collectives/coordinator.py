@@ -93,7 +93,7 @@ class Coordinator:
     # -- steps -----------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def stepping(self, algorithm: Algorithm) -> Iterator[None]:
+    def stepping(self, algorithm: Algorithm, call: str) -> Iterator[None]:
         """Surrounds a step or an average of gradients, in which this rank may wait for others."""
         with self.lock:
             begin, steps, number = self._clock.now(), self._position.steps, algorithm.number
@@ -109,7 +109,7 @@ class Coordinator:
                 yield
             except RankEndedError as error:
                 raise CoordinationError(
-                    f"rank {self.communicator.rank} waits in step(){messages.call_site()} for a rank that has "
+                    f"rank {self.communicator.rank} waits in {call}{messages.call_site()} for a rank that has "
                     "ended: if that rank reported no error, call finish() and consensus() on all ranks, not on one"
                 ) from error
             finally:

@@ -80,14 +80,20 @@ def different_calls(headers: Sequence[Header]) -> CoordinationError:
     """The error for calls that do not match. It names the first rank of each kind of call."""
     first_ranks = {header.name: rank for rank, header in reversed(list(enumerate(headers)))}
     calls = "; ".join(f"rank {rank}: {headers[rank].description}" for rank in sorted(first_ranks.values()))
-    return CoordinationError(f"the ranks have made different collective calls ({calls}): {_SAME_CALLS}")
+    return CoordinationError(f"the ranks have made different collective calls ({calls}): {_remedy(calls)}")
 
 
 def left_alone(rank: int, call: str, what_others_did: str) -> CoordinationError:
     """The error for a call that the other ranks will never make."""
-    return CoordinationError(f"rank {rank} waits in {call}, but {what_others_did}: {_SAME_CALLS}")
+    return CoordinationError(f"rank {rank} waits in {call}, but {what_others_did}: {_remedy(call)}")
 
 
 def ended_without(rank: int, call: str) -> str:
     """What a rank says at its end, if `rank` is waiting for it in `call`."""
-    return f"has ended, but rank {rank} waits for it in {call}: {_SAME_CALLS}"
+    return f"has ended, but rank {rank} waits for it in {call}: {_remedy(call)}"
+
+
+def _remedy(calls: str) -> str:
+    if "dist." not in calls:
+        return _SAME_CALLS
+    return f"{_SAME_CALLS}; to keep a library such as torchmetrics on one rank, use init(process_group=False)"

@@ -45,34 +45,34 @@ class ProcessGroupOverMPI(_Base):
         return dist.distributed_c10d._world.pg_names[self]
 
     def barrier(self, opts: Any = None) -> Any:
-        self._coordinator.meet("barrier()")
+        self._coordinator.meet("dist.barrier()")
         return _done([])
 
     def allreduce(self, inputs: _Tensors, opts: Any = None) -> Any:
-        return _fill(inputs, [self._reduce("all_reduce()", each, opts) for each in inputs])
+        return _fill(inputs, [self._reduce("dist.all_reduce()", each, opts) for each in inputs])
 
     allreduce_coalesced = allreduce
 
     def reduce(self, inputs: _Tensors, opts: Any) -> Any:
-        results = [self._reduce("reduce()", each, opts) for each in inputs]
+        results = [self._reduce("dist.reduce()", each, opts) for each in inputs]
         return _fill(inputs, results) if self._rank == opts.rootRank else _done(inputs)
 
     def broadcast(self, inputs: _Tensors, opts: Any) -> Any:
         results = [
-            tensors.broadcast(self._coordinator, "broadcast()", each, opts.rootRank) for each in inputs
+            tensors.broadcast(self._coordinator, "dist.broadcast()", each, opts.rootRank) for each in inputs
         ]
         return _done(inputs) if self._rank == opts.rootRank else _fill(inputs, results)
 
     def allgather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: Any = None) -> Any:
-        return _fill(outputs[0], self._gather("all_gather()", inputs[0]))
+        return _fill(outputs[0], self._gather("dist.all_gather()", inputs[0]))
 
     def all_gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Any:
-        return _fill([output], [torch.stack(self._gather("all_gather()", own))])
+        return _fill([output], [torch.stack(self._gather("dist.all_gather()", own))])
 
     _allgather_base = all_gather_single  # its name before torch 2.14
 
     def gather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: Any) -> Any:
-        parts = self._gather("gather()", inputs[0])
+        parts = self._gather("dist.gather()", inputs[0])
         return _fill(outputs[0], parts) if self._rank == opts.rootRank else _done([])
 
     def scatter(self, outputs: _Tensors, inputs: Sequence[_Tensors], opts: Any) -> Any:
@@ -80,27 +80,31 @@ class ProcessGroupOverMPI(_Base):
         stacked = (
             torch.stack(list(inputs[0])) if self._rank == root else output.expand(self._size, *output.shape)
         )
-        return _fill(outputs, [tensors.broadcast(self._coordinator, "scatter()", stacked, root)[self._rank]])
+        return _fill(
+            outputs, [tensors.broadcast(self._coordinator, "dist.scatter()", stacked, root)[self._rank]]
+        )
 
     def reduce_scatter(self, outputs: _Tensors, inputs: Sequence[_Tensors], opts: Any = None) -> Any:
         return _fill(
-            outputs, [[self._reduce("reduce_scatter()", each, opts) for each in inputs[0]][self._rank]]
+            outputs, [[self._reduce("dist.reduce_scatter()", each, opts) for each in inputs[0]][self._rank]]
         )
 
     def reduce_scatter_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Any:
-        return _fill([output], [self._reduce("reduce_scatter()", own, opts).view(self._size, -1)[self._rank]])
+        return _fill(
+            [output], [self._reduce("dist.reduce_scatter()", own, opts).view(self._size, -1)[self._rank]]
+        )
 
     _reduce_scatter_base = reduce_scatter_single  # its name before torch 2.14
 
     def alltoall(self, outputs: _Tensors, inputs: _Tensors, opts: Any = None) -> Any:
-        return _fill(outputs, [self._gather("all_to_all()", each) for each in inputs][self._rank])
+        return _fill(outputs, [self._gather("dist.all_to_all()", each) for each in inputs][self._rank])
 
     def all_to_all_single(
         self, output: torch.Tensor, own: torch.Tensor, _: Any, own_sizes: Sequence[int], opts: Any = None
     ) -> Any:
         parts = own.split(list(own_sizes)) if own_sizes else own.tensor_split(self._size)
         return _fill(
-            [output], [torch.cat([self._gather("all_to_all()", each) for each in parts][self._rank])]
+            [output], [torch.cat([self._gather("dist.all_to_all()", each) for each in parts][self._rank])]
         )
 
     alltoall_base = all_to_all_single  # its name before torch 2.14

@@ -103,6 +103,12 @@ class _JointState(MutableMapping[torch.Tensor, Any]):
     def __delitem__(self, parameter: torch.Tensor) -> None:
         del self._owners[parameter].state[parameter]
 
+    def __contains__(self, parameter: Any) -> bool:
+        return parameter in self._owners and parameter in self._owners[parameter].state
+
+    def get(self, parameter: torch.Tensor, default: Any = None) -> Any:
+        return self[parameter] if parameter in self else default  # noqa: SIM401  # reading would create an entry
+
     def __iter__(self) -> Iterator[torch.Tensor]:
         return (parameter for parameter, owner in self._owners.items() if parameter in owner.state)
 

@@ -43,7 +43,8 @@ def _visit(worker: Worker) -> Iterator[None]:
     finally:
         worker.is_in_consensus = False
         with apart_from_gradients():
-            flat.reclaim()
+            if not worker.is_closed:
+                flat.reclaim()
             # Identical replicas keep their parameters anyway, but a loaded model's buffers must stay, too.
             is_written = _versions(worker) != versions if checksum is None else flat.checksum() != checksum
             tensors = [*flat.buffers, *algorithm.model.buffers()] if is_written else []
@@ -71,7 +72,7 @@ def _make_replicas_equal(worker: Worker) -> None:
 
 
 def _enter_with_equal_buffers(worker: Worker, stack: ExitStack) -> None:
-    """The algorithm pools floating-point buffers. The others, and where we stand in for DDP all, are rank 0's."""
+    """The algorithm pools floating-point buffers, and the others are rank 0's. All-reduce SGD takes all from rank 0."""
     algorithm = worker.algorithm
     saved = algorithm.model.state_dict().keys()
     of_rank_0 = [

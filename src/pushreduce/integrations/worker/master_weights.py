@@ -21,10 +21,14 @@ _NUM_TESTED = 16
 
 
 class MasterWeights:
-    """Runs the updates of an optimizer that is not one of torch's own, none of which keeps such a copy."""
+    """Runs the updates of an optimizer that is not one of torch's own, none of which keeps such a copy.
 
-    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        self._optimizer = optimizer
+    Args:
+        is_vital: the algorithm averages weights, so an optimizer with a hidden copy must be refused.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, *, is_vital: bool) -> None:
+        self._optimizer, self._is_vital = optimizer, is_vital
         self._keys: set[str] = set()
         self._left: dict[torch.Tensor, torch.Tensor] = {}
         """The parameters as the last update left them."""
@@ -76,10 +80,11 @@ class MasterWeights:
         ]
         elements = [each.data[(0,) * each.dim()] for each in trained[:_NUM_TESTED]]
         before = [float(each) for each in elements]
-        is_tested = self._num_updates == _SEARCHED_UPDATES
+        is_tested = self._is_vital and self._num_updates == _SEARCHED_UPDATES
         offsets = [(8 * self._last_change + abs(value) / 8 + 0.05) * is_tested for value in before]
         for element, offset in zip(elements, offsets, strict=True):
             element.add_(offset)
+        sums_before = self._sums()
         step()
         changes = [float(each) - value for each, value in zip(elements, before, strict=True)]
         self._last_change = max([self._last_change, *map(abs, changes)])
@@ -89,12 +94,27 @@ class MasterWeights:
                 num_undone += 1
             else:
                 element.sub_(offset)
-        self._keys = self._find_keys()
+        # A fixed anchor, such as the pretrained weights towards which some optimizers decay, must stay where it is.
+        moved = {
+            key for key, total in self._sums().items() if total != sums_before.get(key, sums_before[None])
+        }
+        self._keys = self._find_keys() & moved
         if not self._keys and 2 * num_undone > len(elements):
             raise UsageError(
                 f"{type(self._optimizer).__name__} overwrites the parameters from its own copy of them, which undoes "
                 "all averaging: keep that copy in optimizer.state[parameter], or choose all-reduce SGD"
             )
+
+    @torch.no_grad()
+    def _sums(self) -> dict[str | None, float]:
+        """The sum of each state over all parameters that have a gradient, and under None their own sum."""
+        sums: dict[str | None, float] = {None: 0.0}
+        for parameter in parameters_of(self._optimizer):
+            if parameter.grad is not None:
+                for key, value in {None: parameter, **self._optimizer.state.get(parameter, {})}.items():
+                    if isinstance(value, torch.Tensor) and value.is_floating_point():
+                        sums[key] = sums.get(key, 0.0) + float(value.sum(dtype=torch.float64))
+        return sums
 
     @torch.no_grad()
     def _find_keys(self) -> set[str]:

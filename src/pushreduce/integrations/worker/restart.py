@@ -20,44 +20,59 @@ class LoadedState(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What a rank whose script has loaded something tells the others."""
+    """What a rank whose script has replaced its weights, or loaded a state, tells the others."""
 
     checksum: int
+    """Of its weights."""
+    is_deliberate: bool
+    """It has loaded something, or training has not begun. Otherwise it has only seen an unusually large write."""
     samples: int | None
-    """Of the state that was loaded; None if only weights were."""
+    """Of the optimizer state that was loaded; None if only weights were."""
     has_own_state: bool
+
+
+def is_needed(algorithm: Algorithm, reports: Sequence[Report | None]) -> bool:
+    """Whether to restart. If not, what some ranks have written is an ordinary local update.
+
+    Args:
+        reports: by rank; None for a rank that has changed nothing.
+
+    Raises:
+        UsageError: on all ranks, if their replicas must be identical and only some have loaded an optimizer state.
+    """
+    has_state = [report is not None and report.samples is not None for report in reports]
+    if algorithm.replicas_are_identical and any(has_state) and not all(has_state):
+        raise UsageError(
+            f"rank {has_state.index(True)} has loaded an optimizer state, but rank {has_state.index(False)} has not: "
+            "load it on all ranks, or on rank 0 before DistributedOptimizer is made"
+        )
+    if all(reports):
+        return True
+    return not algorithm.replicas_are_identical and any(each.is_deliberate for each in reports if each)
 
 
 def restart(algorithm: Algorithm, reports: Sequence[Report | None], loaded: LoadedState | None) -> None:
     """Makes the drained `algorithm` go on from the parameters as they are. Collective.
 
     Args:
-        reports: by rank; None for a rank that has loaded nothing. It takes the mean of the loaded weights.
+        reports: as for `is_needed`. A rank without one takes the mean of the others' weights.
         loaded: this rank's state, if it has loaded one.
-
-    Raises:
-        UsageError: on all ranks, if their replicas must be identical and only some have loaded a state.
     """
     communicator, flat = algorithm.communicator, algorithm.parameters
     loaders = {rank: report for rank, report in enumerate(reports) if report is not None}
-    if len(loaders) == len(reports) and all(report.has_own_state for report in loaders.values()):
+    if all(report is not None and report.has_own_state for report in reports):
         assert loaded is not None
         assert loaded.own is not None
         algorithm.load_state_dict(loaded.own)
         return
-    first = min(loaders)
-    if len(loaders) < len(reports) and algorithm.replicas_are_identical:
-        raise UsageError(
-            f"rank {first} has loaded an optimizer state, but rank {reports.index(None)} has not: load it on all "
-            "ranks, or on rank 0 before DistributedOptimizer is made"
-        )
     samples = next((each.samples for each in loaders.values() if each.samples is not None), None)
     samples = algorithm.progress.samples if samples is None else samples
     checksums = {report.checksum for report in loaders.values()}
     if algorithm.replicas_are_identical or (len(loaders) == len(reports) and len(checksums) == 1):
         algorithm.begin_at(samples)
         return
-    # The algorithm's own copies begin at the mean of what was loaded. To them, the rest is a local update.
+    # The algorithm's own copies of the weights must be equal on all ranks, so they begin at the mean. Each rank's
+    # difference from that mean then counts as a local update.
     has_loaded = communicator.rank in loaders
     own = flat.new_payload()
     flat.copy_to(own)

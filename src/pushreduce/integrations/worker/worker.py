@@ -15,7 +15,7 @@ from pushreduce.algorithms.contract import Algorithm
 from pushreduce.algorithms.early_average import EarlyAverage
 from pushreduce.communication.contract.agreement import build_on_all
 from pushreduce.communication.contract.errors import UsageError
-from pushreduce.integrations.collectives.coordinator import RESTART, Coordinator, apart_from_gradients
+from pushreduce.integrations.collectives.coordinator import RESTART, Coordinator
 from pushreduce.integrations.collectives.sync_batchnorm import synchronise_batchnorm
 from pushreduce.integrations.worker import ddp
 from pushreduce.integrations.worker.backward_hook import BackwardHook
@@ -27,7 +27,7 @@ from pushreduce.integrations.worker.initial_state import broadcast_optimizer_sta
 from pushreduce.integrations.worker.master_weights import MasterWeights
 from pushreduce.integrations.worker.parameters import parameters_of, refuse_sharded
 from pushreduce.integrations.worker.replaced_weights import ReplacedWeights
-from pushreduce.integrations.worker.restart import LoadedState, Report, restart
+from pushreduce.integrations.worker.restart import LoadedState, Report, is_needed, restart
 
 
 class Worker:
@@ -45,13 +45,18 @@ class Worker:
         build: Callable[[list[nn.Parameter]], Algorithm],
     ) -> None:
         self.coordinator, self._model, self._optimizer, self._build = coordinator, model, optimizer, build
-        self.is_in_consensus = self.is_closed = False
+        self.is_in_consensus = self.is_closed = self._is_superseded = False
         self.loaded: LoadedState | None = None
+        self.drift: DriftCheck | None = None
         self._deferred: DeferredChange | None = None
-        self._written: list[torch.Tensor] | None = None
+        self._report: Report | None = None
+        self._written: list[torch.Tensor] = []
         self._syncs_after_backward = True
         self._has_stepped = False
         self._start(self._claim_parameters())
+        for other in self._all():
+            if other is not self and not set(self.parameters).isdisjoint(other.parameters):
+                other._retire()
         algorithm = self.algorithm
         broadcast_optimizer_state(algorithm.communicator, optimizer, always=algorithm.replicas_are_identical)
         ddp.register(self, model)
@@ -105,14 +110,21 @@ class Worker:
         self._start(kept)
         self.algorithm.begin_at(samples)
 
+    def _retire(self) -> None:
+        """Ends this worker, because a later one has moved its parameters into another buffer."""
+        self._is_superseded, self.loaded, self._deferred, self.drift = True, None, None, None
+        if not self.is_in_consensus:
+            self.coordinator.meet("DistributedOptimizer()", drains=[self.algorithm.number])
+        self.close()
+
     def _start(self, parameters: list[nn.Parameter]) -> None:
         communicator = self.coordinator.communicator
         self.algorithm = algorithm = build_on_all(communicator, lambda: self._build(parameters))
         self.coordinator.members[algorithm.number] = self
         flat, is_alone = algorithm.parameters, communicator.size == 1
         self.early_average = algorithm if isinstance(algorithm, EarlyAverage) else None
-        self._replaced = None if algorithm.replicas_are_identical else ReplacedWeights(flat)
-        self.drift: DriftCheck | None = None
+        self._replaced = ReplacedWeights(flat) if self.early_average is None else None
+        self.drift = None
         self._clipping: DeferredClipping | None = None
         self._hook: BackwardHook | None = None
         self.master_weights: list[MasterWeights] = []
@@ -126,7 +138,7 @@ class Worker:
                 self._hook = BackwardHook(flat.parameters, algorithm.number, before, self._after_backward)
         if self.early_average is None and not is_alone:
             self.master_weights = [
-                MasterWeights(each)
+                MasterWeights(each, is_vital=not algorithm.replicas_are_identical)
                 for each in parts_of(self._optimizer)
                 if not type(each).__module__.startswith("torch.optim.")
             ]
@@ -164,16 +176,17 @@ class Worker:
                 self._check_first_step()
             self._restart_if_needed()
             if self._replaced is not None:
-                self._replaced.note_movement()
+                self._replaced.note_write()
+            self._has_stepped = True
             if self._clipping is not None:
                 self._clipping.before_step()
-            with self.coordinator.stepping(self.algorithm):
+            with self.coordinator.stepping(self.algorithm, "step()"):
                 if num_samples is None:
                     self.algorithm.leave_out()
                 else:
                     self.algorithm.step(num_samples)
             if self._replaced is not None:
-                self._replaced.note_movement()
+                self._replaced.note_step()
 
     def average_gradients(self) -> None:
         """Averages the gradients now, if the algorithm can and has not done so yet."""
@@ -181,7 +194,7 @@ class Worker:
         if early is not None and early.averages_early and not early.is_averaged and not self.is_in_consensus:
             with self.coordinator.lock:
                 self._restart_if_needed()
-                with self.coordinator.stepping(self.algorithm), torch.no_grad():
+                with self.coordinator.stepping(self.algorithm, "backward()"), torch.no_grad():
                     early.average_gradients()
 
     @contextmanager
@@ -222,7 +235,6 @@ class Worker:
 
     def _check_first_step(self) -> None:
         refuse_sharded(self._model)  # a trainer may have sharded it after the optimizer was made
-        self._has_stepped = True
         covered = {each for worker in self._all() for each in parameters_of(worker._optimizer)}
         uncovered = [each for each in self.parameters if each not in covered and each.grad is not None]
         if uncovered:
@@ -237,6 +249,8 @@ class Worker:
 
     def finish(self) -> None:
         """Drains the algorithm. Collective."""
+        if self._is_superseded:
+            return
         self.refuse_closed()
         if self.is_in_consensus:
             raise RuntimeError("the consensus model is in place of the worker's own: leave consensus() first")
@@ -248,6 +262,8 @@ class Worker:
             self._deferred = None
 
     def _must_restart(self) -> bool:
+        if self._is_superseded:
+            return False
         self.algorithm.parameters.reclaim()  # after `parameter.data = ...`, which `model.to()` does as well
         self._apply_deferred_change()
         return self.loaded is not None or (self._replaced is not None and self._replaced.are_replaced())
@@ -259,35 +275,45 @@ class Worker:
     @contextmanager
     def draining(self, *, defers_changes: bool) -> Iterator[None]:
         """Keeps accumulated gradients, and weights that the script has loaded, from being changed by a drain."""
-        buffers = self.algorithm.parameters.buffers
-        self._written = [buffer.clone() for buffer in buffers] if self._must_restart() else None
-        self._deferred = DeferredChange(self.algorithm.parameters) if defers_changes else None
+        flat, replaced = self.algorithm.parameters, self._replaced
+        self._report, self._written = None, []
+        must_restart = self._must_restart()
+        # Without a step since the last drain, there is no local update that could carry a small write.
+        if replaced is not None and not (self.algorithm.is_in_flight or self._is_superseded):
+            must_restart = must_restart or replaced.are_changed()
+        if must_restart:
+            samples, own = self.loaded or (None, None)
+            is_loaded = self.loaded is not None or (replaced is not None and replaced.are_loaded())
+            self._report = Report(
+                flat.checksum(), is_loaded or not self._has_stepped, samples, own is not None
+            )
+            self._written = [buffer.clone() for buffer in flat.buffers]
+            if replaced is not None and not self._report.is_deliberate:
+                replaced.note_write()  # a write that comes in every step must not cause a drain in every step
+        self._deferred = DeferredChange(flat) if defers_changes else None
         gradients = [parameter.grad for parameter in self.parameters]
         for parameter in self.parameters:
             parameter.grad = None
         yield
         for parameter, gradient in zip(self.parameters, gradients, strict=True):
             parameter.grad = gradient
-        for buffer, written in zip(buffers, self._written or [], strict=False):
-            buffer.copy_(written)
+        if self.early_average is not None:
+            self.early_average.after_finish()
 
     def report(self) -> Report | None:
-        written, self._written = self._written, None
-        if written is None:
-            return None
-        samples, own = self.loaded or (None, None)
-        return Report(self.algorithm.parameters.checksum(), samples, own is not None)
+        return self._report
 
     def after_drain(self, reports: Sequence[Report | None]) -> None:
-        loaded, self.loaded = self.loaded, None
-        with apart_from_gradients():
-            if self.drift is not None:
-                self.drift.settle()
-            if any(reports):
-                restart(self.algorithm, reports, loaded)
-                if self.drift is not None:
-                    self.drift.check_now()
-            if self._replaced is not None:
-                self._replaced.accept()
-            if self._deferred is not None:
-                self._deferred.take_back()
+        loaded, written, self.loaded, self._written = self.loaded, self._written, None, []
+        if self.drift is not None:
+            self.drift.settle()
+        if is_needed(self.algorithm, reports):
+            for buffer, values in zip(self.algorithm.parameters.buffers, written, strict=False):
+                buffer.copy_(values)
+            restart(self.algorithm, reports, loaded)
+        if any(reports) and self.drift is not None:
+            self.drift.check_now()
+        if self._replaced is not None:
+            self._replaced.accept()
+        if self._deferred is not None:
+            self._deferred.take_back()

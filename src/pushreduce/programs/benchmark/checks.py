@@ -58,7 +58,7 @@ def main() -> None:
         def timed(*given: Any) -> Any:
             start = time.thread_time()
             result = original(*given)
-            seconds.update({account: sign * (time.thread_time() - start) for account, sign in signs.items()})  # type: ignore[misc]
+            seconds.update({account: sign * (time.thread_time() - start) for account, sign in signs.items()})
             return result
 
         setattr(owner, method, timed)
@@ -68,8 +68,8 @@ def main() -> None:
     count(worker, "average_gradients", checks=1, compute=-1)
     count(worker.algorithm, "average_gradients", checks=-1)
     count(worker.drift, "before_update", checks=1)
-    for method in ("_post_vote", "_sampled_norm", "_gradients", "_missing", "_buffers"):
-        count(worker.algorithm, method, checks=1)
+    for method in ("_post_vote", "_sample", "_scale", "_gradients", "_missing", "_buffers"):
+        count(worker.early_average, method, checks=1)
     (thread,) = (each for each in threading.enumerate() if each.name == "side channel")
     thread_clock = time.pthread_getcpuclockid(thread.ident or 0)
     percentages, compute_ms = [], []
