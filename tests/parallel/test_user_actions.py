@@ -189,7 +189,26 @@ def test_loaded_weights_take_effect(ranks, trial, when):
     np.testing.assert_allclose(ranks.run(body), 30.0, rtol=1e-3)
 
 
+@pytest.mark.parametrize("name", ["lasgd", "localsgd", "sgp"])
+def test_a_load_on_rank_0_during_training_leaves_the_ranks_in_step(name):
+    """The ranks' optima are 2 and 4. A rank that trained its last steps alone would pull the result away from 3."""
+
+    def body(communicator):
+        model, optimizer = build(communicator, (algorithms.room(name), None), rate=0.2)
+        for step in range(100):
+            if step == 10 and communicator.rank == 0:
+                communicator.clock.sleep(1.0)
+                model.load_state_dict({"weight": torch.zeros_like(model.weight)})
+            model.weight.grad = model.weight.detach() - (2 + 2 * communicator.rank)
+            optimizer.step()
+        return consensus_of(model, optimizer)
+
+    with pytest.warns(UserWarning, match="only some ranks have loaded weights"):
+        np.testing.assert_allclose(SimulatedCluster(2).run(body), 3.0, rtol=1e-6)
+
+
 @every_algorithm
+@pytest.mark.filterwarnings("ignore:only some ranks have loaded")
 def test_weights_that_only_rank_0_loads_reach_all_or_are_refused(trial):
     def body(communicator):
         model, optimizer = build(communicator, trial, rate=1e-6)

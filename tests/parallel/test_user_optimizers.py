@@ -143,6 +143,37 @@ def test_further_attributes_are_the_wrapped_optimizers_and_copies_are_refused():
     SimulatedCluster(2).run(body)
 
 
+def test_a_step_of_the_inner_optimizer_is_reported():
+    def body(communicator):
+        model, optimizer = with_sgd(communicator)
+        train(communicator, model, optimizer.wrapped, range(2))
+
+    with pytest.warns(UserWarning, match=r"SGD.step\(\) was called directly"):
+        SimulatedCluster(2).run(body)
+
+
+def test_sparse_adam_equals_one_process():
+    def train_on(rows_of_step, wrap):
+        torch.manual_seed(0)
+        model = nn.Embedding(6, 2, sparse=True).double()
+        optimizer = wrap(torch.optim.SparseAdam(model.parameters(), lr=0.1), model)
+        for step in range(4):
+            optimizer.zero_grad()
+            model(torch.tensor(rows_of_step(step))).square().mean().backward()
+            optimizer.step()
+        return model.weight.detach().numpy()
+
+    def body(communicator):
+        return train_on(
+            lambda step: [step + communicator.rank],
+            lambda inner, model: DistributedOptimizer(inner, model, "allreduce", communicator=communicator),
+        )
+
+    with pytest.warns(UserWarning, match="sparse gradients are averaged as dense"):
+        ours = SimulatedCluster(2).run(body)
+    np.testing.assert_allclose(ours, [train_on(lambda step: [step, step + 1], lambda inner, _: inner)] * 2)
+
+
 def two_layers():
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(least_squares.NUM_FEATURES, 4), nn.Linear(4, 1)).double()

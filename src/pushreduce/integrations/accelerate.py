@@ -1,19 +1,21 @@
 """Accelerate: checks the set-up of an `Accelerator` that trains with a `DistributedOptimizer`.
 
 Accelerate runs its usual multi-process code on the process group of `pushreduce.init()`. Scripts need not import this
-module, because `trainers.py` loads it. An accelerator without a `DistributedOptimizer` behaves as it always does.
+module, because `trainers.py` loads it.
 """
 
 from __future__ import annotations
 
 import functools
 import math
+import os
 from collections.abc import Iterable
 from typing import Any
 from weakref import WeakSet
 
 import torch
 from accelerate.accelerator import Accelerator
+from accelerate.state import DistributedType, PartialState
 
 from pushreduce.communication.contract.errors import UsageError
 from pushreduce.integrations import trainers
@@ -102,6 +104,19 @@ def _clip_with_torch() -> None:
     Accelerator.clip_grad_norm_ = clip_grad_norm_
 
 
+def _stay_alone_if_told() -> None:
+    """A script keeps Accelerate on one process by removing MPI's variables. The ones that we set must not undo that."""
+    original = PartialState._prepare_backend
+
+    @functools.wraps(original)
+    def _prepare_backend(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        if trainers.LAUNCHER_SIZES and trainers.LAUNCHER_SIZES.isdisjoint(os.environ):
+            return None, DistributedType.NO
+        return original(self, *arguments, **keywords)
+
+    PartialState._prepare_backend = _prepare_backend
+
+
 def _open_optimizers() -> list[DistributedOptimizer]:
     return [
         each for each in trainers.optimizers if isinstance(each, DistributedOptimizer) and not each.is_closed
@@ -117,3 +132,4 @@ _check_when_preparing("prepare")
 _check_when_preparing("prepare_optimizer")
 _check_in_backward()
 _clip_with_torch()
+_stay_alone_if_told()

@@ -18,6 +18,7 @@ from pushreduce.integrations.collectives import tensors
 from pushreduce.integrations.collectives.coordinator import Coordinator, coordinator_of
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.worker import initial_state
+from pushreduce.integrations.worker.worker import workers_of
 
 T = TypeVar("T")
 _Function = Callable[[torch.Tensor], torch.Tensor]
@@ -81,7 +82,12 @@ def broadcast_parameters(
 ) -> None:
     """Overwrites a model's `state_dict()` or `named_parameters()` with those of rank 0."""
     _meet_for_rank_0("broadcast_parameters()", root_rank)
-    broadcast_tensors(process.own_communicator(), list(dict(params).values()), "user.parameters")
+    values = list(dict(params).values())
+    broadcast_tensors(process.own_communicator(), values, "user.parameters")
+    addresses = {tensor.data_ptr() for tensor in values}
+    for worker in workers_of(_coordinator()):
+        if not addresses.isdisjoint(parameter.data_ptr() for parameter in worker.parameters):
+            worker.request_restart()
 
 
 def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int = 0) -> None:

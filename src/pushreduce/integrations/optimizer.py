@@ -29,7 +29,6 @@ from pushreduce.integrations.worker import state as algorithm_state
 from pushreduce.integrations.worker.combined_optimizer import CombinedOptimizer, parts_of
 from pushreduce.integrations.worker.consensus import consensus
 from pushreduce.integrations.worker.parameters import layout_of, parameters_of, refuse_sharded
-from pushreduce.integrations.worker.restart import LoadedState
 from pushreduce.integrations.worker.worker import Worker
 
 __all__ = ["DistributedOptimizer", "apart_from_gradients"]
@@ -195,7 +194,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if name.startswith("_") or name in ("wrapped", "found_inf", "grad_scale"):
             raise AttributeError(f"DistributedOptimizer has no attribute {name!r}")
         value = getattr(self.wrapped, name)
-        return self._worker.refusing_own_steps(name, value) if callable(value) else value
+        return self._worker.updates.guarded(name, value) if callable(value) else value
 
     def __setattr__(self, name: str, value: Any) -> None:
         is_own = name.startswith("_") or name in vars(self) or hasattr(type(self), name)
@@ -288,7 +287,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def begin_anew(self) -> None:
         """Restarts the algorithm at the next step, from the parameters as they are then. All ranks call it."""
-        self._worker.loaded = LoadedState(self.algorithm.progress.samples)
+        self._worker.request_restart()
 
     def close(self) -> None:
         """Gives back what the algorithm holds of the cluster, after `finish()`. Collective, idempotent.
@@ -316,7 +315,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return {**self.wrapped.state_dict(), algorithm_state.KEY: part}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restores `state_dict()`, or a state of the wrapped optimizer alone. All ranks call it.
+        """Restores `state_dict()`, or a state of the wrapped optimizer alone. Local; load on all ranks.
 
         The model may be loaded before or after it: the algorithm restarts at the next step, from the model as it is.
 

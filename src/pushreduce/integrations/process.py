@@ -8,6 +8,7 @@ import torch
 
 from pushreduce.communication.contract.communicator import Communicator
 from pushreduce.communication.real import startup
+from pushreduce.integrations import trainers
 from pushreduce.integrations.collectives import tensors
 from pushreduce.integrations.collectives.coordinator import coordinator_of
 from pushreduce.integrations.worker import ddp
@@ -36,8 +37,8 @@ def init(*, worker: Literal["process", "host"] = "process", process_group: bool 
 
     Args:
         worker: "host" where hosts are to be an algorithm's workers (`DistributedOptimizer(..., worker="host")`).
-        process_group: also start torch.distributed's default process group, so that trainers and libraries see all
-            ranks.
+        process_group: also start torch.distributed's default process group, and set RANK, WORLD_SIZE and
+            LOCAL_RANK as torchrun does, so that trainers and libraries see all ranks.
 
     Raises:
         ValueError: started already with another `worker`.
@@ -52,6 +53,7 @@ def init(*, worker: Literal["process", "host"] = "process", process_group: bool 
 
             start(coordinator)
         ddp.watch_wrappers()
+        trainers.load_support()
     elif worker != _worker:
         raise ValueError(f"init() was called with worker={_worker!r} before: call it once, with {worker!r}")
 

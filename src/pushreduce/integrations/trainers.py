@@ -6,6 +6,7 @@ must be checked in that case, too.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 from functools import cache
@@ -23,6 +24,9 @@ _SUPPORT = {
     "transformers.trainer": "pushreduce.integrations.transformers",
 }
 
+LAUNCHER_SIZES = {"PMI_SIZE", "OMPI_COMM_WORLD_SIZE"} & os.environ.keys()
+"""The variables by which MPI's launcher has told this process the number of ranks."""
+
 optimizers: WeakSet[torch.optim.Optimizer] = WeakSet()
 """The distributed optimizers of this process."""
 
@@ -30,11 +34,12 @@ optimizers: WeakSet[torch.optim.Optimizer] = WeakSet()
 def register(optimizer: torch.optim.Optimizer) -> None:
     """Makes a new distributed optimizer known to the checks, and loads them."""
     optimizers.add(optimizer)
-    _load_support()
+    load_support()
 
 
 @cache
-def _load_support() -> None:
+def load_support() -> None:
+    """Loads the support for the libraries that are imported now or later."""
     sys.meta_path.insert(0, _LaterImports())
     for library, support in _SUPPORT.items():
         if library in sys.modules:
@@ -42,7 +47,7 @@ def _load_support() -> None:
 
 
 class _LaterImports(MetaPathFinder):
-    """Loads the support for a library that is imported after the first optimizer was made."""
+    """Loads the support for a library that is imported later."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, path) if name in _SUPPORT else None

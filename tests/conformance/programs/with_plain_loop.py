@@ -1,6 +1,7 @@
 """Plain PyTorch loops, as people write them for DDP or Horovod."""
 
 import copy
+import os
 import time
 from contextlib import nullcontext
 
@@ -388,6 +389,34 @@ def horovod_calls_equal_horovods(side):
     assert_same_on_all_ranks(model)
     assert gather(float(optimizer.state[model[0].weight]["step"])) == [2.0] * SIZE
     optimizer.close()
+
+
+@only_pushreduce
+def horovods_way_to_roll_back(side):
+    assert [os.environ[name] for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE")] == [
+        str(RANK),
+        str(RANK),
+        str(SIZE),
+    ]
+    for name in ("lasgd", "pipesgd"):
+        model = network()
+        optimizer = pushreduce.DistributedOptimizer(sgd(model), model, name)
+        for step in range(6):
+            optimizer.zero_grad()
+            loss_of(model, step).backward()
+            optimizer.step()
+            if step == 2:
+                saved = pushreduce.broadcast_object([weights(model), optimizer.state_dict()])
+        if RANK == 0:
+            model.load_state_dict(saved[0])
+            optimizer.load_state_dict(copy.deepcopy(saved[1]))
+        pushreduce.broadcast_parameters(model.state_dict(), root_rank=0)
+        pushreduce.broadcast_optimizer_state(optimizer, root_rank=0)
+        optimizer.finish()
+        torch.testing.assert_close(
+            [weights(model), optimizer.state_dict()["state"]], [saved[0], saved[1]["state"]]
+        )
+        optimizer.close()
 
 
 @only_pushreduce

@@ -204,7 +204,8 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         if self.averages_early and self.communicator.rank == 0:
             logger.warning(
                 "%s, so gradients are averaged in step() from now on: code before step(), such as clipping, sees "
-                "each rank's own gradients; give DistributedOptimizer max_grad_norm to clip their mean",
+                "each rank's own gradients; put an extra backward pass inside optimizer.no_sync(), or give "
+                "DistributedOptimizer max_grad_norm to clip the mean",
                 cause,
             )
         self.averages_early = False

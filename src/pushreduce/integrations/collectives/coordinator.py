@@ -58,8 +58,12 @@ class Member(Protocol):
     def report(self) -> Any:
         """What the other ranks need to know after a drain."""
 
-    def after_drain(self, reports: Sequence[Any]) -> None:
-        """Takes every rank's report. Collective."""
+    def after_drain(self, reports: Sequence[Any], steps_behind: int) -> None:
+        """Takes every rank's report. Collective.
+
+        Args:
+            steps_behind: how many more steps other ranks took before they joined this rank's `RESTART`.
+        """
 
 
 class _Activity(NamedTuple):
@@ -244,7 +248,9 @@ class Coordinator:
         self._position = Position(self._position.num_calls, self._position.num_drains + 1)
         reports = self.communicator.allgather({number: each.report() for number, each in drained.items()})
         for number in sorted(drained):
-            drained[number].after_drain([each[number] for each in reports])
+            most_steps = max(header.steps.get(number, 0) for header in _headers(gathering))
+            steps_behind = most_steps - own.steps.get(number, 0) if own.name == RESTART else 0
+            drained[number].after_drain([each[number] for each in reports], steps_behind)
 
     # -- what other ranks see, and need ----------------------------------------------------------------------------
 

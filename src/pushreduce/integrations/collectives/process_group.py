@@ -18,7 +18,6 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import _create_work_from_future
 
-from pushreduce.communication.contract.communicator import Communicator
 from pushreduce.communication.contract.errors import UsageError
 from pushreduce.integrations.collectives import tensors
 from pushreduce.integrations.collectives.coordinator import Coordinator
@@ -128,16 +127,19 @@ class ProcessGroupOverMPI(_Base):
 
 
 def start(coordinator: Coordinator) -> None:
-    """Makes this the default process group unless there is one. Collective.
+    """Makes this the default process group unless there is one, and sets torchrun's variables. Collective.
 
     A later `init_process_group` that names a place to meet replaces this group with torch's own. One that does not is
     a line left over from a DDP script, and does nothing.
     """
     ranks = coordinator.communicator
-    os.environ["RANK"] = str(ranks.rank)
-    # On CPUs, Accelerate reads MPI's own variables. A script may have removed them to keep it on one process.
-    if torch.accelerator.is_available() or not {"PMI_SIZE", "OMPI_COMM_WORLD_SIZE"} & os.environ.keys():
-        _set_variables_of_torchrun(ranks)
+    variables = {
+        "RANK": ranks.rank,
+        "WORLD_SIZE": ranks.size,
+        "LOCAL_RANK": ranks.local_rank,
+        "LOCAL_WORLD_SIZE": ranks.local_size,
+    }
+    os.environ.update({name: str(value) for name, value in variables.items()})
     os.environ.setdefault("MASTER_ADDR", ranks.allgather(socket.gethostname())[0])
     dist.Backend.register_backend(
         BACKEND, lambda *_: ProcessGroupOverMPI(coordinator), devices=["cpu", "cuda"]
@@ -150,7 +152,6 @@ def start(coordinator: Coordinator) -> None:
 
     @functools.wraps(original)
     def init_process_group(*arguments: Any, **keywords: Any) -> None:
-        _set_variables_of_torchrun(ranks)
         given = inspect.signature(original).bind(*arguments, **keywords).arguments
         names_a_place = given.get("store") is not None or given.get("init_method") not in (None, "env://")
         if not names_a_place and "MASTER_PORT" not in os.environ:
@@ -162,15 +163,6 @@ def start(coordinator: Coordinator) -> None:
 
     replace_everywhere(original, init_process_group)
     start_ours()
-
-
-def _set_variables_of_torchrun(ranks: Communicator) -> None:
-    variables = {
-        "WORLD_SIZE": ranks.size,
-        "LOCAL_RANK": ranks.local_rank,
-        "LOCAL_WORLD_SIZE": ranks.local_size,
-    }
-    os.environ.update({name: str(value) for name, value in variables.items()})
 
 
 def _not_supported(what: str) -> UsageError:

@@ -14,7 +14,8 @@ from pushreduce.communication.contract.errors import UsageError
 class LoadedState(NamedTuple):
     """The algorithm's part of a state that was loaded. It takes effect when the model has been loaded as well."""
 
-    samples: int
+    samples: int | None = None
+    """None: go on counting from the algorithm's present progress."""
     own: dict[str, Any] | None = None
     """This very rank's state, from which it can resume exactly."""
 
@@ -26,8 +27,8 @@ class Report(NamedTuple):
     """Of its weights."""
     is_deliberate: bool
     """It has loaded something, or training has not begun. Otherwise it has only seen an unusually large write."""
+    has_state: bool
     samples: int | None
-    """Of the optimizer state that was loaded; None if only weights were."""
     has_own_state: bool
 
 
@@ -40,7 +41,7 @@ def is_needed(algorithm: Algorithm, reports: Sequence[Report | None]) -> bool:
     Raises:
         UsageError: on all ranks, if their replicas must be identical and only some have loaded an optimizer state.
     """
-    has_state = [report is not None and report.samples is not None for report in reports]
+    has_state = [report is not None and report.has_state for report in reports]
     if algorithm.replicas_are_identical and any(has_state) and not all(has_state):
         raise UsageError(
             f"rank {has_state.index(True)} has loaded an optimizer state, but rank {has_state.index(False)} has not: "

@@ -20,7 +20,7 @@ def save(worker: Worker, algorithm_name: str, *, with_own: bool) -> dict[str, An
         with_own: include this rank's own state, if nothing is in flight.
     """
     algorithm = worker.algorithm
-    for each in worker.master_weights:
+    for each in worker.updates.master_weights:
         each.before_saving()
     if worker.loaded is not None:
         samples, own = worker.loaded
@@ -30,7 +30,7 @@ def save(worker: Worker, algorithm_name: str, *, with_own: bool) -> dict[str, An
     return with_format(
         {
             "algorithm": algorithm_name,
-            "samples": samples,
+            "samples": algorithm.progress.samples if samples is None else samples,
             "own": own if with_own else None,
             "rank": algorithm.communicator.rank,
             "size": algorithm.communicator.size,
@@ -40,8 +40,6 @@ def save(worker: Worker, algorithm_name: str, *, with_own: bool) -> dict[str, An
 
 def load(worker: Worker, algorithm_name: str, part: dict[str, Any] | None) -> None:
     """Takes what `save` returned, or None for the state of a plain optimizer. It takes effect at the next step.
-
-    This is local, unless messages are in flight: then it drains them, so that they cannot change what is loaded.
 
     Raises:
         ValueError: it is a rank's own state under another algorithm, or it comes from a later release.
@@ -58,10 +56,8 @@ def load(worker: Worker, algorithm_name: str, part: dict[str, Any] | None) -> No
     # Before the first step, the own state holds only copies of initial weights, which the script may yet replace.
     if part["samples"] == 0 or (part.get("rank", place[0]), part.get("size", place[1])) != place:
         own = None
-    if algorithm.is_in_flight:
-        worker.loaded = LoadedState(algorithm.progress.samples)  # so that the drain keeps the present weights
-        worker.coordinator.meet("load_state_dict() during training", drains=[algorithm.number])
     worker.loaded = LoadedState(part["samples"], own)
-    algorithm.progress.agreed_samples = part["samples"]
-    for each in worker.master_weights:
+    if not algorithm.is_in_flight:
+        algorithm.progress.agreed_samples = part["samples"]
+    for each in worker.updates.master_weights:
         each.after_loading()

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
-from typing import Any
 
 import torch
 from torch import nn
@@ -14,20 +13,18 @@ from torch import nn
 from pushreduce.algorithms.contract import Algorithm
 from pushreduce.algorithms.early_average import EarlyAverage
 from pushreduce.communication.contract.agreement import build_on_all
-from pushreduce.communication.contract.errors import UsageError
 from pushreduce.integrations.collectives.coordinator import RESTART, Coordinator
 from pushreduce.integrations.collectives.sync_batchnorm import synchronise_batchnorm
 from pushreduce.integrations.worker import ddp
 from pushreduce.integrations.worker.backward_hook import BackwardHook
 from pushreduce.integrations.worker.clipping import DeferredClipping
-from pushreduce.integrations.worker.combined_optimizer import parts_of
 from pushreduce.integrations.worker.deferred_change import DeferredChange
 from pushreduce.integrations.worker.drift import DriftCheck
 from pushreduce.integrations.worker.initial_state import broadcast_optimizer_state
-from pushreduce.integrations.worker.master_weights import MasterWeights
 from pushreduce.integrations.worker.parameters import parameters_of, refuse_sharded
 from pushreduce.integrations.worker.replaced_weights import ReplacedWeights
 from pushreduce.integrations.worker.restart import LoadedState, Report, is_needed, restart
+from pushreduce.integrations.worker.updates import Updates
 
 
 class Worker:
@@ -53,8 +50,9 @@ class Worker:
         self._written: list[torch.Tensor] = []
         self._syncs_after_backward = True
         self._has_stepped = False
+        self._steps_to_skip = 0
         self._start(self._claim_parameters())
-        for other in self._all():
+        for other in workers_of(self.coordinator):
             if other is not self and not set(self.parameters).isdisjoint(other.parameters):
                 other._retire()
         algorithm = self.algorithm
@@ -80,10 +78,7 @@ class Worker:
 
     def of_same_model(self) -> list[Worker]:
         """This worker, and the others that were made for the same model."""
-        return [each for each in self._all() if each._model is self._model]
-
-    def _all(self) -> list[Worker]:
-        return [each for each in self.coordinator.members.values() if isinstance(each, Worker)]
+        return [each for each in workers_of(self.coordinator) if each._model is self._model]
 
     # -- the start and the end -------------------------------------------------------------------------------------
 
@@ -93,7 +88,7 @@ class Worker:
         The first worker of a model takes all of them. A later one, with a second optimizer, takes its own from it.
         """
         own, of_others = set(parameters_of(self._optimizer)), set()
-        for other in self._all():
+        for other in workers_of(self.coordinator):
             if not own.isdisjoint(other.parameters) and own.isdisjoint(parameters_of(other._optimizer)):
                 other._give_up(own)
             if own.isdisjoint(other.parameters):
@@ -127,7 +122,6 @@ class Worker:
         self.drift = None
         self._clipping: DeferredClipping | None = None
         self._hook: BackwardHook | None = None
-        self.master_weights: list[MasterWeights] = []
         if algorithm.replicas_are_identical and not is_alone:
             self.drift = DriftCheck(communicator, flat, f"drift.{algorithm.number}", algorithm.name_of)
             early = self.early_average
@@ -136,17 +130,12 @@ class Worker:
             else:
                 before = early.before_accumulating
                 self._hook = BackwardHook(flat.parameters, algorithm.number, before, self._after_backward)
-        if self.early_average is None and not is_alone:
-            self.master_weights = [
-                MasterWeights(each, is_vital=not algorithm.replicas_are_identical)
-                for each in parts_of(self._optimizer)
-                if not type(each).__module__.startswith("torch.optim.")
-            ]
-        algorithm.updating.step_optimizer = self._update
+        self.updates = Updates(algorithm, self.drift, is_averaged_in_backward=self._hook is not None)
 
     def _stop(self) -> None:
         self.algorithm.close()
         self.coordinator.members.pop(self.algorithm.number)
+        self.updates.close()
         if self._hook is not None:
             self._hook.remove()
         if self._clipping is not None:
@@ -178,6 +167,9 @@ class Worker:
             if self._replaced is not None:
                 self._replaced.note_write()
             self._has_stepped = True
+            if self._steps_to_skip > 0:
+                self._steps_to_skip -= 1
+                return
             if self._clipping is not None:
                 self._clipping.before_step()
             with self.coordinator.stepping(self.algorithm, "step()"):
@@ -210,32 +202,11 @@ class Worker:
         if self._syncs_after_backward:
             self.average_gradients()
 
-    def _update(self) -> None:
-        if self.drift is not None:
-            self.drift.before_update()
-        step: Callable[[], object] = self._optimizer.step
-        for each in self.master_weights:
-            step = partial(each.update, step)
-        step()
-
-    def refusing_own_steps(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-        """A method of the wrapped optimizer, such as SAM's `second_step`, which may update without the algorithm."""
-        if not name.endswith(("first_step", "second_step")) or self._hook is not None:
-            return method
-        if self.coordinator.communicator.size == 1:
-            return method
-
-        def refuse(*_: Any, **__: Any) -> None:
-            raise UsageError(
-                f"{name}() would update this rank's weights without the algorithm: compute the gradients first and "
-                "call step(), or choose all-reduce SGD"
-            )
-
-        return refuse
-
     def _check_first_step(self) -> None:
         refuse_sharded(self._model)  # a trainer may have sharded it after the optimizer was made
-        covered = {each for worker in self._all() for each in parameters_of(worker._optimizer)}
+        covered = {
+            each for worker in workers_of(self.coordinator) for each in parameters_of(worker._optimizer)
+        }
         uncovered = [each for each in self.parameters if each not in covered and each.grad is not None]
         if uncovered:
             warnings.warn(
@@ -255,6 +226,10 @@ class Worker:
         if self.is_in_consensus:
             raise RuntimeError("the consensus model is in place of the worker's own: leave consensus() first")
         self.coordinator.meet("finish()", drains=[self.algorithm.number])
+
+    def request_restart(self) -> None:
+        """Makes the algorithm restart at the next step or drain, from the parameters as they are then."""
+        self.loaded = LoadedState(self.loaded.samples if self.loaded else None)
 
     def _apply_deferred_change(self) -> None:
         if self._deferred is not None:
@@ -282,10 +257,10 @@ class Worker:
         if replaced is not None and not (self.algorithm.is_in_flight or self._is_superseded):
             must_restart = must_restart or replaced.are_changed()
         if must_restart:
-            samples, own = self.loaded or (None, None)
-            is_loaded = self.loaded is not None or (replaced is not None and replaced.are_loaded())
+            has_state, (samples, own) = self.loaded is not None, self.loaded or LoadedState()
+            is_loaded = has_state or (replaced is not None and replaced.are_loaded())
             self._report = Report(
-                flat.checksum(), is_loaded or not self._has_stepped, samples, own is not None
+                flat.checksum(), is_loaded or not self._has_stepped, has_state, samples, own is not None
             )
             self._written = [buffer.clone() for buffer in flat.buffers]
             if replaced is not None and not self._report.is_deliberate:
@@ -294,7 +269,15 @@ class Worker:
         gradients = [parameter.grad for parameter in self.parameters]
         for parameter in self.parameters:
             parameter.grad = None
+        # The drain may apply gradients that are in flight, which belong to the state from before the load.
+        keeps_state = self.loaded is not None and self.algorithm.is_in_flight
+        state = (
+            {key: copy.deepcopy(each) for key, each in self._optimizer.state.items()} if keeps_state else None
+        )
         yield
+        if state is not None:
+            self._optimizer.state.clear()
+            self._optimizer.state.update(state)
         for parameter, gradient in zip(self.parameters, gradients, strict=True):
             parameter.grad = gradient
         if self.early_average is not None:
@@ -303,7 +286,8 @@ class Worker:
     def report(self) -> Report | None:
         return self._report
 
-    def after_drain(self, reports: Sequence[Report | None]) -> None:
+    def after_drain(self, reports: Sequence[Report | None], steps_behind: int) -> None:
+        self._steps_to_skip = 0
         loaded, written, self.loaded, self._written = self.loaded, self._written, None, []
         if self.drift is not None:
             self.drift.settle()
@@ -311,9 +295,22 @@ class Worker:
             for buffer, values in zip(self.algorithm.parameters.buffers, written, strict=False):
                 buffer.copy_(values)
             restart(self.algorithm, reports, loaded)
+            if not all(reports) and steps_behind > 0:
+                # Else this rank would stay behind, and train its last steps on its own data alone.
+                self._steps_to_skip = steps_behind
+                warnings.warn(
+                    f"only some ranks have loaded weights, and the others took them {steps_behind} steps later, so "
+                    "those steps are dropped on all ranks: load on all ranks, or call broadcast_parameters()",
+                    stacklevel=1,
+                )
         if any(reports) and self.drift is not None:
             self.drift.check_now()
         if self._replaced is not None:
             self._replaced.accept()
         if self._deferred is not None:
             self._deferred.take_back()
+
+
+def workers_of(coordinator: Coordinator) -> list[Worker]:
+    """The workers that are open, in the order in which they were made."""
+    return [each for each in coordinator.members.values() if isinstance(each, Worker)]

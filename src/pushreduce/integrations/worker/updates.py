@@ -1,0 +1,91 @@
+"""Runs the wrapped optimizer for an algorithm, and notices when a script runs it without the algorithm."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+
+from pushreduce.algorithms.contract import Algorithm
+from pushreduce.algorithms.early_average import EarlyAverage
+from pushreduce.communication.contract.errors import UsageError
+from pushreduce.integrations.worker.combined_optimizer import parts_of
+from pushreduce.integrations.worker.drift import DriftCheck
+from pushreduce.integrations.worker.master_weights import MasterWeights
+from pushreduce.integrations.worker.parameters import parameters_of
+
+
+class Updates:
+    """Becomes the algorithm's `step_optimizer`.
+
+    Args:
+        drift: is told of every update.
+        is_averaged_in_backward: gradients are averaged before the optimizer sees them, whoever calls it.
+    """
+
+    def __init__(
+        self, algorithm: Algorithm, drift: DriftCheck | None, *, is_averaged_in_backward: bool
+    ) -> None:
+        self._optimizer, self._drift = algorithm.optimizer, drift
+        self._parts, has_others = parts_of(self._optimizer), algorithm.communicator.size > 1
+        self._needs_the_algorithm = has_others and not is_averaged_in_backward
+        self._is_updating = False
+        self.master_weights = [
+            MasterWeights(each, is_vital=not algorithm.replicas_are_identical)
+            for each in self._parts
+            if has_others
+            and not isinstance(algorithm, EarlyAverage)
+            and not type(each).__module__.startswith("torch.optim.")
+        ]
+        self._hooks = [
+            each.register_step_pre_hook(self._warn_if_direct)
+            for each in self._parts
+            # Some wrappers around optimizers do not call torch's constructor, and so have no hooks.
+            if self._needs_the_algorithm and "_optimizer_step_pre_hooks" in vars(each)
+        ]
+        algorithm.updating.step_optimizer = self._update
+
+    def guarded(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        """A method of the wrapped optimizer, or a refusal if it is one of SAM's, which update by themselves."""
+        if name not in ("first_step", "second_step") or not self._needs_the_algorithm:
+            return method
+
+        def refuse(*_: Any, **__: Any) -> None:
+            raise UsageError(
+                f"{name}() would update this rank's weights without the algorithm: compute the gradients first and "
+                "call step(), or choose all-reduce SGD"
+            )
+
+        return refuse
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+    def _update(self) -> None:
+        if self._drift is not None:
+            self._drift.before_update()
+        for part in self._parts:
+            if isinstance(part, torch.optim.SparseAdam):  # its gradients were averaged as dense ones
+                for parameter in parameters_of(part):
+                    if parameter.grad is not None and not parameter.grad.is_sparse:
+                        parameter.grad = parameter.grad.to_sparse(1)
+        step: Callable[[], object] = self._optimizer.step
+        for each in self.master_weights:
+            step = partial(each.update, step)
+        self._is_updating = True
+        try:
+            step()
+        finally:
+            self._is_updating = False
+
+    def _warn_if_direct(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        if not self._is_updating:
+            warnings.warn(
+                f"{type(optimizer).__name__}.step() was called directly, so this rank trains alone and exchanges "
+                "nothing: call step() of the DistributedOptimizer that wraps it",
+                stacklevel=3,
+            )
