@@ -47,11 +47,11 @@ class Company:
     """By number: those that have taken steps since they were finished last."""
     finished_along: set[int] = field(default_factory=set)
     """Numbers of those that were finished in another's `finish()`, and have taken no step since."""
-    _finished: list[Member] = field(default_factory=list)
     hosts: HostSplit | None = None
     """Which ranks are on which host, once an algorithm has hosts as workers. All such algorithms share it, and with it
     the leaders' communicator: so what they run among the leaders is one company, too."""
-    lock: Any = field(default_factory=threading.RLock)
+    _finished: list[Member] = field(default_factory=list, init=False)
+    lock: Any = field(default_factory=threading.RLock, init=False)
     """Held by the thread that runs the algorithms, where a background thread may assist other ranks."""
 
     def join(self) -> int:

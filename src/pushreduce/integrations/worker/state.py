@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from pushreduce._compat.formats.checkpoints import migrate_algorithm_state
 from pushreduce._compat.formats.version import check_format, with_format
 from pushreduce.communication.contract.errors import UsageError
 from pushreduce.integrations.worker.restart import LoadedState
@@ -56,6 +57,8 @@ def load(worker: Worker, algorithm_name: str, part: dict[str, Any] | None) -> No
     # Before the first step, the own state holds only copies of initial weights, which the script may yet replace.
     if part["samples"] == 0 or (part.get("rank", place[0]), part.get("size", place[1])) != place:
         own = None
+    if own is not None:
+        own = with_format(migrate_algorithm_state(own))
     worker.loaded = LoadedState(part["samples"], own)
     if not algorithm.is_in_flight:
         algorithm.progress.agreed_samples = part["samples"]
