@@ -39,12 +39,13 @@ class SideChannel(ABC):
         """Starts an all-gather of at most `MAX_HEADER_BYTES` per rank. Calls are matched by order."""
 
     @abstractmethod
-    def publish(self, status: Callable[[], Any], in_background: Callable[[], None]) -> None:
+    def publish(self, status: Callable[[], Any], in_background: Callable[[], float]) -> None:
         """From now on, other ranks see what `status()` returns. Call it once.
 
         Args:
             status: returns a small picklable value. It may be called from another thread, at any time.
-            in_background: is called regularly from another thread, on clusters that have threads.
+            in_background: is called regularly from another thread, on clusters that have threads. It
+                returns how many seconds that thread may sleep.
         """
 
     @abstractmethod

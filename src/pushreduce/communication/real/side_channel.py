@@ -14,7 +14,6 @@ from pushreduce.communication.contract.side_channel import MAX_HEADER_BYTES, Sid
 from pushreduce.communication.real import ending
 from pushreduce.communication.real.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
 
-_TICK_SECONDS = 0.02
 _LENGTH_BYTES = 2
 
 
@@ -41,7 +40,7 @@ class MPISideChannel(SideChannel):
         assert len(header) <= MAX_HEADER_BYTES
         return _Gathering(self._ranks, header)
 
-    def publish(self, status: Callable[[], Any], in_background: Callable[[], None]) -> None:
+    def publish(self, status: Callable[[], Any], in_background: Callable[[], float]) -> None:
         if self._ranks.size > 1:
             self._thread = threading.Thread(
                 target=self._run, args=(status, in_background), name="side channel", daemon=True
@@ -51,14 +50,14 @@ class MPISideChannel(SideChannel):
     def statuses(self) -> dict[int, Any]:
         return self._statuses
 
-    def _run(self, status: Callable[[], Any], in_background: Callable[[], None]) -> None:
-        published = status()
-        while not self._closing.wait(_TICK_SECONDS):
+    def _run(self, status: Callable[[], Any], in_background: Callable[[], float]) -> None:
+        published, pause = status(), 0.0
+        while not self._closing.wait(pause):
             if (current := status()) != published:
                 published = current
                 self._send(current)
             self._receive()
-            in_background()
+            pause = in_background()
 
     def _send(self, status: Any) -> None:
         rank = self._ranks.rank

@@ -33,7 +33,7 @@ class SimulatedSideChannel(SideChannel):
         )
         return _Gathering(meeting, self._rank)
 
-    def publish(self, status: Callable[[], Any], in_background: Callable[[], None]) -> None:
+    def publish(self, status: Callable[[], Any], in_background: Callable[[], float]) -> None:
         self._status = status
 
     def statuses(self) -> dict[int, Any]:

@@ -36,6 +36,7 @@ RESTART = "the restart after weights or a state were loaded"
 
 _MAX_INLINE_BYTES, _MAX_TEXT_BYTES = 400, 160
 _REPORT_PROGRESS_SECONDS = 5.0
+_SHORTEST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.02, 0.5
 
 
 @contextmanager
@@ -89,9 +90,10 @@ class Coordinator:
         self._status, self._status_at, self._was_urgent = Status(), -math.inf, False
         self._step_seconds = 0.0
         self._left_step_at: float | None = None
-        self._seconds_between_steps: deque[float] = deque(maxlen=3)
+        self._seconds_between_steps: deque[float] = deque(maxlen=4)
+        self._usual_seconds = 0.0
         self._channel = communicator.open_side_channel()
-        self._channel.publish(self._own_status, self._assist_if_idle)
+        self._channel.publish(self._own_status, self._in_background)
         communicator.at_end(self._missed_call)
 
     # -- steps -----------------------------------------------------------------------------------------------------
@@ -103,6 +105,8 @@ class Coordinator:
             begin, steps, number = self._clock.now(), self._position.steps, algorithm.number
             if self._left_step_at is not None:
                 self._seconds_between_steps.append(begin - self._left_step_at)
+                # Not the longest, which may have been an evaluation, nor the one between backward() and step().
+                self._usual_seconds = sorted(self._seconds_between_steps)[-2:][0]
             self._position = self._position._replace(steps={**steps, number: steps.get(number, 0) + 1})
             # A status costs a message to every rank, so a wait of the usual length is not reported.
             delay = max(0.02, 0.002 * self.communicator.size)
@@ -277,13 +281,19 @@ class Coordinator:
                     return member.algorithm
         return None
 
+    def _in_background(self) -> float:
+        """Returns the pause until the next call. Each costs CPU time, so there are only a few per step."""
+        self._assist_if_idle()
+        if (activity := self._activity) is not None and activity.call:
+            return _SHORTEST_PAUSE_SECONDS
+        return min(max(self._usual_seconds / 4, _SHORTEST_PAUSE_SECONDS), _LONGEST_PAUSE_SECONDS)
+
     def _assist_if_idle(self) -> None:
-        """Runs in the background. A script that has not stepped for unusually long may be waiting for other ranks."""
+        """A script that has not stepped for unusually long may be waiting for other ranks."""
         if self._left_step_at is None or not self.lock.acquire(blocking=False):
             return
         try:
-            usual_seconds = min(self._seconds_between_steps, default=0.0)
-            is_idle = self._clock.now() - self._left_step_at > max(0.1, 2 * usual_seconds)
+            is_idle = self._clock.now() - self._left_step_at > max(0.1, 2 * self._usual_seconds)
             if is_idle and (algorithm := self._to_assist()) is not None:
                 with apart_from_gradients():
                     algorithm.assist()

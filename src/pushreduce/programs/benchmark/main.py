@@ -210,9 +210,9 @@ def measure_checks(bench: Bench) -> list[dict[str, Any]]:
             algorithm=algorithm,
             model=model,
             batch_size=batch_size,
-            pairs=6,
+            pairs=5,
             steps=1,
-            warm_up=1,
+            warm_up=3,
         )
     ]
 
