@@ -1,6 +1,6 @@
 """Measures what the program promises of its own speed and memory, and prints each figure beside its bound.
 
-    scripts/benchmark                                   all of it, under ten minutes on two cores
+    scripts/benchmark                                   all of it, about 15 minutes on two cores
     scripts/benchmark loop|allreduce|memory|overhead|checks|put    one part
 
 Run it in the activated environment (scripts/setup.sh), on a machine that does nothing else. The pieces are the
