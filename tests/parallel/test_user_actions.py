@@ -142,6 +142,25 @@ def test_a_rank_that_waits_in_a_mean_keeps_averaging_with_a_slower_one(seed):
         assert num_messages > 10
 
 
+@pytest.mark.parametrize("trial", [each for each in trials() if each.id.endswith("-0")])
+def test_ranks_that_only_wait_answer_those_that_drain(trial):
+    """A rank that drains may need the counters of one that no other rank has overtaken yet."""
+
+    def body(communicator, seed):
+        model, optimizer = build(communicator, trial)
+        pauses = random.Random(seed * 10 + communicator.rank)
+        for step in range(2 + communicator.rank):
+            communicator.clock.sleep(pauses.choice([0.0, 1e-4, 1e-2]))
+            train(communicator, model, optimizer, [step])
+        pushreduce.mean(1.0, communicator=communicator)
+        return consensus_of(model, optimizer)
+
+    for seed in range(6):
+        cluster = SimulatedCluster(4, seed=seed, jitter=3.0, average_seconds=lambda *_: 3e-3)
+        first, *others = cluster.run(lambda communicator, seed=seed: body(communicator, seed))
+        np.testing.assert_array_equal(others, [first] * 3)
+
+
 @every_algorithm
 def test_a_mean_between_forward_and_backward_after_unequal_steps(trial):
     """Rank 0 is ahead. The others drain to let it pass, which must not change its weights under autograd."""

@@ -7,7 +7,7 @@ same call, and whether they have taken the same number of steps. There are three
                             (`algorithms/assisting.py`). A background thread does the same while the script waits in a
                             collective of another library.
     unequal steps           The ranks that are ahead need the others' messages, so all ranks drain their algorithms. A
-                            waiting rank begins as soon as a status shows it that another rank is ahead.
+                            waiting rank begins as soon as a status shows that another rank is ahead or draining.
     finish(), consensus()   The call itself asks for a drain.
 """
 
@@ -53,17 +53,18 @@ class Member(Protocol):
     algorithm: Algorithm
     is_in_consensus: bool
 
-    def draining(self, *, defers_changes: bool) -> AbstractContextManager[None]:
-        """Surrounds the algorithm's finish. With `defers_changes`, the parameters change only at the next step."""
+    def draining(self, *, may_defer: bool) -> AbstractContextManager[None]:
+        """Surrounds the algorithm's finish. With `may_defer`, `after_drain` may be told to defer its changes."""
 
     def report(self) -> Any:
         """What the other ranks need to know after a drain."""
 
-    def after_drain(self, reports: Sequence[Any], steps_behind: int) -> None:
+    def after_drain(self, reports: Sequence[Any], steps_behind: int, *, defers: bool) -> None:
         """Takes every rank's report. Collective.
 
         Args:
             steps_behind: how many more steps other ranks took before they joined this rank's `RESTART`.
+            defers: the parameters must not change until the next step.
         """
 
 
@@ -74,6 +75,7 @@ class _Activity(NamedTuple):
     """When it has lasted so long that the other ranks should be told."""
     algorithm: Algorithm | None = None
     call: str = ""
+    is_draining: bool = False
 
 
 class Coordinator:
@@ -185,17 +187,17 @@ class Coordinator:
         return _headers(gathering)
 
     def _wait_unless_needed(self, gathering: Gathering, own: Header) -> bool:
-        """Waits for all ranks. Returns True as soon as one of them is ahead, and so needs this rank to drain."""
+        """Waits for all ranks. Returns True as soon as one of them needs this rank to drain."""
         # Before training, rank 0 may prepare data for any length of time.
         limit = math.inf if self._left_step_at is None else self._channel.time_limit_seconds
         seen, deadline = self._channel.statuses(), self._clock.now() + limit
         while not gathering.done():
-            if self._ranks_ahead():
+            if self._ranks_in_need():
                 return True
             if (algorithm := self._to_assist()) is not None:
                 algorithm.assist()
             elif not self.communicator.wait_until(
-                lambda: gathering.done() or bool(self._ranks_ahead()) or self._to_assist() is not None,
+                lambda: gathering.done() or bool(self._ranks_in_need()) or self._to_assist() is not None,
                 max(0.0, deadline - self._clock.now()),
             ):
                 if self._channel.statuses() == seen:
@@ -207,31 +209,46 @@ class Coordinator:
                 seen, deadline = self._channel.statuses(), self._clock.now() + limit
         return False
 
-    def _ranks_ahead(self) -> dict[int, Position]:
-        """The ranks that have not entered this rank's call, and have taken more steps."""
+    def _ranks_in_need(self) -> list[Position]:
+        """The ranks that have taken more steps and not entered this rank's call, or that have begun to drain in it.
+
+        A rank that drains serves those that still step, and for that it needs the control counters of all ranks.
+        """
         own = self._position
-        return {
-            rank: status.position
-            for rank, status in self._channel.statuses().items()
-            if status.position.num_calls < own.num_calls and status.position.is_ahead_of(own)
-        }
+        return [
+            position
+            for position, is_draining in (
+                (each.position, each.is_draining) for each in self._channel.statuses().values()
+            )
+            if (position.num_calls < own.num_calls and position.is_ahead_of(own))
+            or (is_draining and position[:2] == own[:2])
+        ]
+
+    def _is_ahead(self, gathering: Gathering, own: Header) -> bool:
+        """Whether no rank has taken more steps than this one, or asks for a drain, as far as is known."""
+        if not gathering.done():
+            return not any(each.is_ahead_of(self._position) for each in self._ranks_in_need())
+        return not any(
+            header.drains or Position(steps=header.steps).is_ahead_of(Position(steps=own.steps))
+            for header in _headers(gathering)
+        )
 
     def _drain(self, gathering: Gathering, own: Header) -> None:
         """Finishes the algorithms that any rank has stepped or asks for. Not all of them may be known yet."""
         drained: dict[int, Member] = {}
         final: list[set[int]] = []
         # A rank that is ahead drains only to release the others. It may be between its forward and backward pass.
-        is_for_others = gathering.done() and not any(
-            header.drains or Position(steps=header.steps).is_ahead_of(Position(steps=own.steps))
-            for header in _headers(gathering)
-        )
+        may_defer = not own.drains and self._is_ahead(gathering, own)
+        assert self._activity is not None
+        report_at = min(self._activity.report_at, self._clock.now() + 0.1)
+        self._activity = self._activity._replace(report_at=report_at, is_draining=True)
 
         def wanted() -> set[int]:
             if not final and gathering.done():
                 final.append(_to_drain(_headers(gathering)))
             if final:
                 return final[0]
-            ahead = (position.steps for position in self._ranks_ahead().values())
+            ahead = (position.steps for position in self._ranks_in_need())
             return {*own.drains, *own.steps}.union(*ahead)
 
         def finish_if_wanted(number: int, member: Member) -> Waits[None]:
@@ -242,19 +259,21 @@ class Coordinator:
             if member.is_in_consensus:
                 call = f"{own.description} inside consensus()"
                 raise messages.left_alone(self.communicator.rank, call, "another rank has left consensus()")
-            with member.draining(defers_changes=is_for_others):
+            with member.draining(may_defer=may_defer):
                 yield from self._company.finishing(member.algorithm)
             drained[number] = member
 
         waits = {number: finish_if_wanted(number, member) for number, member in self.members.items()}
         self._company.finish_with(self.communicator, waits)
         self.communicator.wait_until(gathering.done)
+        defers = may_defer and self._is_ahead(gathering, own)
+        self._activity = None
         self._position = Position(self._position.num_calls, self._position.num_drains + 1)
         reports = self.communicator.allgather({number: each.report() for number, each in drained.items()})
         for number in sorted(drained):
             most_steps = max(header.steps.get(number, 0) for header in _headers(gathering))
             steps_behind = most_steps - own.steps.get(number, 0) if own.name == RESTART else 0
-            drained[number].after_drain([each[number] for each in reports], steps_behind)
+            drained[number].after_drain([each[number] for each in reports], steps_behind, defers=defers)
 
     # -- what other ranks see, and need ----------------------------------------------------------------------------
 
@@ -265,7 +284,9 @@ class Coordinator:
             algorithm = activity.algorithm
             mark = None if algorithm is None else algorithm.awaited
             awaited = None if algorithm is None or mark is None else (algorithm.number, mark)
-            self._status = Status(self._position, awaited, activity.call, activity.call == RESTART)
+            self._status = Status(
+                self._position, awaited, activity.call, activity.call == RESTART, activity.is_draining
+            )
             self._was_urgent = True
         elif is_instant or self._was_urgent or now >= self._status_at + _REPORT_PROGRESS_SECONDS:
             self._status, self._status_at, self._was_urgent = Status(self._position), now, False

@@ -49,6 +49,7 @@ class Status(NamedTuple):
     call: str = ""
     """The collective call in which the rank is waiting, in words."""
     wants_restart: bool = False
+    is_draining: bool = False
 
 
 class Header(NamedTuple):

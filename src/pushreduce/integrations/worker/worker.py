@@ -248,7 +248,7 @@ class Worker:
             self.coordinator.meet(RESTART, drains=[self.algorithm.number])
 
     @contextmanager
-    def draining(self, *, defers_changes: bool) -> Iterator[None]:
+    def draining(self, *, may_defer: bool) -> Iterator[None]:
         """Keeps accumulated gradients, and weights that the script has loaded, from being changed by a drain."""
         flat, replaced = self.algorithm.parameters, self._replaced
         self._report, self._written = None, []
@@ -265,7 +265,7 @@ class Worker:
             self._written = [buffer.clone() for buffer in flat.buffers]
             if replaced is not None and not self._report.is_deliberate:
                 replaced.note_write()  # a write that comes in every step must not cause a drain in every step
-        self._deferred = DeferredChange(flat) if defers_changes else None
+        self._deferred = DeferredChange(flat) if may_defer else None
         gradients = [parameter.grad for parameter in self.parameters]
         for parameter in self.parameters:
             parameter.grad = None
@@ -286,7 +286,7 @@ class Worker:
     def report(self) -> Report | None:
         return self._report
 
-    def after_drain(self, reports: Sequence[Report | None], steps_behind: int) -> None:
+    def after_drain(self, reports: Sequence[Report | None], steps_behind: int, *, defers: bool) -> None:
         self._steps_to_skip = 0
         loaded, written, self.loaded, self._written = self.loaded, self._written, None, []
         if self.drift is not None:
@@ -307,7 +307,9 @@ class Worker:
             self.drift.check_now()
         if self._replaced is not None:
             self._replaced.accept()
-        if self._deferred is not None:
+        if not defers:
+            self._deferred = None
+        elif self._deferred is not None:
             self._deferred.take_back()
 
 
