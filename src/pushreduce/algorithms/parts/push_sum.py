@@ -84,7 +84,7 @@ class PushSum:
         """
         with self._busy():
             if self._divisor == 1.0 and all(b.dtype == self.x.dtype for b in self._parameters.buffers):
-                self.x[:-1] = 0.0
+                self.x[:-1].mul_(0.0)  # not zero_(), which would hide a value that is not finite
             else:
                 self._parameters.subtract_as_written(self.x, divisor=self._divisor)
         yield
