@@ -182,6 +182,26 @@ def an_unusual_model(side):
     return safetensors.torch.load_file(side.folder / "0.safetensors")
 
 
+class WithHiddenBuffer(nn.Linear):
+    """Its buffer is not saved, and is changed without a trace in its version counter."""
+
+    def __init__(self):
+        super().__init__(6, 2)
+        self.register_buffer("centre", torch.zeros(6), persistent=False)
+
+    def forward(self, inputs):
+        outputs = super().forward(inputs - self.centre)
+        self.centre.data.add_(inputs.mean(0))
+        return outputs
+
+
+@compared
+def a_buffer_that_changes_unseen(side):
+    model = WithHiddenBuffer()
+    Setup(side, model, sgd(model)).train(range(5))
+    return weights(model)
+
+
 class TwoHeads(nn.Module):
     def __init__(self):
         super().__init__()

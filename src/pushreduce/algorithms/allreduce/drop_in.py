@@ -14,6 +14,7 @@ mean was the wrong one. All ranks then go back to their own gradients, and from 
 from __future__ import annotations
 
 import logging
+import zlib
 from contextlib import nullcontext
 from typing import Any, NamedTuple
 
@@ -45,6 +46,8 @@ class _Vote(NamedTuple):
     is_edited: float = 0.0
     """The loop has done more to the mean than to unscale it."""
     changed_buffers: float = 0.0
+    buffer_layout: float = 0.0
+    """A checksum of their shapes. A cache may have grown on one rank, and then cannot be copied."""
     learning_rates: float = 0.0
     """The sum over the optimizer's groups."""
     stop_wanted: float = 0.0
@@ -65,7 +68,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         self._placed_sample = torch.empty(0)
         self._mean_is_outdated = False
         self._buffer_places = _buffers_that_affect_training(self.model)
-        self._buffer_versions = _versions(self._buffers())
+        self._buffer_fingerprint = _fingerprint(self._buffers())
 
     def average_gradients(self) -> None:
         if not self.averages_early:
@@ -105,9 +108,16 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             return
         holds_mean = self.is_averaged and num_samples > 0
         self.is_averaged = False
-        changed_buffers = _versions(self._buffers()) != self._buffer_versions
+        buffers = self._buffers()
+        before, self._buffer_fingerprint = self._buffer_fingerprint, _fingerprint(buffers)
+        layout = zlib.crc32(repr([(each.shape, each.dtype) for each in buffers]).encode())
         missing = self._missing()
-        own = _Vote(steps=1, num_samples=num_samples, changed_buffers=changed_buffers)
+        own = _Vote(
+            steps=1,
+            num_samples=num_samples,
+            changed_buffers=before != self._buffer_fingerprint,
+            buffer_layout=layout,
+        )
         if holds_mean:
             # A vote must stay finite, because all ranks' votes are read from one average.
             sample = self._sample().nan_to_num(0.0, 0.0, 0.0)
@@ -125,9 +135,10 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             self._update(counters, votes, num_samples, has_mean=True)
         else:
             self._average_again(votes, counters, own, missing)
-        if all(each.steps for each in votes) and any(each.changed_buffers for each in votes):
-            broadcast_tensors(self.communicator, self._buffers(), self._name("buffers"))
-        self._buffer_versions = _versions(self._buffers())
+        can_copy = all(each.steps and each.buffer_layout == votes[0].buffer_layout for each in votes)
+        if can_copy and any(each.changed_buffers for each in votes):
+            broadcast_tensors(self.communicator, buffers, self._name("buffers"))
+            self._buffer_fingerprint = _fingerprint(buffers)
 
     def _update(self, counters: Handle, votes: list[_Vote], num_samples: int, *, has_mean: bool) -> bool:
         """Ends a round in which no rank only averages. Returns whether all ranks were finishing.
@@ -246,7 +257,8 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         return [parameter.grad for parameter in self._trainable if parameter.grad is not None]
 
     def _buffers(self) -> list[torch.Tensor]:
-        return [module.get_buffer(name) for module, name in self._buffer_places]
+        buffers = (module._buffers.get(name) for module, name in self._buffer_places)
+        return [each for each in buffers if each is not None and not each.is_complex()]
 
     def _sample(self) -> torch.Tensor:
         """A few thousand elements of the gradients. `GradScaler.unscale_` and `.data` leave no other trace."""
@@ -283,12 +295,18 @@ def _versions(tensors: list[torch.Tensor]) -> list[tuple[int, int]]:
     return [(id(each), 0 if each.is_inference() else each._version) for each in tensors]
 
 
+def _fingerprint(buffers: list[torch.Tensor]) -> object:
+    """Changes when the buffers do. Writes through `.data` change no version, so some values are added up as well."""
+    samples = [each.detach().flatten()[:: each.numel() // _NUM_SAMPLED_ELEMENTS + 1] for each in buffers]
+    sums = [each.double().sum().to(samples[0].device) for each in samples]
+    return _versions(buffers), torch.stack(sums).nan_to_num().tolist() if sums else []
+
+
 def _buffers_that_affect_training(model: nn.Module) -> list[tuple[nn.Module, str]]:
-    """Saved buffers, which DDP copies from rank 0 in every step. Running statistics matter only in `consensus()`."""
+    """DDP copies all buffers from rank 0 in every step, but running statistics matter only in `consensus()`."""
     return [
         (module, name)
         for module in model.modules()
         if not isinstance(module, nn.modules.batchnorm._NormBase)
         for name, _ in module.named_buffers(recurse=False)
-        if name not in module._non_persistent_buffers_set
     ]

@@ -1,4 +1,4 @@
-"""Errors that the user can fix. An uncaught one ends the job with one line and exit code 2. Imports no torch."""
+"""Errors that the user can fix. After `pushreduce.init()`, an uncaught one ends the job in one line, with code 2."""
 
 from __future__ import annotations
 

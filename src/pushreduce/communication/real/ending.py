@@ -96,16 +96,18 @@ def _tell_launcher(exit_code: int) -> None:
         os.write(int(connection), f"cmd=abort exitcode={exit_code}\n".encode())
 
 
-def install_exception_hook() -> None:
+def install_exception_hook(*, usage_errors_in_one_line: bool = False) -> None:
     """From now on an uncaught exception in any thread prints its traceback and ends all ranks with code 1.
 
-    A `UsageError` prints one line instead, and the code is 2.
+    Args:
+        usage_errors_in_one_line: a `UsageError` prints one line instead, and the code is 2. This is for users' own
+            scripts. Our programs keep code 1 for a time limit, because the supervisor restarts a job after that.
     """
 
     def end(kind: type[BaseException], value: BaseException | None, trace: TracebackType | None) -> None:
         # torch.distributed wraps this hook and collects standard error until it returns, which it never does.
         sys.stderr = sys.__stderr__ or sys.stderr
-        if isinstance(value, UsageError):
+        if usage_errors_in_one_line and isinstance(value, UsageError):
             if rank_without_horovod() > 0 and not isinstance(value, TimeLimitError):
                 time.sleep(_SECONDS_FOR_RANK_0)
             abort(f"error: {value}", BAD_INPUT)
