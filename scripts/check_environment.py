@@ -10,23 +10,24 @@ from __future__ import annotations
 
 import numpy as np
 
-from pushreduce.communication.real import ending, startup
+from pushreduce.communication.mpi import connection
+from pushreduce.communication.mpi.health import shutdown
 
 
 def main() -> None:
     """Checks and prints."""
-    ending.install_exception_hook()
+    shutdown.install_exception_hook()
     try:
-        process = startup.start(quiet=True)
-    except startup.StartupError as error:
-        ending.exit_with_bad_input(str(error))
+        process = connection.start(quiet=True)
+    except connection.StartupError as error:
+        shutdown.exit_with_bad_input(str(error))
     import horovod.torch as hvd
     import torch
     from mpi4py import MPI
 
     mean = hvd.allreduce(torch.tensor([float(process.rank)]), name="check.mean")
     if mean.item() != (process.size - 1) / 2:
-        ending.exit_with_bad_input(
+        shutdown.exit_with_bad_input(
             f"Horovod's average of the ranks is {mean.item()}, not {(process.size - 1) / 2}"
         )
 
@@ -44,14 +45,14 @@ def main() -> None:
     window.Unlock_all()
     window.Free()
     if not all(world.allgather(arrived)):
-        ending.exit_with_bad_input(f"one-sided messages of {process.mpi_library} do not arrive")
+        shutdown.exit_with_bad_input(f"one-sided messages of {process.mpi_library} do not arrive")
     if process.rank == 0:
         print(
             f"Horovod and mpi4py agree on {process.size} ranks of {process.mpi_library}: one library, "
             "MPI_THREAD_MULTIPLE, averages and windows work",
             flush=True,
         )
-    ending.shut_down()
+    shutdown.shut_down()
 
 
 if __name__ == "__main__":

@@ -48,6 +48,6 @@ download() { # SPLIT PACKAGE...
 download train "${train[@]}"
 download validation "${validation[@]}"
 download test "${test[@]}"
-PYTHONPATH=$root/src python -m pushreduce.programs.gettext_corpus "$packages" "$target"
+PYTHONPATH=$root/src:$root python -m experiments.corpora.gettext_corpus "$packages" "$target"
 complete || fail "the packages did not hold all of the text"
 echo "the text is in $target; next: scripts/prepare_translation $target --vocabulary-size 4000"

@@ -35,7 +35,7 @@ trap 'rm -rf "$work"' EXIT
     fail "apt-get does not know all of ${packages[*]}: run 'apt-get update' (as root), or add Debian's section main"
 for package in "${packages[@]}"; do dpkg-deb -x "$work/$package"_*.deb "$work/$package"; done
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-PYTHONPATH=$root/src python -m pushreduce.programs.miniature_imagenet --form "$form" "$work" "$work/made"
+PYTHONPATH=$root/src:$root python -m experiments.corpora.miniature_imagenet --form "$form" "$work" "$work/made"
 # Whole or not at all. Another of these may have come first.
 mv -T "$work/made" "$target" 2> /dev/null || [[ -s $target/README.md ]] ||
     fail "cannot write $target: name another directory"

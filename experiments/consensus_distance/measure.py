@@ -21,13 +21,13 @@ matplotlib.use("Agg")
 import matplotlib.pyplot as plt
 from matplotlib.ticker import FixedLocator, NullLocator, StrMethodFormatter
 
-from pushreduce.programs.experiment import ROOT, Run, read_plan, read_results, train
-from pushreduce.programs.point_labels import Named, name_points
-from pushreduce.programs.readme_tables import insert_table
-from pushreduce.training.curves import COLOURS, STYLE
-from pushreduce.training.intervals import half_width_95
-from pushreduce.training.metrics import read_records
-from pushreduce.training.view import FAR_APART
+from experiments.harness.experiment import ROOT, Run, read_plan, read_results, train
+from experiments.harness.readme_tables import insert_table
+from experiments.tables.point_labels import Named, name_points
+from pushreduce.training.reporting.curves import COLOURS, STYLE
+from pushreduce.training.reporting.intervals import half_width_95
+from pushreduce.training.reporting.metrics import read_records
+from pushreduce.training.reporting.view import FAR_APART
 
 FOLDER = Path(__file__).resolve().parent
 OPTIONS = "--epochs 1 --evaluate-every-epochs 0.5"

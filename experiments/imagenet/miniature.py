@@ -49,7 +49,7 @@ def every_algorithm(folder: Path) -> Iterator[Row]:
             (few := folder / split / kind.name).mkdir(parents=True)
             for image in sorted(kind.iterdir())[:num_images]:
                 (few / image.name).symlink_to(image)
-    for name in algorithms.rooms():
+    for name in algorithms.specs():
         options = f"""
             --settings {FOLDER / "settings.yaml"} --data-dir {folder} --algorithm {name} --device cpu --epochs 1
             --warmup-epochs 0 --batch-size-per-rank 2 --num-loader-workers 0 --run-dir {folder / name}

@@ -18,10 +18,11 @@ from typing import Any
 
 import torch
 
-from pushreduce.communication.contract.communicator import Communicator, HostSplit
-from pushreduce.communication.real import ending, startup
-from pushreduce.communication.real.environment import describe_environment
-from pushreduce.programs.benchmark import pairs
+from experiments.benchmark import pairs
+from pushreduce.communication.interface.communicator import Communicator, HostSplit
+from pushreduce.communication.mpi import connection
+from pushreduce.communication.mpi.health import shutdown
+from pushreduce.communication.mpi.startup.environment import describe_environment
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -63,9 +64,9 @@ def measure(everyone: Communicator, in_host: InHost, between: Communicator | Non
     seconds: tuple[list[float], list[float]] = ([], [])
     num_outlasting = 0
     for pair in range(NUM_WARM_UPS + NUM_PAIRS):
-        for is_under_way in (False, True) if pair % 2 == 0 else (True, False):
+        for is_in_flight in (False, True) if pair % 2 == 0 else (True, False):
             everyone.barrier()
-            handle = between.average_async(payload, "between.hosts") if between and is_under_way else None
+            handle = between.average_async(payload, "between.hosts") if between and is_in_flight else None
             time.sleep(SETTLING_SECONDS)
             own = in_host.block()
             outlasts = handle is None or not handle.done()
@@ -73,17 +74,17 @@ def measure(everyone: Communicator, in_host: InHost, between: Communicator | Non
                 handle.wait()
             told = everyone.allgather((own, outlasts))
             if pair >= NUM_WARM_UPS:
-                seconds[is_under_way].append(max(each for each, _ in told))
-                num_outlasting += is_under_way and all(outlasted for _, outlasted in told)
+                seconds[is_in_flight].append(max(each for each, _ in told))
+                num_outlasting += is_in_flight and all(outlasted for _, outlasted in told)
     return *seconds, num_outlasting
 
 
 def main() -> None:
-    communicator = startup.connect(worker="host")
+    communicator = connection.connect(worker="host")
     split = communicator.split_by_host()
     num_hosts = max(split.host_of_rank) + 1
     if num_hosts < 2 or num_hosts == communicator.size:
-        ending.exit_with_bad_input("start it on two hosts or more, with two ranks or more on each")
+        shutdown.exit_with_bad_input("start it on two hosts or more, with two ranks or more on each")
     in_host = InHost(split)
     environment = describe_environment(communicator.size)
     figures: list[dict[str, Any]] = []
@@ -115,7 +116,7 @@ def main() -> None:
                 for figure in figures
             )
         (HERE / "environment.json").write_text(json.dumps(environment, indent=2) + "\n")
-    ending.shut_down()
+    shutdown.shut_down()
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from pushreduce.communication.contract.topology import build_topology
+from pushreduce.communication.interface.topology import build_topology
 
 NUM_ROUNDS = 300
 VARIANTS = {
@@ -49,7 +49,7 @@ def distances(
             sent[k, list(topology.out_neighbours(worker, k)), worker] = share
     # What PushSum's weights come to: of each worker's 1, tau messages are under way.
     weight = 1 / (1 + tau * (1 - share))
-    x, velocity, under_way = np.zeros(num_workers), np.zeros(num_workers), [np.zeros(num_workers)] * tau
+    x, velocity, in_flight = np.zeros(num_workers), np.zeros(num_workers), [np.zeros(num_workers)] * tau
     squares = []
     for k in range(NUM_ROUNDS):
         gradient = np.zeros(num_workers)
@@ -57,8 +57,8 @@ def distances(
         velocity = momentum * velocity + gradient
         step = -rate * (gradient + momentum * velocity)
         z = x / weight + step
-        under_way.append(sent[(first_round + k) % topology.period] @ (x + step))
-        x = share * (x + step) + under_way.pop(0)
+        in_flight.append(sent[(first_round + k) % topology.period] @ (x + step))
+        x = share * (x + step) + in_flight.pop(0)
         velocity += correction * (z - x / weight) / rate
         squares.append(((x / weight - x.mean() / weight) ** 2).sum())
     return np.array(squares)

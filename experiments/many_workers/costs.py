@@ -13,11 +13,11 @@ from typing import Any
 
 from tqdm import tqdm
 
+from experiments.benchmark import memory
+from experiments.benchmark.machine import describe_machine
+from experiments.benchmark.main import RETURN_FREED_MEMORY, Bench
+from experiments.harness.readme_tables import insert_table
 from pushreduce import algorithms
-from pushreduce.programs.benchmark import memory
-from pushreduce.programs.benchmark.machine import describe_machine
-from pushreduce.programs.benchmark.main import RETURN_FREED_MEMORY, Bench
-from pushreduce.programs.readme_tables import insert_table
 from pushreduce.training.settings.command_line import parse
 
 FOLDER = Path(__file__).resolve().parent
@@ -56,11 +56,11 @@ def main() -> None:
     ]
     for rule in tqdm(RULES, unit="rule"):
         settings, measured = parse(["--algorithm", *rule.split()]), measure(rule)
-        room = algorithms.room(settings.algorithm)
+        spec = algorithms.spec(settings.algorithm)
         cells = [
-            f"{room.memory_model_sizes(settings.of_algorithm):g}",
+            f"{spec.memory_model_sizes(settings.of_algorithm):g}",
             *(f"{model_sizes(measured, kind) - model_sizes(bare, kind):.2f}" for kind in ("pss", "training")),
-            f"{room.payload_model_sizes(settings.of_algorithm, shapes):.4f}",
+            f"{spec.payload_model_sizes(settings.of_algorithm, shapes):.4f}",
             f"{measured['sent_bytes_per_step'] / measured['model_bytes']:.4f}",
         ]
         lines.append(f"| `{rule}` | {' | '.join(cells)} |")

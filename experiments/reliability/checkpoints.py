@@ -18,7 +18,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from pushreduce.training.metrics import read_records
+from pushreduce.training.reporting.metrics import read_records
 
 ROOT = Path(__file__).resolve().parents[2]
 STEPS_PER_EPOCH = 4

@@ -27,7 +27,7 @@ from jobs import (
 )
 from launch import TRAIN, Job, launched, python
 
-from pushreduce.training.metrics import read_records
+from pushreduce.training.reporting.metrics import read_records
 
 NUM_RANKS = 3
 ENDLESS = """
@@ -73,7 +73,7 @@ def check_end(
 
 
 @contextmanager
-def under_way(algorithm: str, folder: Path, program: Path = TRAIN) -> Iterator[Job]:
+def in_flight(algorithm: str, folder: Path, program: Path = TRAIN) -> Iterator[Job]:
     """A run on this host, at a random moment after its first checkpoint."""
     command = launched(NUM_RANKS, python(str(program), *ENDLESS, *options_of(algorithm)))
     with started(command, folder) as job:
@@ -84,14 +84,14 @@ def under_way(algorithm: str, folder: Path, program: Path = TRAIN) -> Iterator[J
 
 def killed(algorithm: str, folder: Path) -> float:
     """SIGKILL to a random rank at a random moment."""
-    with under_way(algorithm, folder) as job:
+    with in_flight(algorithm, folder) as job:
         lost = random.randrange(NUM_RANKS)
         return check_end(job, folder, lost, socket.gethostname(), ranks_of(folder)[lost].kill, 10)
 
 
 def stopped(algorithm: str, folder: Path) -> None:
     """SIGSTOP to a random rank for 20 s: the run goes on and names it once, and the oracle finds nothing lost."""
-    with under_way(f"{algorithm} --trace --dtype float64", folder) as job:
+    with in_flight(f"{algorithm} --trace --dtype float64", folder) as job:
         ranks, slow = ranks_of(folder), random.randrange(NUM_RANKS)
         ranks[slow].suspend()
         time.sleep(STOPPED_SECONDS)
@@ -148,7 +148,7 @@ def outage(algorithm: str, folder: Path) -> None:
 def signalled(algorithm: str, folder: Path) -> float:
     """One rank is asked to stop, as by a person or a batch system: all save where they are, and end."""
     number = random.choice([signal.SIGTERM, signal.SIGINT, signal.SIGUSR1])
-    with under_way(algorithm, folder) as job:
+    with in_flight(algorithm, folder) as job:
         random.choice(list(ranks_of(folder).values())).send_signal(number)
         start, finished = time.monotonic(), job.finish()
         seconds = time.monotonic() - start
@@ -171,7 +171,7 @@ def check_told(job: Job, reason: str) -> None:
 
 def poisoned(algorithm: str, folder: Path) -> None:
     """One rank's gradients turn into NaN: all end, the rank is named, and the newest checkpoint has none."""
-    with under_way(algorithm, folder, FOLDER / "poisoned_rank.py") as job:
+    with in_flight(algorithm, folder, FOLDER / "poisoned_rank.py") as job:
         rank, process = random.choice(list(ranks_of(folder).items()))
         (folder / f"poison.{process.pid}").touch()
         check_told(job, f"not finite on rank {rank}")
@@ -190,7 +190,7 @@ def mounted(where: Path, *what: str) -> Iterator[None]:
 def full(algorithm: str, folder: Path) -> None:
     """The run's file system has no room any more."""
     (run := folder / "run").mkdir()
-    with mounted(run, "-t", "tmpfs", "-o", "size=32m", "tmpfs"), under_way(algorithm, folder) as job:
+    with mounted(run, "-t", "tmpfs", "-o", "size=32m", "tmpfs"), in_flight(algorithm, folder) as job:
         # Without end, since an old checkpoint that goes makes room.
         fill = ["sh", "-c", "while :; do cat /dev/zero >> filler; sleep 0.05; done"]
         with subprocess.Popen(fill, cwd=run, stderr=subprocess.DEVNULL) as filler:
@@ -204,7 +204,7 @@ def full(algorithm: str, folder: Path) -> None:
 def read_only(algorithm: str, folder: Path) -> None:
     """No file can be made in the run's directory any more."""
     run = folder / "run"
-    with under_way(algorithm, folder) as job, mounted(run, "--bind", "-o", "ro", str(run)):
+    with in_flight(algorithm, folder) as job, mounted(run, "--bind", "-o", "ro", str(run)):
         check_told(job, "Read-only file system")
     check_checkpoint(folder)
 
@@ -212,7 +212,7 @@ def read_only(algorithm: str, folder: Path) -> None:
 def tolerated(algorithm: str, folder: Path) -> None:
     """The same for a while, with `--disk-failure warn`: the run says so, goes on, and saves again."""
     run = folder / "run"
-    with under_way(f"{algorithm} --disk-failure warn", folder) as job:
+    with in_flight(f"{algorithm} --disk-failure warn", folder) as job:
         with mounted(run, "--bind", "-o", "ro", str(run)):
             job.wait_until(lambda: "training goes on, but" in job.output)
             before = newest_checkpoint(folder)
@@ -226,7 +226,7 @@ def tolerated(algorithm: str, folder: Path) -> None:
 def vanished(algorithm: str, folder: Path) -> None:
     """The run's directory is moved away: no half of a run is begun in its place."""
     (elsewhere := folder / "elsewhere").mkdir()
-    with under_way(algorithm, folder) as job:
+    with in_flight(algorithm, folder) as job:
         (folder / "run").rename(elsewhere / "run")
         check_told(job, "No such file or directory")
     promise(not (folder / "run").exists(), "the directory was made anew")

@@ -20,10 +20,10 @@ sys.path[:0] = [str(ROOT / "tests" / "end_to_end"), str(ROOT / "tests" / "multi_
 from emulated import Emulated  # noqa: E402
 from launch import TRAIN, Job, is_open_mpi, python  # noqa: E402
 
-from pushreduce.programs.emulated_cluster.plan import MARK  # noqa: E402
-from pushreduce.programs.supervise import checkpoints  # noqa: E402
-from pushreduce.training.checkpoint import damage_of_state  # noqa: E402
-from pushreduce.training.verified_files import load_state, read_sealed_json  # noqa: E402
+from pushreduce.cluster.emulated.plan import MARK  # noqa: E402
+from pushreduce.cluster.supervise import checkpoints  # noqa: E402
+from pushreduce.training.checkpointing.checkpoint import damage_of_state  # noqa: E402
+from pushreduce.training.checkpointing.verified_files import load_state, read_sealed_json  # noqa: E402
 
 START_SECONDS = 300.0
 

@@ -22,9 +22,9 @@ from pathlib import Path
 from faults import FAULTS
 from jobs import FOLDER, BrokenPromiseError
 
+from experiments.benchmark.machine import describe_machine
+from experiments.harness.readme_tables import insert_table
 from pushreduce import algorithms
-from pushreduce.programs.benchmark.machine import describe_machine
-from pushreduce.programs.readme_tables import insert_table
 
 COLUMNS = ("algorithm", "fault", "seconds", "commit", "broken_promise")
 
@@ -79,7 +79,7 @@ def main() -> None:
     )
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
     parser.add_argument(
-        "--algorithms", nargs="+", default=list(algorithms.rooms()), help="names, or such as 'sgp --tau 1'"
+        "--algorithms", nargs="+", default=list(algorithms.specs()), help="names, or such as 'sgp --tau 1'"
     )
     parser.add_argument(
         "--times", type=int, default=1, help="tries of each fault with each algorithm, earlier ones included"

@@ -22,9 +22,9 @@ from pathlib import Path
 from jobs import FOLDER, START_SECONDS, check_replay, newest_checkpoint, on_two_hosts, promise, started
 from launch import TRAIN, launched, python
 
+from experiments.harness.readme_tables import insert_table
 from pushreduce import algorithms
-from pushreduce.programs.readme_tables import insert_table
-from pushreduce.training.metrics import read_records
+from pushreduce.training.reporting.metrics import read_records
 
 VARIANTS = {
     "SGD-AR": "--algorithm allreduce",
@@ -160,8 +160,8 @@ def report() -> None:
             median = f"{statistics.median(tries):.2f} times" if tries else "-"
             spread = f"{min(tries):.2f} … {max(tries):.2f}, " if len(tries) > 1 else ""
             times.append(median + (f" ({spread}n = {len(tries)})" if tries else ""))
-        declared = algorithms.room(options.split()[1]).straggler
-        lines.append(f"| {variant} | {declared} | {' | '.join(times)} |\n")
+        run_metadata = algorithms.spec(options.split()[1]).straggler
+        lines.append(f"| {variant} | {run_metadata} | {' | '.join(times)} |\n")
     (FOLDER / "slowed.md").write_text("".join(lines))
     insert_table(FOLDER / "README.md", FOLDER / "slowed.md")
 

@@ -24,7 +24,7 @@ from pathlib import Path
 
 from soak import newest_step, say, steps, top1
 
-from pushreduce.programs.entry import ending_cleanly
+from pushreduce.cli.entry import clean_exit
 
 ROOT = Path(__file__).resolve().parents[2]
 NODES = ("node0", "node1")  # names that no ssh can reach
@@ -208,5 +208,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    with ending_cleanly("slurm.py"):
+    with clean_exit("slurm.py"):
         main()

@@ -29,8 +29,8 @@ from jobs import ROOT, ranks_of
 from launch import TRAIN, environment
 from warm_start import warm_path
 
-from pushreduce.programs.supervise import checkpoints
-from pushreduce.training.metrics import read_records
+from pushreduce.cluster.supervise import checkpoints
+from pushreduce.training.reporting.metrics import read_records
 
 NUM_RANKS = 8
 TRAINING = "--dataset digits --model mlp --checkpoint-every-epochs 5 --evaluate-every-epochs 20".split()

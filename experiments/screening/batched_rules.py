@@ -1,6 +1,6 @@
 """The program's update rules for all workers at once, as rows of one tensor, where every message takes its usual time.
 
-Owns the arithmetic only: no messages, no clock. `tests/unit/test_screening.py` holds each rule against its page.
+Owns the arithmetic only: no messages, no clock. `tests/unit/experiment_code/test_screening.py` holds each rule against its page.
 """
 
 from __future__ import annotations
@@ -162,7 +162,7 @@ class PipeSGD(AveragedGradients):
         self, parameters: Sequence[Tensor], num_workers: int, settings: Settings, is_late: bool = True
     ) -> None:
         super().__init__(parameters, num_workers, settings)
-        own, self._under_way = self._own, deque[tuple[Tensor, float]]()
+        own, self._in_flight = self._own, deque[tuple[Tensor, float]]()
         self._length = own.pipeline_steps if is_late else 0
         self._rights = {
             index: self._normal(shape[1], min(own.damped_rank, min(shape) // 4), index)
@@ -186,12 +186,12 @@ class PipeSGD(AveragedGradients):
             self._rests[index] = rest - rest @ right @ right.T
             torch.sub(matrix, self._rests[index], out=gradient)
         self._factors.rotate(-1)
-        self._under_way.append((self.gradients.clone(), self._optimizer.param_groups[0]["lr"]))
-        if len(self._under_way) > self._length:
+        self._in_flight.append((self.gradients.clone(), self._optimizer.param_groups[0]["lr"]))
+        if len(self._in_flight) > self._length:
             self._update()
 
     def _update(self) -> None:
-        gradients, self._optimizer.param_groups[0]["lr"] = self._under_way.popleft()
+        gradients, self._optimizer.param_groups[0]["lr"] = self._in_flight.popleft()
         self.gradients.copy_(gradients)
         before = self.points.clone()
         self._optimizer.step()
@@ -203,7 +203,7 @@ class PipeSGD(AveragedGradients):
 
     def consensus(self) -> Tensor:
         """After what is under way and an empty round, as `finish()` has them."""
-        while self._under_way:
+        while self._in_flight:
             self._update()
         self._factors.rotate(-1)
         return super().consensus()
@@ -236,7 +236,7 @@ class SGP(AveragedGradients):
     ARE_IDENTICAL = False
 
     def _begin(self) -> None:
-        self._weight, self._under_way = 1.0, (torch.zeros_like(self.points), 0.0)
+        self._weight, self._in_flight = 1.0, (torch.zeros_like(self.points), 0.0)
 
     def _take_step(self) -> None:
         own, points = self._own, self.points
@@ -245,7 +245,7 @@ class SGP(AveragedGradients):
         kept, kept_weight = numerators.add_(points).mul_(0.5), 0.5 * self._weight
         message = self._received(kept), kept_weight
         if own.tau:
-            message, self._under_way = self._under_way, message
+            message, self._in_flight = self._in_flight, message
         self._weight = kept_weight + message[1]
         mixed = kept.add_(message[0]).div_(self._weight)
         if own.momentum_correction:
@@ -258,7 +258,7 @@ class SGP(AveragedGradients):
         return rows.roll(2 ** (self._num_steps % (len(rows) - 1).bit_length()), dims=0)
 
     def consensus(self) -> Tensor:
-        return self._weight * self.points.mean(dim=0) + self._under_way[0].mean(dim=0)
+        return self._weight * self.points.mean(dim=0) + self._in_flight[0].mean(dim=0)
 
 
 class TrackingSGP(SGP):

@@ -16,7 +16,7 @@ from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.batches import Batch, Request
 from pushreduce.workloads.images.arrays import open_fashion_mnist
 from pushreduce.workloads.images.settings import ImageSettings
-from pushreduce.workloads.partition import compute_shard_sizes, deal_dirichlet, deal_iid
+from pushreduce.workloads.partition import compute_shard_sizes, partition_dirichlet, partition_iid
 from pushreduce.workloads.settings import DataSettings
 
 
@@ -82,9 +82,9 @@ def _batches(settings: Settings, num_workers: int, labels: Tensor) -> Iterator[T
     """The numbers of a step's samples, one worker's after the other's; every pass over a shard has another order."""
     data, sizes = settings.data, compute_shard_sizes(len(labels), num_workers)
     if data.shards == "dirichlet":
-        shards = deal_dirichlet(labels.numpy(), sizes, data.dirichlet_alpha, settings.seed)
+        shards = partition_dirichlet(labels.numpy(), sizes, data.dirichlet_alpha, settings.seed)
     else:
-        shards = deal_iid(sizes, settings.seed)
+        shards = partition_iid(sizes, settings.seed)
     random = np.random.default_rng(settings.seed)
     num_used = min(sizes) - min(sizes) % data.batch_size_per_rank
     while True:

@@ -19,10 +19,10 @@ from batched_rules import RULES
 from batched_training import fashion_mnist, perceptron, train
 from tqdm import tqdm
 
-from pushreduce.programs.benchmark.machine import describe_machine
-from pushreduce.programs.experiment import read_rows
-from pushreduce.programs.readme_tables import insert_table
-from pushreduce.training.intervals import show_interval
+from experiments.benchmark.machine import describe_machine
+from experiments.harness.experiment import read_rows
+from experiments.harness.readme_tables import insert_table
+from pushreduce.training.reporting.intervals import show_interval
 from pushreduce.training.settings.command_line import parse
 
 FOLDER = Path(__file__).resolve().parent

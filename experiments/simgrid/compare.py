@@ -17,8 +17,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from pushreduce.communication.contract.topology import build_topology
-from pushreduce.communication.virtual.cluster.collectives import Message, arrival_seconds, ring_allreduce
+from pushreduce.communication.interface.topology import build_topology
+from pushreduce.communication.simulated.cluster.collectives import Message, arrival_seconds, ring_allreduce
 
 HERE = Path(__file__).parent
 DEBIANS_PYTHON = "/usr/bin/python3"

@@ -29,7 +29,7 @@ def send_all(engine, messages, arrivals):
     """One actor that starts each message when its time has come, and waits for whatever is next."""
     num_missing = [len(waits_for) for *_, waits_for in messages]
     waiting = [[] for _ in messages]
-    due, under_way = [], []  # (seconds, message), (communication, message)
+    due, in_flight = [], []  # (seconds, message), (communication, message)
     for index, (_, _, _, delay, waits_for) in enumerate(messages):
         for before in waits_for:
             waiting[before].append(index)
@@ -43,7 +43,7 @@ def send_all(engine, messages, arrivals):
             if not num_missing[later]:
                 heapq.heappush(due, (engine.clock + messages[later][3], later))
 
-    while due or under_way:
+    while due or in_flight:
         while due and due[0][0] <= engine.clock:
             _, index = heapq.heappop(due)
             source, target, num_bytes, _, _ = messages[index]
@@ -51,17 +51,17 @@ def send_all(engine, messages, arrivals):
                 arrive(index)
             else:
                 hosts = (engine.host_by_name(str(host)) for host in (source, target))
-                under_way.append((Comm.sendto_async(*hosts, round(num_bytes)), index))
-        if not under_way:
+                in_flight.append((Comm.sendto_async(*hosts, round(num_bytes)), index))
+        if not in_flight:
             if due:
                 this_actor.sleep_until(due[0][0])
             continue
         timeout = due[0][0] - engine.clock if due else -1.0
         if due and timeout <= 0:
             continue
-        position = Comm.wait_any_for([comm for comm, _ in under_way], timeout)
+        position = Comm.wait_any_for([comm for comm, _ in in_flight], timeout)
         if position >= 0:
-            arrive(under_way.pop(position)[1])
+            arrive(in_flight.pop(position)[1])
 
 
 def main():

@@ -27,10 +27,10 @@ import pieces  # noqa: E402
 from blocks import read  # noqa: E402
 from tables import summarise, write_csv  # noqa: E402
 
-from pushreduce.communication.virtual.cluster.model import ClusterModel, load_cluster_model  # noqa: E402
-from pushreduce.communication.virtual.cluster.time_line import Program  # noqa: E402
-from pushreduce.programs.benchmark.pairs import STATISTICS, describe  # noqa: E402
-from pushreduce.programs.readme_tables import insert_table  # noqa: E402
+from experiments.benchmark.pairs import STATISTICS, describe  # noqa: E402
+from experiments.harness.readme_tables import insert_table  # noqa: E402
+from pushreduce.communication.simulated.cluster.model import ClusterModel, load_cluster_model  # noqa: E402
+from pushreduce.communication.simulated.cluster.timeline import Program  # noqa: E402
 from pushreduce.settings.file import SettingsError  # noqa: E402
 from pushreduce.simulation.planning import variants  # noqa: E402
 

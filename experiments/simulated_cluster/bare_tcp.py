@@ -29,11 +29,11 @@ import measure  # noqa: E402
 import numpy as np  # noqa: E402
 from pieces import JITTER, NETWORKS, NUM_PARAMETERS  # noqa: E402
 
-from pushreduce.communication.contract.topology import build_topology  # noqa: E402
-from pushreduce.communication.virtual.cluster.gossip import gossip  # noqa: E402
-from pushreduce.communication.virtual.cluster.model import load_cluster_model  # noqa: E402
-from pushreduce.programs.emulated_cluster.namespaces import find  # noqa: E402
-from pushreduce.programs.readme_tables import insert_table  # noqa: E402
+from experiments.harness.readme_tables import insert_table  # noqa: E402
+from pushreduce.cluster.emulated.namespaces import find  # noqa: E402
+from pushreduce.communication.interface.topology import build_topology  # noqa: E402
+from pushreduce.communication.simulated.cluster.gossip import gossip  # noqa: E402
+from pushreduce.communication.simulated.cluster.model import load_cluster_model  # noqa: E402
 
 NAME = "baretcp"
 PIECE = next(piece for piece in NETWORKS if piece.network == "1 Gbit/s")

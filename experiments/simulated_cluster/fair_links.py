@@ -22,8 +22,8 @@ from against_emulated import compare, table  # noqa: E402
 from blocks import read  # noqa: E402
 from pieces import JITTER, NETWORKS  # noqa: E402
 
-from pushreduce.communication.virtual.cluster.model import load_cluster_model  # noqa: E402
-from pushreduce.programs.readme_tables import insert_table  # noqa: E402
+from experiments.harness.readme_tables import insert_table  # noqa: E402
+from pushreduce.communication.simulated.cluster.model import load_cluster_model  # noqa: E402
 
 NAME, NETWORK = "fair_links", "1 Gbit/s"
 OUTSIDE_THE_BOUND = (

@@ -22,10 +22,10 @@ EXPERIMENTS = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(EXPERIMENTS / "speed"))
 import measure  # noqa: E402
 
-from pushreduce.communication.virtual.cluster.model import load_cluster_model  # noqa: E402
-from pushreduce.programs.experiment import Run, read_plan, read_rows  # noqa: E402
-from pushreduce.programs.readme_tables import insert_table  # noqa: E402
-from pushreduce.training.curves import draw_curves  # noqa: E402
+from experiments.harness.experiment import Run, read_plan, read_rows  # noqa: E402
+from experiments.harness.readme_tables import insert_table  # noqa: E402
+from pushreduce.communication.simulated.cluster.model import load_cluster_model  # noqa: E402
+from pushreduce.training.reporting.curves import draw_curves  # noqa: E402
 
 NAME = "text"
 TRAININGS = {  # experiment: epochs of about 45 steps (None: the whole run), stretch of time, variants

@@ -119,7 +119,7 @@ def measure(pieces: Sequence[Piece], name: str, blocks: Path, limit_seconds: flo
 
 def measure_rounds(piece: Piece, first: int, name: str, blocks: Path) -> None:
     """From the first on, in one job, which adds its blocks to `blocks` as they come."""
-    from pushreduce.programs.benchmark.machine import describe_machine
+    from experiments.benchmark.machine import describe_machine
 
     facts = describe_machine()
     with cluster(name, piece) as hostfile, tempfile.TemporaryDirectory() as directory:

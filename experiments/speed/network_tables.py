@@ -18,9 +18,9 @@ from matplotlib.axes import Axes
 from matplotlib.patches import Patch
 from tables import COLUMNS, send_ms, summarise, write_csv
 
-from pushreduce.programs.benchmark.pairs import describe
-from pushreduce.programs.readme_tables import insert_table
-from pushreduce.training.curves import COLOURS, STYLE
+from experiments.benchmark.pairs import describe
+from experiments.harness.readme_tables import insert_table
+from pushreduce.training.reporting.curves import COLOURS, STYLE
 
 REFERENCE = "SGD-AR"
 OVER_COMPUTE, OVER_REFERENCE = "iteration / compute", f"iteration / {REFERENCE}'s"

@@ -27,9 +27,9 @@ from pieces import ALL_REDUCE, NUM_LAYERS, NUM_PARAMETERS, PYTORCH, SAME_REPLICA
 from systems import SYSTEMS
 from worker import Worker, updates_of_all
 
-from pushreduce.communication.contract.communicator import Communicator
-from pushreduce.communication.real import ending
-from pushreduce.programs.benchmark import workbench
+from experiments.benchmark import workbench
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.mpi.health import shutdown
 from pushreduce.training.settings.emulation import EmulationSettings
 
 
@@ -50,7 +50,7 @@ def main() -> None:
     for rounds in by_jitter:
         take_rounds(others, communicator, piece, rounds)
     # In each of its cycles Horovod's thread asks all other ranks what there is to do, for which PyTorch has no use.
-    ending.shut_down()
+    shutdown.shut_down()
     if of_pytorch:
         start_gloo(communicator, arguments.piece.parent)
         for rounds in by_jitter:

@@ -28,8 +28,8 @@ from torch.distributed.optim import PostLocalSGDOptimizer
 from worker import BATCH_SIZE, Worker
 
 from pushreduce import algorithms
-from pushreduce.algorithms.contract import Algorithm
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.settings.emulation import EmulationSettings
 
 Hook = tuple[Any, Callable[..., Any]]
@@ -56,7 +56,7 @@ class Ours(Worker):
         self._algorithm: Algorithm | None = None
         self._overlap = overlap
         super().__init__(communicator, compute)
-        section = algorithms.room(algorithm).settings
+        section = algorithms.spec(algorithm).settings
         self._algorithm = algorithms.build(
             algorithm, self.model, self.optimizer, communicator, section and section(**settings)
         )

@@ -18,9 +18,9 @@ import numpy as np
 import pieces
 from blocks import read
 
-from pushreduce.programs.benchmark.pairs import STATISTICS, describe, judge
-from pushreduce.programs.readme_tables import insert_table
-from pushreduce.training.curves import COLOURS, STYLE
+from experiments.benchmark.pairs import STATISTICS, describe, judge
+from experiments.harness.readme_tables import insert_table
+from pushreduce.training.reporting.curves import COLOURS, STYLE
 
 ROOT = Path(__file__).resolve().parents[2]
 

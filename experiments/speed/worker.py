@@ -14,8 +14,8 @@ from pieces import NUM_LAYERS, WIDTH
 from torch import nn
 from torch.nn import functional
 
-from pushreduce.communication.contract.communicator import Communicator
-from pushreduce.training.emulated_compute import EmulatedCompute
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.settings.emulation import EmulationSettings
 
 BATCH_SIZE = 1

@@ -27,10 +27,10 @@ import matplotlib.pyplot as plt
 from matplotlib.axes import Axes
 from matplotlib.patches import Patch
 
-from pushreduce.programs.experiment import ROOT, Run, read_results
-from pushreduce.programs.readme_tables import insert_table
-from pushreduce.training.curves import COLOURS, STYLE
-from pushreduce.training.metrics import read_records
+from experiments.harness.experiment import ROOT, Run, read_results
+from experiments.harness.readme_tables import insert_table
+from pushreduce.training.reporting.curves import COLOURS, STYLE
+from pushreduce.training.reporting.metrics import read_records
 
 FOLDER = Path(__file__).resolve().parent
 MEASURED = FOLDER.parent / "speed" / "networks" / "results.csv"

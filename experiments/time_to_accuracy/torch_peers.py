@@ -35,13 +35,13 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
-from pushreduce.programs.experiment import read_plan
+from experiments.harness.experiment import read_plan
 from pushreduce.training.evaluate import score
 from pushreduce.training.model import initial_model
 from pushreduce.training.schedule import LearningRate, build_optimizer
 from pushreduce.training.settings.run import Settings, load
 from pushreduce.workloads import workload_of_rank
-from pushreduce.workloads.contract import Workload
+from pushreduce.workloads.interface import Workload
 
 FOLDER = Path(__file__).resolve().parent
 COLUMNS = ("variant", "seed", "epoch", "top1_percent")

@@ -14,7 +14,7 @@ import numpy as np
 
 from pushreduce.training.model import load_weights
 from pushreduce.training.settings.run import load
-from pushreduce.workloads.parts.vocabulary import VOCABULARY, Vocabulary
+from pushreduce.workloads.components.vocabulary import VOCABULARY, Vocabulary
 from pushreduce.workloads.translation.batches import pad
 from pushreduce.workloads.translation.beam_search import Hypothesis, beam_search
 from pushreduce.workloads.translation.model import Transformer, find_size

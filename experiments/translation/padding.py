@@ -34,7 +34,7 @@ def main() -> None:
     source, target = (half.lengths + 1 for half in corpus.train)
     for case in sys.argv[2:]:
         num_ranks, batch_size = map(int, case.split("x"))
-        shards = partition.deal_iid(partition.compute_shard_sizes(len(source), num_ranks, None), seed=0)
+        shards = partition.partition_iid(partition.compute_shard_sizes(len(source), num_ranks, None), seed=0)
         measured = [measure(source[rows], target[rows], batch_size, rank) for rank, rows in enumerate(shards)]
         shares = [100 * share for _, share in measured]
         print(

@@ -16,9 +16,9 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from pushreduce.algorithms.sgp.page import SGP
+from pushreduce.algorithms.sgp.algorithm import SGP
 from pushreduce.algorithms.sgp.settings import SGPSettings
-from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 NUM_RANKS, NUM_ROUNDS, NUM_WEIGHTS, DEVIATION = 8, 60, 260_000, 0.05
 

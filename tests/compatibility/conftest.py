@@ -29,8 +29,8 @@ def runs_of(tmp_path: Path) -> Callable[[str], Path]:
 @pytest.fixture
 def simulate(monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
     """Returns a function that runs `scripts/simulate` in this process, without a figure, and returns its exit code."""
-    from pushreduce.communication.real import stop_signals
-    from pushreduce.programs.simulate import main
+    from pushreduce.cli.simulate import main
+    from pushreduce.communication.mpi.health import stop_signals
     from pushreduce.training import console
 
     monkeypatch.setattr(stop_signals, "install_signal_flag", lambda *_: lambda: None)

@@ -122,7 +122,7 @@ def problem_of(line: str) -> str | None:
 
 @cache
 def _attributes_of(cls: type) -> set[str]:
-    if not cls.__module__.startswith("pushreduce"):
+    if not cls.__module__.startswith(("pushreduce", "experiments")):
         return set()
     return _attributes(ast.parse(textwrap.dedent(inspect.getsource(cls))).body[0])
 
@@ -135,6 +135,8 @@ def _signatures(owner: Any, name: str) -> Iterator[inspect.Signature]:
     function = getattr(owner, name)
     if isinstance(inspect.getattr_static(owner, name, None), property):  # It is a restored method.
         function = function.fget(object())
+    if inspect.ismodule(function):  # An old module hides a function of the same name.
+        function = function.__wrapped__
     skip = int(inspect.isclass(owner) and inspect.isfunction(inspect.getattr_static(owner, name)))
     if inspect.isclass(function) and inspect.isfunction(function.__init__):
         function, skip, key = function.__init__, 1, f"{function.__module__}:{function.__qualname__}.__init__"

@@ -68,12 +68,12 @@ def main(name: str, tree: Path) -> None:
     record_programs(documents, folder / "programs")
     runs = dict(FIRST_RUNS)
     if hasattr(pushreduce, "DistributedOptimizer"):
-        from pushreduce.algorithms import rooms
+        from pushreduce.algorithms import specs
 
-        runs = {each: f"--num-workers 2 -- --algorithm {each}" for each in rooms()} | {
+        runs = {each: f"--num-workers 2 -- --algorithm {each}" for each in specs()} | {
             each: runs[each] for each in RUNS_WITH_OUTPUT_KEYS
         }
-        record_optimizers({each: {"algorithm": each} for each in rooms()} | MORE_OPTIMIZERS, folder)
+        record_optimizers({each: {"algorithm": each} for each in specs()} | MORE_OPTIMIZERS, folder)
     runs = {run: options.replace(" -- ", f" -- {SMALL} ") for run, options in runs.items()}
     interface = {
         "scripts": {command: flags_of(tree, command) for command in list_scripts(tree)},
@@ -107,7 +107,7 @@ def table_columns(tree: Path) -> dict[str, list[str]]:
     from pushreduce.simulation.plan_view import CSV_FIELDS
 
     if (tree / "src" / "pushreduce" / "programs").is_dir():
-        from pushreduce.programs.experiment import COLUMNS_AFTER, COLUMNS_BEFORE
+        from experiments.harness.experiment import COLUMNS_AFTER, COLUMNS_BEFORE
 
         columns = [*COLUMNS_BEFORE, "top1_percent", *COLUMNS_AFTER]
     else:
@@ -174,7 +174,7 @@ def record_optimizers(optimizers: dict[str, dict[str, Any]], folder: Path) -> No
     """Stores each rank's own state and the consensus state, with the models that belong to them."""
     from optimizer_program import NUM_RANKS, build, train
 
-    from pushreduce.communication.virtual.communicator import SimulatedCluster
+    from pushreduce.communication.simulated.communicator import SimulatedCluster
 
     stored = {}
     for name, options in optimizers.items():

@@ -10,11 +10,11 @@ import pytest
 from optimizer_program import build
 
 from pushreduce._compat.formats.version import FORMAT, FormatError, check_format
-from pushreduce.communication.virtual.communicator import SimulatedCluster
-from pushreduce.programs import compare
+from pushreduce.cli import compare
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.settings.section import SettingsError
+from pushreduce.training.checkpointing.verified_files import read_sealed_json, write_sealed_json
 from pushreduce.training.settings.command_line import parse
-from pushreduce.training.verified_files import read_sealed_json, write_sealed_json
 
 NEWER = FORMAT + 1
 REFUSAL = (

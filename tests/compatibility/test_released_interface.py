@@ -14,7 +14,7 @@ from launch import ROOT, environment, python, run_command
 from output_keys import output_keys
 from stored import RELEASE_NAMES, RELEASES, interface_of
 
-from pushreduce.programs import experiment
+from experiments.harness import experiment
 from pushreduce.simulation.plan_view import CSV_FIELDS
 from pushreduce.training.settings import command_line
 
@@ -103,7 +103,7 @@ assert not {"torch", "numpy", "mpi4py", "horovod"} & set(sys.modules)
 
 def test_nothing_else_in_the_package_uses_a_removed_module() -> None:
     """mypy finds old names in imports. This also finds old module paths in strings, such as a registry's."""
-    from pushreduce._compat.moved_names import MOVED_MODULES
+    from pushreduce._compat.moved_modules import MOVED_MODULES
 
     package = ROOT / "src" / "pushreduce"
     for path in package.rglob("*.py"):

@@ -13,11 +13,11 @@ from launch import ROOT, run
 from stored import RELEASE_NAMES, interface_of
 
 from pushreduce._compat.formats.version import FORMAT
-from pushreduce.programs import compare, replay
-from pushreduce.training.curves import STYLE
-from pushreduce.training.metrics import read_records
+from pushreduce.cli import compare, replay
+from pushreduce.training.reporting.curves import STYLE
+from pushreduce.training.reporting.metrics import read_records
+from pushreduce.training.reporting.summary import read_summary, summarise
 from pushreduce.training.settings.run import load
-from pushreduce.training.summary import read_summary, summarise
 
 RUNS = [(release, name) for release in RELEASE_NAMES for name in interface_of(release)["runs"]]
 DEPEND_ON_TIMING = {"adpsgd", "easgd", "parameter-server", "preduce", "sgp-overlap"}

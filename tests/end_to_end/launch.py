@@ -20,7 +20,7 @@ from pathlib import Path
 import psutil
 import warm_start
 
-from pushreduce.communication.real.mpi_settings import launcher_is_open_mpi
+from pushreduce.communication.mpi.startup.mpi_settings import launcher_is_open_mpi
 
 ROOT = Path(__file__).resolve().parents[2]
 TRAIN = ROOT / "src" / "train.py"

@@ -189,9 +189,9 @@ def test_diverging_run_stops_and_goes_on_from_its_last_good_checkpoint(finished_
 
 LIMITED = """
 import resource
-from pushreduce.communication.real import startup
-from pushreduce.programs.train import main
-startup.start()  # MPI's own shared memory is not to be limited
+from pushreduce.communication.mpi import connection
+from pushreduce.cli.train import main
+connection.start()  # MPI's own shared memory is not to be limited
 resource.setrlimit(resource.RLIMIT_FSIZE, (500_000, 500_000))
 main()
 """
@@ -216,11 +216,12 @@ def test_full_disk_leaves_the_earlier_checkpoint(finished_run, num_ranks, tmp_pa
 
 CRASHING = """
 import torch
-from pushreduce.communication.real import ending, startup
-process = startup.start()
-ending.install_exception_hook()
-from pushreduce.algorithms.lasgd.page import LASGD
-from pushreduce.communication.real.horovod_mpi import HorovodMPI
+from pushreduce.communication.mpi.health import shutdown
+from pushreduce.communication.mpi import connection
+process = connection.start()
+shutdown.install_exception_hook()
+from pushreduce.algorithms.lasgd.algorithm import LASGD
+from pushreduce.communication.mpi.horovod_mpi import HorovodMPI
 
 model = torch.nn.Linear(4, 1)
 worker = LASGD(model, torch.optim.SGD(model.parameters(), lr=0.1), HorovodMPI())

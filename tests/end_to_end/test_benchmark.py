@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from pushreduce.programs.benchmark import workbench
-from pushreduce.programs.benchmark.main import PACKAGE
+from experiments.benchmark import workbench
+from experiments.benchmark.main import PACKAGE
 
 pytest.importorskip("horovod.torch")
 SCRIPTS = Path(__file__).parents[2] / "scripts"

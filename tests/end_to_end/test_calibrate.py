@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from launch import ROOT, launched, python, run_command
 
-from pushreduce.communication.virtual.cluster.model import load_cluster_model
+from pushreduce.communication.simulated.cluster.model import load_cluster_model
 
 CALIBRATE = str(ROOT / "scripts" / "calibrate")
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from warm_start import warm_path
 
-from pushreduce.programs.readme_tables import documents
+from experiments.harness.readme_tables import documents
 from pushreduce.training.settings import command_line
 
 ROOT = Path(__file__).resolve().parents[2]

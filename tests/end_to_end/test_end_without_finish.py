@@ -12,13 +12,14 @@ pytest.importorskip("horovod.torch")
 OWN_LOOP = """
 import sys, time
 from pathlib import Path
-from pushreduce.communication.real import ending, startup
-communicator = startup.connect()
+from pushreduce.communication.mpi.health import shutdown
+from pushreduce.communication.mpi import connection
+communicator = connection.connect()
 import torch
 from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 
-ending._SECONDS_TO_COME = 0.5
+shutdown._SECONDS_TO_COME = 0.5
 rank = communicator.rank
 is_last = rank == communicator.size - 1
 
@@ -72,7 +73,7 @@ if rank == 0:  # computes for long
     while not Path("has_waited").exists():
         time.sleep(0.01)
 if rank == 1:  # waits for rank 0, not for the last one, which has said that it is at its end
-    communicator.wait_until(lambda: bool(ending._meeting._called))
+    communicator.wait_until(lambda: bool(shutdown._meeting._called))
     Path("has_waited").touch()
 train(algorithm, 1)
 """
@@ -88,9 +89,9 @@ SCRIPT = """
 import time
 import torch
 import pushreduce
-from pushreduce.communication.real import ending
+from pushreduce.communication.mpi.health import shutdown
 
-ending._SECONDS_TO_COME = 0.5
+shutdown._SECONDS_TO_COME = 0.5
 pushreduce.init()
 model = torch.nn.Linear(10, 1)
 optimizer = pushreduce.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)

@@ -7,13 +7,13 @@ from launch import ROOT, launched, python, run_command
 
 PROGRAM = """
 import torch, torch.distributed
-from pushreduce.algorithms.lasgd.page import LASGD
-from pushreduce.algorithms.parts.host_worker import HostWorker
-from pushreduce.algorithms.parts import host_worker
-from pushreduce.algorithms.parts.host_exchange import DeviceExchange
-from pushreduce.communication.real import host_devices
-from pushreduce.communication.real.ending import shut_down
-from pushreduce.communication.real.startup import connect
+from pushreduce.algorithms.lasgd.algorithm import LASGD
+from pushreduce.algorithms.components.host_worker import HostWorker
+from pushreduce.algorithms.components import host_worker
+from pushreduce.algorithms.components.host_exchange import DeviceExchange
+from pushreduce.communication.mpi.collectives import host_devices
+from pushreduce.communication.mpi.health.shutdown import shut_down
+from pushreduce.communication.mpi.connection import connect
 
 host_worker.exchange_for = lambda parameters: DeviceExchange
 communicator = connect(worker="host")

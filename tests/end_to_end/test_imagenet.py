@@ -10,7 +10,7 @@ from launch import run
 from PIL import Image
 from run_files import losses
 
-from pushreduce.programs.miniature_imagenet import make_images, write_folders
+from experiments.corpora.miniature_imagenet import make_images, write_folders
 
 
 def test_resnet50_trains_on_files(tmp_path: Path) -> None:

@@ -9,9 +9,10 @@ pytest.importorskip("horovod.torch")
 
 PROGRAM = """
 import sys
-from pushreduce.communication.real import ending, startup
-from pushreduce.communication.contract.topology import build_topology
-communicator = startup.connect()
+from pushreduce.communication.mpi.health import shutdown
+from pushreduce.communication.mpi import connection
+from pushreduce.communication.interface.topology import build_topology
+communicator = connection.connect()
 topology = build_topology("ring", communicator.size)
 mailbox = communicator.open_mailbox(topology, num_payload_bytes=100_000, num_slot_rounds=2)
 receivers = [(communicator.rank + 1) % communicator.size]
@@ -28,7 +29,7 @@ def run(tmp_path, ending, *, is_cold):
     return run_command(launched(3, command), cwd=tmp_path, timeout_seconds=60)
 
 
-@pytest.mark.parametrize("ending", ["", "ending.shut_down()", "mailbox.free()", "sys.exit(0)"])
+@pytest.mark.parametrize("ending", ["", "shutdown.shut_down()", "mailbox.free()", "sys.exit(0)"])
 def test_an_orderly_end(tmp_path, ending):
     finished = run(tmp_path, ending, is_cold=False)
     assert finished.exit_code == 0, finished.output

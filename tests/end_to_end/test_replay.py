@@ -1,6 +1,6 @@
 """Real runs with --trace, replayed by the independent oracle through scripts/replay.
 
-The other algorithms' traces are replayed on a simulated cluster (`tests/unit/test_replay.py`); that they equal their
+The other algorithms' traces are replayed on a simulated cluster (`tests/unit/simulation/test_replay.py`); that they equal their
 oracles on real ranks, too, is in `tests/parallel/test_every_algorithm.py`.
 """
 

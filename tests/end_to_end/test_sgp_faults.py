@@ -18,12 +18,12 @@ ENDS_WITHIN_SECONDS = 10.0
 OWN_LOOP = """
 import os, signal, sys
 from pathlib import Path
-from pushreduce.communication.real import startup
-communicator = startup.connect()
+from pushreduce.communication.mpi import connection
+communicator = connection.connect()
 import torch
-from pushreduce.algorithms.sgp.page import SGP
-from pushreduce.communication.real.publisher import Publisher
-from pushreduce.communication.real.push_sum_window import PushSumWindow
+from pushreduce.algorithms.sgp.algorithm import SGP
+from pushreduce.communication.mpi.rma.publisher import Publisher
+from pushreduce.communication.mpi.rma.push_sum_window import PushSumWindow
 from pushreduce.algorithms.sgp.settings import SGPSettings
 
 FAULT_ROUND = 20

@@ -19,7 +19,9 @@ pytestmark = pytest.mark.skipif(shutil.which("mpirun") is None, reason="needs th
 
 PREAMBLE = """
 import os, signal, sys, threading, time
-from pushreduce.communication.real import ending, mpi_start, startup, stop_signals
+from pushreduce.communication.mpi.health import shutdown, stop_signals
+from pushreduce.communication.mpi.startup import mpi_start
+from pushreduce.communication.mpi import connection
 def say(text): os.write(1, (text + "\\n").encode())
 """
 LAUNCH = str(Path(__file__).parents[2] / "scripts/launch")
@@ -75,21 +77,21 @@ def test_both_libraries_agree_and_settings_are_made(tmp_path: Path) -> None:
     code, output = run(
         tmp_path,
         """
-process = startup.start(quiet=True)
+process = connection.start(quiet=True)
 import json, torch, horovod.torch as hvd
 from mpi4py import MPI
-from pushreduce.communication.real.environment import describe_environment
+from pushreduce.communication.mpi.startup.environment import describe_environment
 assert (process.rank, process.size) == (MPI.COMM_WORLD.rank, 3) == (hvd.rank(), hvd.size())
 assert (process.local_rank, process.local_size) == (process.rank, 3)
 assert MPI.Query_thread() == MPI.THREAD_MULTIPLE
 assert torch.get_num_threads() == 1
-assert startup.start(quiet=True) == process
+assert connection.start(quiet=True) == process
 assert os.environ["HOROVOD_CONTROLLER"] == "mpi"
 assert os.environ["HOROVOD_CYCLE_TIME"] == "3.5"
 if process.rank == 0:
     say("environment " + json.dumps(describe_environment(process.size)))
-ending.shut_down()
-ending.shut_down()
+shutdown.shut_down()
+shutdown.shut_down()
 """,
         *ranks(3),
         HOROVOD_CYCLE_TIME="3.5",
@@ -106,12 +108,12 @@ ending.shut_down()
 
 
 def test_without_a_launcher_there_is_one_worker(tmp_path: Path) -> None:
-    code, output = run(tmp_path, "say(repr(startup.start())); ending.shut_down()")
+    code, output = run(tmp_path, "say(repr(connection.start())); shutdown.shut_down()")
     assert code == 0, output
     assert "rank=0, size=1, local_rank=0, local_size=1" in output
 
 
-@pytest.mark.parametrize("first", ["", "startup.start(quiet=True)"])
+@pytest.mark.parametrize("first", ["", "connection.start(quiet=True)"])
 @pytest.mark.parametrize("launcher", [(), ranks(1), ranks(3), ("horovodrun", "-np", "2")])
 def test_bad_input_is_one_line_and_code_2_on_every_rank_count(
     tmp_path: Path, first: str, launcher: tuple[str, ...]
@@ -126,8 +128,8 @@ def test_bad_input_on_one_rank_ends_the_others_in_a_barrier(tmp_path: Path) -> N
         tmp_path,
         """
 from mpi4py import MPI
-if startup.start(quiet=True).rank == 2:
-    ending.abort("error: rank 2: cat.jpg is not an image", 2)
+if connection.start(quiet=True).rank == 2:
+    shutdown.abort("error: rank 2: cat.jpg is not an image", 2)
 MPI.COMM_WORLD.Barrier()
 """,
         *ranks(3),
@@ -145,7 +147,7 @@ def test_a_rank_without_mpi_does_not_leave_the_others_in_their_start(tmp_path: P
         f"""
 if {ON_RANK_1}:
     sys.modules["mpi4py.MPI"] = None  # as on a host where its library is missing
-startup.connect()
+connection.connect()
 """,
         *ranks(3),
     )
@@ -159,7 +161,7 @@ def test_an_exception_before_mpi_has_started_ends_all_with_its_traceback(tmp_pat
         f"""
 if {ON_RANK_1}:
     sys.modules["psutil"] = None
-startup.connect()
+connection.connect()
 """,
         *ranks(3),
     )
@@ -171,17 +173,17 @@ def test_a_rank_that_is_late_at_the_end_is_no_error(tmp_path: Path) -> None:
     code, output = run(
         tmp_path,
         """
-communicator = startup.connect()
-ending._SECONDS_TO_COME = 0.1
+communicator = connection.connect()
+shutdown._SECONDS_TO_COME = 0.1
 communicator.barrier()
 if communicator.rank == 1:
     from mpi4py import MPI
     MPI.COMM_WORLD.isend("its own", 0)
-    while not ending.has_lost_a_rank(): time.sleep(0.01)  # the others take it for lost
+    while not shutdown.has_lost_a_rank(): time.sleep(0.01)  # the others take it for lost
     say("late")
 if communicator.rank == 0:
     from mpi4py import MPI
-    assert not ending.has_lost_a_rank()
+    assert not shutdown.has_lost_a_rank()
     MPI.COMM_WORLD.recv(source=1)
 """,
         *ranks(3),
@@ -219,8 +221,8 @@ def test_a_rank_that_leaves_alone_ends_those_who_wait_for_it(tmp_path: Path, wai
     code, output = run(
         tmp_path,
         f"""
-communicator = startup.connect()
-ending._SECONDS_TO_COME = 0.5
+communicator = connection.connect()
+shutdown._SECONDS_TO_COME = 0.5
 if communicator.rank == 1:
     sys.exit(3)
 communicator.{wait}
@@ -237,8 +239,8 @@ def test_an_exception_on_one_rank_ends_all_with_its_traceback(tmp_path: Path, wh
         tmp_path,
         f"""
 def fail(): raise RuntimeError("the cat ate it")
-ending.install_exception_hook()
-rank = startup.start(quiet=True).rank
+shutdown.install_exception_hook()
+rank = connection.start(quiet=True).rank
 from mpi4py import MPI
 if rank == 1:
     {where}
@@ -267,14 +269,14 @@ def test_a_signal_to_the_launcher_lets_every_rank_save(
         tmp_path,
         """
 read = stop_signals.install_signal_flag(30)
-rank = startup.start(quiet=True).rank
+rank = connection.start(quiet=True).rank
 from mpi4py import MPI
 assert read() is None
 MPI.COMM_WORLD.Barrier()
 say("ready")
 while read() is None: time.sleep(0.01)
 say(f"rank {rank} saves after signal {read()}.")
-ending.shut_down()
+shutdown.shut_down()
 sys.exit(128 + read())
 """,
         *launcher,
@@ -296,7 +298,7 @@ def test_a_second_interrupt_aborts(tmp_path: Path) -> None:
         tmp_path,
         """
 read = stop_signals.install_signal_flag(30)
-startup.start()
+connection.start()
 say(f"pid {os.getpid()}.")
 while read() is None: time.sleep(0.01)
 say("first")
@@ -313,9 +315,9 @@ while True: time.sleep(0.01)
 
 CATCHING = """
 try:
-    startup.start(quiet=True)
-except startup.StartupError as error:
-    ending.exit_with_bad_input(str(error))
+    connection.start(quiet=True)
+except connection.StartupError as error:
+    shutdown.exit_with_bad_input(str(error))
 say("started")
 """
 
@@ -357,7 +359,7 @@ def test_two_mpi_libraries_are_refused(tmp_path: Path) -> None:
     second = f"""
 import ctypes, shutil
 from pathlib import Path
-from pushreduce.communication.real import mpi_settings
+from pushreduce.communication.mpi.startup import mpi_settings
 mpi_start.rank_without_horovod()
 (library,) = mpi_settings.mpi_libraries(Path("/proc/self/maps").read_text())
 copy = f"{tmp_path}/{{os.getpid()}}/" + os.path.basename(library)
@@ -389,14 +391,14 @@ def test_ranks_that_differ_are_refused_before_horovod_starts(tmp_path: Path) -> 
     """One after the other in one job: a refusal is all ranks', and leaves them as they were."""
     body = f"""
 import importlib
-from pushreduce.communication.real import host_facts
+from pushreduce.communication.mpi.startup import host_facts
 rank = mpi_start.rank_without_horovod()
 for name, (change, _) in {DIFFERENT!r}.items():
     settings, clock, environment = {{"--seed": "0"}}, time.time, dict(os.environ)
     if rank == 1 or name == "a file": exec(change)
     try:
-        startup.start(quiet=True, settings=settings)
-    except startup.StartupError as error:
+        connection.start(quiet=True, settings=settings)
+    except connection.StartupError as error:
         if rank == 0: say(f"{{name}}: {{error}}")
     time.time = clock
     os.environ.clear()
@@ -404,7 +406,7 @@ for name, (change, _) in {DIFFERENT!r}.items():
     importlib.reload(host_facts)
 assert "horovod" not in sys.modules
 host_facts.torch_of_horovod = lambda: "1.13.1"
-startup.connect()
+connection.connect()
 """
     code, output = run(tmp_path, body, *ranks(2))
     assert code == 2, output
@@ -426,7 +428,7 @@ class Finder:
     def find_spec(self, name, path=None, target=None):
         if name == "horovod.torch" and rank == 1: raise {error}
 sys.meta_path.insert(0, Finder())
-startup.connect()
+connection.connect()
 """,
         *ranks(2),
     )

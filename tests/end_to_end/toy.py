@@ -18,10 +18,10 @@ from typing import Any, ClassVar
 import numpy as np
 
 from pushreduce.algorithms import register
-from pushreduce.algorithms.global_view import Event, Gradient, Rule, Vector
-from pushreduce.algorithms.room import AlgorithmRoom, Quantity
-from pushreduce.communication.virtual.cluster.model import ClusterModel
-from pushreduce.communication.virtual.cluster.time_line import Seconds, TimeLine, Variant
+from pushreduce.algorithms.base.spec import AlgorithmSpec, Quantity
+from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vector
+from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline, Variant
 from pushreduce.settings.section import Section, SettingsError
 
 
@@ -41,9 +41,9 @@ class ToySettings(Section):
             raise SettingsError("--toy-pull below 1 needs local steps: set --toy-period above 1")
 
 
-def make_page() -> type:
+def make_implementation() -> type:
     """The page; made here, so that the module can be imported without torch."""
-    from pushreduce.algorithms.parts.weight_averaging import WeightAveraging
+    from pushreduce.algorithms.components.weight_averaging import WeightAveraging
 
     class Toy(WeightAveraging):
         def __init__(self, model, optimizer, communicator, settings=None, *, seed=0, **shared: Any) -> None:
@@ -51,7 +51,7 @@ def make_page() -> type:
             self.settings = settings or ToySettings()
             self._num_local_steps = 0  # since the last average
 
-        def _go_on(self) -> None:
+        def _after_local_step(self) -> None:
             self._num_local_steps += 1
             if self._num_local_steps == self.settings.toy_period:
                 self.stats.counters["toy_averages"] += 1
@@ -74,7 +74,7 @@ def make_page() -> type:
 
 def __getattr__(name: str) -> Any:
     if name == "Toy":
-        return make_page()
+        return make_implementation()
     raise AttributeError(name)
 
 
@@ -103,21 +103,21 @@ def replay(
     return x
 
 
-def _program(model: ClusterModel, parameter_bytes: Sequence[int], compute_seconds: Seconds) -> TimeLine:
+def _program(model: ClusterModel, parameter_bytes: Sequence[int], compute_seconds: Seconds) -> Timeline:
     average_seconds = model.average_seconds(sum(parameter_bytes), compute_seconds.shape[1])
     ends = np.cumsum(compute_seconds.max(axis=1) + average_seconds)
     # With --toy-period 1, as planned here, every step is averaged.
-    return TimeLine(compute_seconds, ends[:, None].repeat(compute_seconds.shape[1], axis=1))
+    return Timeline(compute_seconds, ends[:, None].repeat(compute_seconds.shape[1], axis=1))
 
 
 VARIANTS = (Variant("Toy", "--algorithm toy", _program, demand=5.0),)
 
-ROOM = AlgorithmRoom(
+SPEC = AlgorithmSpec(
     name="toy",
     title="Toy",
     summary="local steps, then the mean of all weights",
-    page=f"{__name__}:Toy",
-    travels="the weights, by an all-reduce every few steps",
+    implementation=f"{__name__}:Toy",
+    payload_description="the weights, by an all-reduce every few steps",
     traffic_model_sizes=2.0,
     payload_model_sizes=lambda settings, shapes: 1.0,
     memory_model_sizes=lambda settings: 2.0,
@@ -126,7 +126,7 @@ ROOM = AlgorithmRoom(
     choose_when="trying how an algorithm is added",
     settings=ToySettings,
     oracle=f"{__name__}:replay",
-    timing=f"{__name__}:VARIANTS",
+    cost_model=f"{__name__}:VARIANTS",
     shows=(
         Quantity("toy_averages", "toy averages", "counter", "averages"),
         Quantity("toy_steps", "toy steps", "distribution", "steps"),
@@ -137,7 +137,7 @@ ROOM = AlgorithmRoom(
 if __name__ == "__main__":
     import toy  # by its own name, which parts are found by; __main__ will be the program
 
-    register(toy.ROOM)
+    register(toy.SPEC)
     program = sys.argv.pop(1)
     root = Path(__file__).parents[2]
     path = root / "src" / "train.py" if program == "train" else root / "scripts" / program

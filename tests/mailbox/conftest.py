@@ -15,9 +15,10 @@ from typing import Any
 
 import pytest
 
-from pushreduce.communication.contract.topology import Topology, build_topology
-from pushreduce.communication.real import ending, mpi_settings, mpi_start
-from pushreduce.communication.real.mailbox_check import LimitedWait
+from pushreduce.communication.interface.topology import Topology, build_topology
+from pushreduce.communication.mpi.health import shutdown
+from pushreduce.communication.mpi.rma.mailbox_check import LimitedWait
+from pushreduce.communication.mpi.startup import mpi_settings, mpi_start
 
 HANGS_AFTER_SECONDS = 60.0
 _LAUNCHED = mpi_settings.read_launch(os.environ, on_terminal=os.isatty(0)).num_ranks >= 2
@@ -40,7 +41,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     # The other ranks would wait for this one: a failure ends all of them.
     if report.failed and _LAUNCHED:
-        ending.abort(f"{report.nodeid} failed\n{report.longreprtext}", 1)
+        shutdown.abort(f"{report.nodeid} failed\n{report.longreprtext}", 1)
 
 
 def wait_until(predicate: Callable[[], bool], timeout_seconds: float) -> bool:
@@ -83,7 +84,7 @@ class Ranks:
         """A `PushSumWindow`, or another `kind`, with its `LimitedWait` as `limited`."""
         from mpi4py import MPI
 
-        from pushreduce.communication.real.push_sum_window import PushSumWindow
+        from pushreduce.communication.mpi.rma.push_sum_window import PushSumWindow
 
         if isinstance(topology, str):
             topology = build_topology(topology, self.size)

@@ -7,7 +7,7 @@ import time
 import numpy as np
 import pytest
 
-from pushreduce.communication.contract.topology import build_topology
+from pushreduce.communication.interface.topology import build_topology
 
 NUM_ROUNDS = 40
 

@@ -10,11 +10,11 @@ import pytest
 
 pytest.importorskip("mpi4py.MPI", exc_type=ImportError)
 
-from pushreduce.communication.contract.mailbox import MailboxError
-from pushreduce.communication.real import push_sum_window
-from pushreduce.communication.real.mailbox_check import find_problem, num_end_bytes
-from pushreduce.communication.real.publisher import Publisher
-from pushreduce.communication.real.push_sum_window import PushSumWindow
+from pushreduce.communication.interface.mailbox import MailboxError
+from pushreduce.communication.mpi.rma import push_sum_window
+from pushreduce.communication.mpi.rma.mailbox_check import find_problem, num_end_bytes
+from pushreduce.communication.mpi.rma.publisher import Publisher
+from pushreduce.communication.mpi.rma.push_sum_window import PushSumWindow
 
 by_puts = pytest.mark.parametrize("ranks", ["by puts"], indirect=True)
 GRAPHS = ["exponential", "bipartite-exponential", "ring", "complete", "random"]

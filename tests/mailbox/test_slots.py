@@ -9,9 +9,10 @@ pytest.importorskip("mpi4py.MPI", exc_type=ImportError)
 
 from mpi4py import MPI
 
-from pushreduce.communication.contract.mailbox import MailboxError
-from pushreduce.communication.contract.topology import build_topology
-from pushreduce.communication.real import helper_thread, publisher, push_sum_window, windows
+from pushreduce.communication.interface.mailbox import MailboxError
+from pushreduce.communication.interface.topology import build_topology
+from pushreduce.communication.mpi import helper_thread
+from pushreduce.communication.mpi.rma import publisher, push_sum_window, windows
 
 by_puts = pytest.mark.parametrize("ranks", ["by puts"], indirect=True)
 """Of what only messages between hosts have: buffers, and a helper thread that publishes."""
@@ -53,7 +54,7 @@ def test_too_little_shared_memory_is_an_error_on_all_ranks(ranks, monkeypatch):
         pytest.skip("of ranks that share a host")
     left = 0 if ranks.rank == ranks.size - 1 else 1 << 40
     monkeypatch.setattr(windows, "free_bytes", lambda directory: left)
-    with pytest.raises(windows.NoRoomError, match="0 MiB are left: enlarge it"):
+    with pytest.raises(windows.OutOfWindowMemoryError, match="0 MiB are left: enlarge it"):
         ranks.open()
 
 
@@ -61,7 +62,7 @@ def test_shared_memory_that_others_have_been_promised_is_an_error_on_all_ranks(r
     if ranks.num_ranks_here == 1:
         pytest.skip("of ranks that share a host")
     monkeypatch.setattr(windows, "_take_memory", lambda window: ranks.rank != ranks.size - 1)
-    with pytest.raises(windows.NoRoomError, match="some of it being promised to others"):
+    with pytest.raises(windows.OutOfWindowMemoryError, match="some of it being promised to others"):
         ranks.open()
 
 

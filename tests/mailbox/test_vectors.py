@@ -13,9 +13,9 @@ pytest.importorskip("mpi4py.MPI", exc_type=ImportError)
 
 from conftest import wait_until
 
-from pushreduce.communication.real.mailbox_check import LimitedWait
-from pushreduce.communication.real.vector_check import find_problem
-from pushreduce.communication.real.vector_windows import VectorWindows
+from pushreduce.communication.mpi.rma.mailbox_check import LimitedWait
+from pushreduce.communication.mpi.rma.vector_check import find_problem
+from pushreduce.communication.mpi.rma.vector_windows import VectorWindows
 
 NUM_CHANGES = 40
 
@@ -47,13 +47,13 @@ def test_no_change_is_lost_under_random_delays(all_ranks, num_elements):
 
     random_delays = np.random.default_rng([num_elements, rank, 1])  # of the helper thread
     for _ in range(NUM_CHANGES // 4):
-        under_way = []
+        in_flight = []
         for owner in random.integers(size, size=4).tolist():
             amount = int(random.integers(1, 100))
-            under_way.append((owner, vectors.change(owner, add(amount))))
+            in_flight.append((owner, vectors.change(owner, add(amount))))
             added[owner] += amount
         time.sleep(random.exponential(1e-3))
-        for owner, change in under_way:
+        for owner, change in in_flight:
             wait_for(change)
             numbers[owner].append(change.number)
     all_added, all_numbers = zip(*all_ranks.allgather((added, numbers)), strict=True)

@@ -22,14 +22,14 @@ def check(cluster: Emulated, hostfile: Path) -> subprocess.CompletedProcess[str]
 
 def test_faults_are_named_and_a_sound_cluster_is_measured(own, tmp_path):
     own.up("--hosts", "4", "--rate", RATE)
-    page = Path(pushreduce.__file__).parent / "algorithms/lasgd/page.py"
+    page = Path(pushreduce.__file__).parent / "algorithms/lasgd/algorithm.py"
     numpy = importlib.metadata.distribution("numpy").locate_file(
         f"numpy-{importlib.metadata.version('numpy')}.dist-info/METADATA"
     )
-    (tmp_path / "page.py").write_text("# an older one\n")
+    (tmp_path / "algorithm.py").write_text("# an older one\n")
     (tmp_path / "METADATA").write_text("Metadata-Version: 2.1\nName: numpy\nVersion: 1.0.0\n")
     # Hosts share this machine's files, but each has its own mounts.
-    own.output("mount", "--bind", str(tmp_path / "page.py"), str(page), host=1)
+    own.output("mount", "--bind", str(tmp_path / "algorithm.py"), str(page), host=1)
     own.output("mount", "--bind", str(tmp_path / "METADATA"), str(numpy), host=1)
     own.output("mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", "/dev/shm", host=2)
     (tmp_path / "hosts").write_text("node0\nnode1\nnode2\nnode9\n")

@@ -15,8 +15,8 @@ from pathlib import Path
 from emulated import ROOT, assert_oracle_agrees, wait_until, warm_training
 from test_launchers import mpirun_hosts
 
-from pushreduce.programs.emulated_cluster import plan
-from pushreduce.training.metrics import read_records
+from pushreduce.cluster.emulated import plan
+from pushreduce.training.reporting.metrics import read_records
 
 STEP_SECONDS = 0.1
 SLOWNESS, STRETCH = 2.5, 1.5

@@ -16,7 +16,7 @@ import pytest
 from conftest import NUM_HOSTS
 from emulated import TRAIN, assert_oracle_agrees, environment, python, warm_training
 
-from pushreduce.communication.real.mpi_settings import launcher_is_open_mpi
+from pushreduce.communication.mpi.startup.mpi_settings import launcher_is_open_mpi
 
 HOSTS = [f"node{index}" for index in range(NUM_HOSTS)]
 NUM_WATCHED_HOSTS = 2

@@ -10,8 +10,8 @@ import psutil
 import pytest
 from emulated import ROOT, TRAIN, processes_in, wait_until
 
-from pushreduce.programs.supervise import checkpoints
-from pushreduce.training.metrics import read_records
+from pushreduce.cluster.supervise import checkpoints
+from pushreduce.training.reporting.metrics import read_records
 
 TRAINING = "--model mlp --emulated-step-seconds 0.02 --epochs 1e6 --checkpoint-every-epochs 1 --run-dir run"
 

@@ -13,6 +13,7 @@ import pytest
 from pushreduce import algorithms
 from pushreduce.algorithms.adpsgd.settings import ADPSGDSettings
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
+from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
 from pushreduce.algorithms.easgd.settings import EASGDSettings
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
@@ -20,7 +21,6 @@ from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.parameter_server.settings import ParameterServerSettings
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 from pushreduce.algorithms.preduce.settings import PReduceSettings
-from pushreduce.algorithms.room import AlgorithmRoom
 from pushreduce.algorithms.sgp.settings import SGPSettings
 
 LAGS = LASGDSettings(tau_max=1, elastic_beta=0.5)
@@ -127,7 +127,7 @@ MOVES_THE_MEAN = {
 }
 """Settings with which something else than gradients moves the mean of the workers, and one worker alone, too."""
 
-Trial = tuple[AlgorithmRoom, Any]
+Trial = tuple[AlgorithmSpec, Any]
 """An algorithm and its settings; None: it has none."""
 
 
@@ -143,19 +143,19 @@ def trials(
     Those of `MORE` are marked `further_settings`; see `conftest.py` for where they run.
     """
     chosen = []
-    for room in algorithms.rooms().values():
+    for spec in algorithms.specs().values():
         if (
-            (with_oracle and room.oracle is None)
-            or (among_hosts and not room.among_hosts)
-            or room.name in but
+            (with_oracle and spec.oracle is None)
+            or (among_hosts and not spec.among_hosts)
+            or spec.name in but
         ):
             continue
         for number, settings in enumerate(
-            [room.settings() if room.settings else None, *MORE.get(room.name, [])]
+            [spec.settings() if spec.settings else None, *MORE.get(spec.name, [])]
         ):
             if not (whatever_the_time and settings in DEPENDS_ON_TIME):
                 marks = [pytest.mark.further_settings] if number else []
-                chosen.append(pytest.param((room, settings), id=f"{room.name}-{number}", marks=marks))
+                chosen.append(pytest.param((spec, settings), id=f"{spec.name}-{number}", marks=marks))
     return chosen
 
 
@@ -172,11 +172,11 @@ def schedules() -> list[Any]:
     """Parameters `trial` likewise, of `SCHEDULES`, called by what differs from the defaults."""
     chosen = []
     for name, all_settings in SCHEDULES.items():
-        room = algorithms.room(name)
-        defaults = vars(room.settings())
+        spec = algorithms.spec(name)
+        defaults = vars(spec.settings())
         for settings in all_settings:
             changed = [f"{key}={value}" for key, value in vars(settings).items() if value != defaults[key]]
-            chosen.append(pytest.param((room, settings), id="-".join([name, *changed])))
+            chosen.append(pytest.param((spec, settings), id="-".join([name, *changed])))
     return chosen
 
 

@@ -22,8 +22,8 @@ from typing import Any
 import pytest
 import torch
 
-from pushreduce.communication.contract.communicator import Communicator
-from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 SIMULATED_SIZES, FAST_SIZES = (1, 2, 3, 4), (1, 3)
 
@@ -39,16 +39,16 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "real: only meaningful on real ranks")
     config.addinivalue_line("markers", "further_settings: of an algorithm, beside its default ones")
     if config.getoption("--cluster") == "real":
-        from pushreduce.communication.real import startup
+        from pushreduce.communication.mpi import connection
 
-        config.communicator = startup.connect()  # type: ignore[attr-defined]
+        config.communicator = connection.connect()  # type: ignore[attr-defined]
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
     if hasattr(config, "communicator"):
-        from pushreduce.communication.real import ending
+        from pushreduce.communication.mpi.health import shutdown
 
-        ending.shut_down()
+        shutdown.shut_down()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

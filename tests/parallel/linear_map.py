@@ -50,6 +50,6 @@ def train(algorithm: Any, steps: range, num_samples: int, left_out: tuple[int, .
         set_gradient(algorithm.model, gradient(rank, step, vector(algorithm.model), num_samples))
         algorithm.communicator.clock.sleep(1e-4 * ((7 * step + 3 * rank) % 5))
         if step in left_out:
-            algorithm.leave_out()
+            algorithm.skip_step()
         else:
             algorithm.step(num_samples)

@@ -11,8 +11,8 @@ import torch
 from catalogue import Trial
 
 from pushreduce import algorithms
-from pushreduce.algorithms.contract import Algorithm, Recorder
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.algorithms.base.algorithm import Algorithm, Recorder
+from pushreduce.communication.interface.communicator import Communicator
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 
@@ -27,9 +27,9 @@ def build(
 ) -> Algorithm:
     model = least_squares.model()
     optimizer = torch.optim.SGD(model.parameters(), **sgd)
-    room, settings = trial
+    spec, settings = trial
     return algorithms.build(
-        room.name, model, optimizer, communicator, settings, worker=worker, recorder=recorder
+        spec.name, model, optimizer, communicator, settings, worker=worker, recorder=recorder
     )
 
 
@@ -44,7 +44,7 @@ def train(
         if seconds:
             algorithm.communicator.clock.sleep(random.exponential(seconds))
         if step in left_out:
-            algorithm.leave_out()
+            algorithm.skip_step()
         else:
             algorithm.step(5)
 

@@ -14,7 +14,7 @@ def test_workers_agree_where_nothing_moves_them(ranks):
     """Exchanges alone bring workers that begin apart together: so every worker meets every other one's weights."""
 
     def body(communicator):
-        algorithm = build(communicator, (algorithms.room("adpsgd"), ADPSGD_AT_ONCE), {"lr": 0.25})
+        algorithm = build(communicator, (algorithms.spec("adpsgd"), ADPSGD_AT_ONCE), {"lr": 0.25})
         step_along(algorithm, float(communicator.rank))
         for _ in range(200):
             step_along(algorithm, 0.0)

@@ -8,9 +8,9 @@ import pytest
 import torch
 from torch import nn
 
-from pushreduce.algorithms import global_view
 from pushreduce.algorithms.allreduce import oracle as allreduce_oracle
-from pushreduce.algorithms.allreduce.page import AllReduceSGD
+from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
+from pushreduce.algorithms.oracles import global_view
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 

@@ -12,17 +12,17 @@ from steps import build, step_along
 
 from pushreduce import algorithms
 from pushreduce.algorithms.sgp.settings import SGPSettings
-from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 AT_RANDOM = [
     *(pytest.param(each.values[0], 0, id=each.id, marks=each.marks) for each in trials(but=tuple(FORMS))),
     *(
-        pytest.param((algorithms.room(name), settings), seed, id=f"{name}-form{number}-{seed}")
+        pytest.param((algorithms.spec(name), settings), seed, id=f"{name}-form{number}-{seed}")
         for name, forms in FORMS.items()
         for number, settings in enumerate(forms)
         for seed in range(3)
     ),
-    *(pytest.param((algorithms.room("sgp"), SGPSettings(tau=tau)), 0, id=f"sgp-tau{tau}") for tau in (1, 3)),
+    *(pytest.param((algorithms.spec("sgp"), SGPSettings(tau=tau)), 0, id=f"sgp-tau{tau}") for tau in (1, 3)),
 ]
 RATE = 0.25
 
@@ -37,9 +37,9 @@ END_EQUAL = {"allreduce", "pipesgd", "powersgd", "parameter-server"}
 
 def gradients_of(trial: Trial, num_steps: list[int], first_step: int) -> float:
     """The sum over ranks of the gradients that move them, where rank r takes so many steps, each with 1 + r."""
-    room, settings = trial
+    spec, settings = trial
     num_averaged = getattr(settings, "average_rounds", 0) + getattr(settings, "averaged_steps", 0)
-    if room.name in AVERAGE_GRADIENTS:
+    if spec.name in AVERAGE_GRADIENTS:
         num_averaged = math.inf
     total = 0.0
     for step in range(max(num_steps)):
@@ -51,7 +51,7 @@ def gradients_of(trial: Trial, num_steps: list[int], first_step: int) -> float:
 @pytest.mark.parametrize(("trial", "seed"), AT_RANDOM)
 def test_ranks_end_together_and_gradients_alone_have_moved_them(ranks, trial: Trial, seed: int) -> None:
     """Whatever the delays and however unequal the steps; and again in an algorithm that goes on from the state."""
-    room, settings = trial
+    spec, settings = trial
     if ranks.size == 1 and seed > 0:
         pytest.skip("one rank meets no other")
     if 1 < ranks.size < getattr(settings, "group_size", 1):
@@ -90,11 +90,11 @@ def test_ranks_end_together_and_gradients_alone_have_moved_them(ranks, trial: Tr
         assert set(samples) == {5 * total_steps}
         for each in consensus:
             np.testing.assert_allclose(each, consensus[0], rtol=1e-12, atol=1e-14)
-        if room.name in END_EQUAL:
+        if spec.name in END_EQUAL:
             assert all(np.array_equal(each, own[0]) for each in own)
         if settings in MOVES_THE_MEAN:
             continue
-        if room.name in CENTRE_HAS_A_PART:
+        if spec.name in CENTRE_HAS_A_PART:
             moved = sum(own) + consensus[0] - (ranks.size + 1) * x0
         else:
             moved = ranks.size * (consensus[0] - x0)

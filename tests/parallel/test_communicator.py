@@ -133,7 +133,7 @@ def test_the_clock_and_waiting_until(ranks):
 def test_a_rounded_average_loses_nothing(ranks, dtype, num_elements, monkeypatch):
     """What the ranks have kept and what the mean has add up to what there was; and all have the same mean."""
     if ranks.real:
-        from pushreduce.communication.real import two_stage_averages
+        from pushreduce.communication.mpi.collectives import two_stage_averages
 
         monkeypatch.setattr(two_stage_averages, "SEGMENT_BYTES", 512)
 

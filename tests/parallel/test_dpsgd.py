@@ -15,7 +15,7 @@ from pushreduce import algorithms
 from pushreduce.algorithms.dpsgd.oracle import mixing_matrix
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
 
-DPSGD = algorithms.room("dpsgd")
+DPSGD = algorithms.spec("dpsgd")
 
 
 @pytest.mark.parametrize("settings", FORMS["dpsgd"], ids=str)

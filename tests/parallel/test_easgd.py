@@ -11,7 +11,7 @@ from steps import build, step_along
 from pushreduce import algorithms
 from pushreduce.algorithms.easgd.settings import EASGDSettings
 
-EASGD = algorithms.room("easgd")
+EASGD = algorithms.spec("easgd")
 
 
 def centre_of(algorithm):

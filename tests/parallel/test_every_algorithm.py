@@ -16,13 +16,13 @@ from catalogue import MOVES_THE_MEAN, Trial, schedules, trials, with_hosts
 from steps import SGD, build, train
 
 from pushreduce import algorithms
-from pushreduce.algorithms import global_view
+from pushreduce.algorithms.oracles import global_view
 
 
 @pytest.mark.parametrize("trial", [*trials(with_oracle=True), *schedules()])
 def test_equals_its_oracle(ranks, trial: Trial) -> None:
     """Every rank at a pace of its own and with a number of steps of its own."""
-    room, settings = trial
+    spec, settings = trial
 
     def body(communicator):
         events: list[dict[str, Any]] = []
@@ -35,7 +35,7 @@ def test_equals_its_oracle(ranks, trial: Trial) -> None:
     results = ranks.run(body)
     rule = global_view.SGD(momentum=SGD["momentum"], nesterov=True, weight_decay=SGD["weight_decay"])
     x0 = least_squares.vector(least_squares.model())
-    replay = algorithms.load(room.oracle)
+    replay = algorithms.load(spec.oracle)
     traces = [events for _, events in results]
     expected = replay(x0, traces, least_squares.gradient, rule, settings, seed=0)
     for rank, (x, _) in enumerate(results):
@@ -45,7 +45,7 @@ def test_equals_its_oracle(ranks, trial: Trial) -> None:
 @pytest.mark.parametrize("trial", trials(with_oracle=True))
 def test_a_sum_of_losses_counts_as_their_mean(ranks, trial: Trial) -> None:
     """Batches of sentences: of other sizes on every rank and step, their sums divided by one number."""
-    room, settings = trial
+    spec, settings = trial
     divisor = 10
 
     def size(rank: int, step: int) -> int:
@@ -66,7 +66,7 @@ def test_a_sum_of_losses_counts_as_their_mean(ranks, trial: Trial) -> None:
 
     results = ranks.run(body)
     rule = global_view.SGD(momentum=SGD["momentum"], nesterov=True, weight_decay=SGD["weight_decay"])
-    expected = algorithms.load(room.oracle)(
+    expected = algorithms.load(spec.oracle)(
         least_squares.vector(least_squares.model()),
         [events for _, events in results],
         lambda rank, step, x: least_squares.gradient(rank, step, x, size(rank, step)),

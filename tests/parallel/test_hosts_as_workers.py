@@ -13,12 +13,12 @@ from catalogue import Trial, trials
 from torch import nn
 
 from pushreduce import algorithms
-from pushreduce.algorithms import global_view
-from pushreduce.algorithms.contract import Algorithm
-from pushreduce.algorithms.parts import host_worker
-from pushreduce.algorithms.parts.host_exchange import DeviceExchange
-from pushreduce.communication.contract.communicator import Communicator
-from pushreduce.communication.real import host_memory
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.components import host_worker
+from pushreduce.algorithms.components.host_exchange import DeviceExchange
+from pushreduce.algorithms.oracles import global_view
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.mpi.collectives import host_memory
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 
@@ -36,9 +36,9 @@ def build(
     model: nn.Module,
     events: list[dict] | None = None,
 ) -> Algorithm:
-    room, settings = trial
+    spec, settings = trial
     return algorithms.build(
-        room.name,
+        spec.name,
         model,
         torch.optim.SGD(model.parameters(), **SGD),
         communicator,
@@ -63,7 +63,7 @@ def train(algorithm: Algorithm, steps: range) -> None:
         algorithm.optimizer.zero_grad(set_to_none=step % 2 == 0)
         least_squares.backward(algorithm.model, rank, step, num_samples(rank))
         if is_left_out(rank, step):
-            algorithm.leave_out()
+            algorithm.skip_step()
         else:
             algorithm.step(num_samples(rank))
 
@@ -99,8 +99,8 @@ def test_equals_the_oracle(ranks, trial, exchange):
     events = [results[host[0]][1][1:] for host in hosts]
     rule = global_view.SGD(momentum=SGD["momentum"], nesterov=True, weight_decay=SGD["weight_decay"])
     x0 = least_squares.vector(least_squares.model())
-    room, settings = trial
-    expected = algorithms.load(room.oracle)(x0, events, gradient, rule, settings, seed=0)
+    spec, settings = trial
+    expected = algorithms.load(spec.oracle)(x0, events, gradient, rule, settings, seed=0)
     num_left_out = [2 * (rank % 2) for rank in range(ranks.size)]
     total = sum((num_steps(rank) - num_left_out[rank]) * num_samples(rank) for rank in range(ranks.size))
     for host, members in enumerate(hosts):
@@ -115,8 +115,8 @@ def test_two_algorithms_end_together_whatever_the_steps_of_their_ranks(ranks):
     """As a GAN's, of which one takes two steps for each of the other's."""
 
     def body(communicator):
-        lasgd, sgp = (algorithms.room(name) for name in ("lasgd", "sgp"))
-        pair = [build(communicator, (room, None), least_squares.model()) for room in (lasgd, sgp)]
+        lasgd, sgp = (algorithms.spec(name) for name in ("lasgd", "sgp"))
+        pair = [build(communicator, (spec, None), least_squares.model()) for spec in (lasgd, sgp)]
         for step in range(2 + 3 * (communicator.rank % 2) + communicator.rank):
             for algorithm, num_steps in zip(pair, (1, 2), strict=True):
                 train(algorithm, range(10 + num_steps * step, 10 + num_steps * (step + 1)))
@@ -134,7 +134,7 @@ def test_two_algorithms_end_together_whatever_the_steps_of_their_ranks(ranks):
 def test_consensus_pools_batch_norm_over_all_ranks_and_gives_back_what_was_there(ranks, exchange):
     def body(communicator):
         model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
-        algorithm = build(communicator, (algorithms.room("lasgd"), None), model)
+        algorithm = build(communicator, (algorithms.spec("lasgd"), None), model)
         model[1].running_mean.fill_(float(communicator.rank))
         own = [tensor.clone() for tensor in model.state_dict().values()]
         with algorithm.consensus():

@@ -6,7 +6,7 @@ import least_squares
 import numpy as np
 import torch
 
-from pushreduce.algorithms.lasgd.page import LASGD
+from pushreduce.algorithms.lasgd.algorithm import LASGD
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 
 

@@ -8,14 +8,14 @@ import torch
 from catalogue import AT_OWN_PACE, trials
 
 from pushreduce import algorithms
-from pushreduce.algorithms.parts.averaged_gradients import Contributions
+from pushreduce.algorithms.components.averaged_gradients import Contributions
 
 
 def train(communicator, trial, rate_of_step, num_steps=100):
     model = least_squares.model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    room, settings = trial
-    algorithm = algorithms.build(room.name, model, optimizer, communicator, settings)
+    spec, settings = trial
+    algorithm = algorithms.build(spec.name, model, optimizer, communicator, settings)
     for step in range(num_steps):
         optimizer.param_groups[0]["lr"] = rate_of_step(communicator.rank, step)
         optimizer.zero_grad()

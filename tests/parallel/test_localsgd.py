@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
-from pushreduce.algorithms.allreduce.page import AllReduceSGD
-from pushreduce.algorithms.localsgd.page import LocalSGD
+from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
+from pushreduce.algorithms.localsgd.algorithm import LocalSGD
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True}

@@ -42,13 +42,13 @@ def test_no_change_is_lost_or_seen_by_halves(ranks, num_elements, seed):
             return function
 
         for _ in range(10):
-            under_way = []
+            in_flight = []
             for owner in random.integers(size, size=3).tolist():
                 amount = int(random.integers(1, 100))
-                under_way.append(vectors.change(owner, add(amount)))
+                in_flight.append(vectors.change(owner, add(amount)))
                 added[owner] += amount
             communicator.clock.sleep(random.exponential(1e-4))
-            for change in under_way:
+            for change in in_flight:
                 communicator.wait_until(change.done)
         communicator.barrier()
         found = read(communicator, vectors, rank)

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from pushreduce.algorithms.allreduce.page import AllReduceSGD
-from pushreduce.algorithms.lasgd.page import LASGD
-from pushreduce.algorithms.powersgd.page import PowerSGD
+from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
+from pushreduce.algorithms.lasgd.algorithm import LASGD
+from pushreduce.algorithms.powersgd.algorithm import PowerSGD
 
 ALGORITHMS = [AllReduceSGD, LASGD]
 

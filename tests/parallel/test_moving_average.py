@@ -10,7 +10,7 @@ from catalogue import Trial, with_hosts
 from steps import build, train
 from torch import nn
 
-from pushreduce.algorithms.allreduce.page import AllReduceSGD
+from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
 from pushreduce.training.moving_average import MovingAverage
 
 DECAY, SAMPLES = 0.7, 12

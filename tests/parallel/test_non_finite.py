@@ -9,15 +9,15 @@ import torch
 from catalogue import MOVES_THE_MEAN, trials
 
 from pushreduce import algorithms
-from pushreduce.algorithms.finite import sum_of
-from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.algorithms.base.finite import sum_of
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 
-SGD_AR = (algorithms.room("allreduce"), None)
+SGD_AR = (algorithms.spec("allreduce"), None)
 
 
 def build(communicator, trial, model, optimizer, **shared):
-    room, settings = trial
-    return algorithms.build(room.name, model, optimizer, communicator, settings, **shared)
+    spec, settings = trial
+    return algorithms.build(spec.name, model, optimizer, communicator, settings, **shared)
 
 
 def train(communicator, trial, bad_rank, bad_step, value=float("nan"), **shared):

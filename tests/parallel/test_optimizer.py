@@ -57,7 +57,7 @@ def test_its_step_is_the_algorithms(ranks, name, settings):
         optimizer.finish()
         plain = least_squares.model()
         inner = torch.optim.SGD(plain.parameters(), **SGD)
-        of_room = algorithms.room(name).settings
+        of_room = algorithms.spec(name).settings
         algorithm = algorithms.build(name, plain, inner, communicator, of_room and of_room(**settings))
         for step in range(20):
             inner.zero_grad()

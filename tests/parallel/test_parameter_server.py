@@ -7,7 +7,7 @@ from steps import build, step_along
 
 from pushreduce import algorithms
 from pushreduce.algorithms.parameter_server.settings import ParameterServerSettings
-from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 
 @pytest.mark.parametrize("bound", [None, 0, 3])
@@ -16,7 +16,7 @@ def test_no_worker_is_further_ahead_of_the_slowest_than_the_bound(bound):
     begun = [0] * 4
 
     def body(communicator):
-        trial = algorithms.room("parameter-server"), ParameterServerSettings(staleness_bound=bound)
+        trial = algorithms.spec("parameter-server"), ParameterServerSettings(staleness_bound=bound)
         algorithm = build(communicator, trial, {"lr": 0.0})
         rank, ahead = communicator.rank, 0
         for _ in range(10 if rank == 3 else 60):

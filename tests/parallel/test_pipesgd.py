@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from pushreduce.algorithms.pipesgd.page import PipeSGD
+from pushreduce.algorithms.pipesgd.algorithm import PipeSGD
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 
 SGD = {"lr": 0.01, "momentum": 0.9, "weight_decay": 1e-3}
@@ -66,7 +66,7 @@ def test_replicas_stay_equal_bit_for_bit_whatever_their_batches_rates_and_ends(r
             optimizer.param_groups[0]["lr"] = rate(step + communicator.rank)
             least_squares.backward(model, communicator.rank, step)
             if step == 3 and communicator.rank == 0:
-                algorithm.leave_out()
+                algorithm.skip_step()
             else:
                 algorithm.step(5 + communicator.rank)
         algorithm.finish()

@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 from linear_map import NUM_INPUTS, NUM_OUTPUTS, SGD, gradient, linear, set_gradient, train, vector
 from torch import nn
 
-from pushreduce.algorithms import global_view
-from pushreduce.algorithms.pipesgd import ROOM
+from pushreduce.algorithms.oracles import global_view
+from pushreduce.algorithms.pipesgd import SPEC
+from pushreduce.algorithms.pipesgd.algorithm import PipeSGD
 from pushreduce.algorithms.pipesgd.oracle import replay
-from pushreduce.algorithms.pipesgd.page import PipeSGD
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
-from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.settings.section import SettingsError, check
 
 DAMPED, FACTORED = PipeSGDSettings(), PipeSGDSettings(sent_rank=3)
@@ -205,7 +205,7 @@ def test_what_a_rank_keeps_waits_while_it_has_no_gradient():
         before = [rest.clone() for rest in algorithm.state_dict()["rests"].values()]
         algorithm.model.weight.grad = None
         algorithm.step(1)
-        algorithm.leave_out()
+        algorithm.skip_step()
         algorithm.finish()
         torch.testing.assert_close(list(algorithm.state_dict()["rests"].values()), before, rtol=0, atol=0)
 
@@ -306,7 +306,7 @@ def test_its_room_states_what_is_sent(settings):
         algorithm.finish()
         return num_bytes
 
-    stated = 130 * ROOM.payload_model_sizes(settings, [(NUM_OUTPUTS, NUM_INPUTS), (NUM_OUTPUTS,)])
+    stated = 130 * SPEC.payload_model_sizes(settings, [(NUM_OUTPUTS, NUM_INPUTS), (NUM_OUTPUTS,)])
     assert 0 < SimulatedCluster(2).run(body)[0] / 8 - stated < 15  # the counts behind it
 
 

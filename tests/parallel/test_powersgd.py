@@ -14,11 +14,11 @@ from linear_map import NUM_INPUTS, NUM_OUTPUTS, SGD, gradient, linear, set_gradi
 from torch import nn
 
 from pushreduce import algorithms
-from pushreduce.algorithms import global_view
+from pushreduce.algorithms.oracles import global_view
+from pushreduce.algorithms.powersgd.algorithm import PowerSGD
 from pushreduce.algorithms.powersgd.oracle import replay
-from pushreduce.algorithms.powersgd.page import PowerSGD
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
-from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 LATE, FEEDBACK = (PowerSGDSettings(matrix_rank=4, gradient_rest=rest) for rest in ("late", "feedback"))
 both = pytest.mark.parametrize("settings", [LATE, FEEDBACK], ids=["late", "feedback"])
@@ -91,7 +91,7 @@ def test_all_of_every_mean_gradient_is_applied_or_kept(ranks, settings):
         for step in range(9):
             set_gradient(algorithm.model, of(communicator.rank, step))
             if settings is LATE and (step + communicator.rank) % 4 == 3:
-                algorithm.leave_out()
+                algorithm.skip_step()
             else:
                 algorithm.step(num_samples(communicator.rank))
         algorithm.finish()
@@ -136,7 +136,7 @@ def test_mean_gradients_of_no_higher_rank_make_it_sgd_ar(ranks, settings, worker
             optimizer.zero_grad()
             is_bad = step == 2 and communicator.rank == last
             if is_bad and name == "allreduce":  # where all would leave out the step
-                algorithm.leave_out()
+                algorithm.skip_step()
             else:
                 inputs, targets = np.random.default_rng([communicator.rank, step]).standard_normal((2, 12))
                 loss = (model(torch.from_numpy(inputs)) - torch.from_numpy(targets)).square().sum()

@@ -9,7 +9,7 @@ from steps import build, step_along
 from pushreduce import algorithms
 from pushreduce.algorithms.preduce.settings import PReduceSettings
 
-PREDUCE = algorithms.room("preduce")
+PREDUCE = algorithms.spec("preduce")
 
 
 def test_groups_are_of_all_pairs(ranks):

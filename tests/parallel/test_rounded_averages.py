@@ -14,7 +14,7 @@ from pushreduce import algorithms
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.interface.communicator import Communicator
 
 RATE, NUM_WEIGHTS, NUM_STEPS = 0.5, 100, 24
 SETTINGS = {

@@ -22,8 +22,8 @@ COMPANIES = pytest.mark.parametrize("company", [*PAIRS, ONE_OF_EACH])
 def build(communicator, trial):
     model = least_squares.model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
-    room, settings = trial
-    return algorithms.build(room.name, model, optimizer, communicator, settings)
+    spec, settings = trial
+    return algorithms.build(spec.name, model, optimizer, communicator, settings)
 
 
 def step(algorithm, seed, number):
@@ -53,7 +53,7 @@ def train(communicator, company, num_rounds, num_left_out=0):
                 for part in range(steps_of_a_round(index)):
                     communicator.clock.sleep(1e-4 * communicator.rank)
                     if index == 0 and number in left_out:
-                        algorithm.leave_out()
+                        algorithm.skip_step()
                     else:
                         step(algorithm, index, 10 * number + part)
         for algorithm in reversed(members):

@@ -9,7 +9,7 @@ import torch
 from steps import build, train
 
 from pushreduce import algorithms
-from pushreduce.algorithms.sgp.page import SGP
+from pushreduce.algorithms.sgp.algorithm import SGP
 from pushreduce.algorithms.sgp.settings import SGPSettings
 
 
@@ -18,7 +18,7 @@ def test_the_same_number_of_synchronous_steps_needs_no_round_without_a_gradient(
 
     def body(communicator):
         events = []
-        algorithm = build(communicator, (algorithms.room("sgp"), None), recorder=events.append)
+        algorithm = build(communicator, (algorithms.spec("sgp"), None), recorder=events.append)
         train(algorithm, range(12), seconds=1e-4)
         algorithm.finish()
         algorithm.close()

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from pushreduce.algorithms.sgp.page import SGP
+from pushreduce.algorithms.sgp.algorithm import SGP
 from pushreduce.algorithms.sgp.settings import SGPSettings
 
 NUM_ROUNDS, SETTLED = 10_000, 1_000

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 import torch
 
-from pushreduce.algorithms.sgp.page import SGP
+from pushreduce.algorithms.sgp.algorithm import SGP
 from pushreduce.algorithms.sgp.settings import SGPSettings
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.interface.communicator import Communicator
 
 LEARNING_RATE = 0.01
 

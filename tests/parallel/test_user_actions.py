@@ -15,7 +15,7 @@ from least_squares import vector
 import pushreduce
 from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
-from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.integrations.collectives.coordinator import coordinator_of
 from pushreduce.integrations.optimizer import DistributedOptimizer
 
@@ -127,7 +127,7 @@ def test_random_actions_at_random_points_change_nothing_that_a_drain_does_not(tr
 @pytest.mark.parametrize("seed", range(5))
 def test_a_rank_that_waits_in_a_mean_keeps_averaging_with_a_slower_one(seed):
     def body(communicator):
-        model, optimizer = build(communicator, (algorithms.room("lasgd"), LASGDSettings(tau_max=4)))
+        model, optimizer = build(communicator, (algorithms.spec("lasgd"), LASGDSettings(tau_max=4)))
         for step in range(40):
             communicator.clock.sleep(1e-5 if communicator.rank == 0 else 1e-2)
             train(communicator, model, optimizer, [step])
@@ -213,7 +213,7 @@ def test_a_load_on_rank_0_during_training_leaves_the_ranks_in_step(name):
     """The ranks' optima are 2 and 4. A rank that trained its last steps alone would pull the result away from 3."""
 
     def body(communicator):
-        model, optimizer = build(communicator, (algorithms.room(name), None), rate=0.2)
+        model, optimizer = build(communicator, (algorithms.spec(name), None), rate=0.2)
         for step in range(100):
             if step == 10 and communicator.rank == 0:
                 communicator.clock.sleep(1.0)
@@ -282,7 +282,7 @@ def test_a_small_write_after_training_is_in_the_consensus_model(trial):
 
 def test_large_writes_of_one_rank_in_every_step_are_local_updates():
     def body(communicator):
-        model, optimizer = build(communicator, (algorithms.room("localsgd"), None), rate=0.01)
+        model, optimizer = build(communicator, (algorithms.spec("localsgd"), None), rate=0.01)
         for _ in range(20):
             model.weight.grad = torch.full_like(model.weight, 1.0 + communicator.rank)
             optimizer.step()
@@ -314,7 +314,7 @@ def test_weights_that_are_swapped_in_for_an_evaluation_reach_no_other_rank(trial
 @pytest.mark.parametrize("logs", [False, True])
 def test_a_mean_before_the_step_after_unequal_numbers_of_backward_passes(logs):
     def body(communicator):
-        model, optimizer = build(communicator, (algorithms.room("allreduce"), None), rate=1.0)
+        model, optimizer = build(communicator, (algorithms.spec("allreduce"), None), rate=1.0)
         for _ in range(1 + communicator.rank):
             (model.weight.sum() * (1 + 9 * communicator.rank)).backward()
             optimizer.synchronize()
@@ -328,7 +328,7 @@ def test_a_mean_before_the_step_after_unequal_numbers_of_backward_passes(logs):
 
 def test_a_mask_on_the_gradients_holds_when_ranks_have_different_numbers_of_samples():
     def body(communicator):
-        model, optimizer = build(communicator, (algorithms.room("allreduce"), None))
+        model, optimizer = build(communicator, (algorithms.spec("allreduce"), None))
         for step in range(3):
             optimizer.zero_grad()
             least_squares.backward(model, communicator.rank, step)

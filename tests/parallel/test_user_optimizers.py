@@ -14,8 +14,8 @@ from catalogue import keywords, trials
 from torch import nn
 
 import pushreduce
-from pushreduce.communication.contract.errors import CoordinationError, UsageError
-from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.communication.interface.errors import CoordinationError, UsageError
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.integrations.optimizer import DistributedOptimizer
 
 every_algorithm = pytest.mark.parametrize("trial", trials())

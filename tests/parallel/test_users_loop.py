@@ -10,12 +10,12 @@ import pytest
 import torch
 from torch import nn
 
-from pushreduce.algorithms.allreduce.page import AllReduceSGD
-from pushreduce.algorithms.lasgd.page import LASGD
+from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
+from pushreduce.algorithms.lasgd.algorithm import LASGD
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
-from pushreduce.algorithms.sgp.page import SGP
+from pushreduce.algorithms.sgp.algorithm import SGP
 from pushreduce.algorithms.sgp.settings import SGPSettings
-from pushreduce.communication.virtual.communicator import SimulatedCluster
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 BUILD = {
     "allreduce": AllReduceSGD,

@@ -20,10 +20,10 @@ matplotlib.use("Agg")
 
 import matplotlib.pyplot as plt
 
-from pushreduce.programs.readme_tables import insert_table
-from pushreduce.training.curves import use_logarithmic_scale
-from pushreduce.training.intervals import half_width_95, show_interval
-from pushreduce.training.metrics import read_records
+from experiments.harness.readme_tables import insert_table
+from pushreduce.training.reporting.curves import use_logarithmic_scale
+from pushreduce.training.reporting.intervals import half_width_95, show_interval
+from pushreduce.training.reporting.metrics import read_records
 
 FOLDER = Path(__file__).resolve().parent
 ROOT = FOLDER.parents[2]

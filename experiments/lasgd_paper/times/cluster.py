@@ -13,14 +13,14 @@ from functools import cache, lru_cache
 import numpy as np
 from paper import Row
 
-from pushreduce.algorithms.allreduce.timing import allreduce, overlapped_allreduce
-from pushreduce.algorithms.lasgd.timing import lasgd
-from pushreduce.communication.contract.topology import build_topology
-from pushreduce.communication.virtual.cluster.gossip import gossip
-from pushreduce.communication.virtual.cluster.model import ClusterModel
-from pushreduce.communication.virtual.cluster.time_line import (
+from pushreduce.algorithms.allreduce.cost_model import allreduce, overlapped_allreduce
+from pushreduce.algorithms.lasgd.cost_model import lasgd
+from pushreduce.communication.interface.topology import build_topology
+from pushreduce.communication.simulated.cluster.gossip import gossip
+from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.communication.simulated.cluster.timeline import (
     Seconds,
-    TimeLine,
+    Timeline,
     draw_compute_seconds,
     host_compute_seconds,
 )
@@ -107,14 +107,14 @@ def _draws(step_jitter: float, num_gpus: int, num_iterations: int) -> Seconds:
     return draw_compute_seconds(model, num_iterations, num_gpus, np.random.default_rng(SEED))
 
 
-def time_line(row: Row, choice: Choice, parameters: Parameters) -> TimeLine:
+def timeline(row: Row, choice: Choice, parameters: Parameters) -> Timeline:
     """Of the row's method. Equal sizes have equal compute times, whatever the method."""
     model = cluster_model(row, choice, parameters)
     num_bytes = sum(parameter_bytes())
     compute = model.step_seconds * _draws(parameters.step_jitter, row.num_gpus, NUM_ITERATIONS)
     if row.method == "SGD-AR":
         program = overlapped_allreduce if choice.overlap else allreduce
-        return program(model, parameter_bytes(), compute, has_tally=False)
+        return program(model, parameter_bytes(), compute, has_counters=False)
     if row.method == "WLASGD":
         assert row.tau_max is not None
         return lasgd(model, num_bytes, compute, row.tau_max)
@@ -130,12 +130,12 @@ def time_line(row: Row, choice: Choice, parameters: Parameters) -> TimeLine:
 
 def iteration_seconds(row: Row, choice: Choice, parameters: Parameters) -> float:
     """Mean time of an iteration, as in Figure 6."""
-    return time_line(row, choice, parameters).iteration_seconds(NUM_WARM_UP)
+    return timeline(row, choice, parameters).iteration_seconds(NUM_WARM_UP)
 
 
 def steps_per_allreduce_percent(row: Row, choice: Choice, parameters: Parameters) -> dict[int, float]:
     """As in Table 2: by local steps, tau_max + 1 standing for all-reduces that were waited for."""
-    counts = time_line(row, choice, parameters).steps_per_average
+    counts = timeline(row, choice, parameters).steps_per_average
     assert row.tau_max is not None
     assert counts is not None
     return {steps: 100 * counts[steps] / counts.total() for steps in range(1, row.tau_max + 2)}

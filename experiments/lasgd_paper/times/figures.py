@@ -18,7 +18,7 @@ from cluster import CHOICES, Choice
 from matplotlib.axes import Axes
 from paper import NUM_EPOCHS
 
-from pushreduce.training.curves import COLOURS, STYLE
+from pushreduce.training.reporting.curves import COLOURS, STYLE
 
 METHODS = ("SGD-AR", "SGP", "LASGD", "WLASGD")
 DECAY_EPOCHS = (30, 60, 80)

@@ -22,8 +22,8 @@ sys.path.insert(0, str(SPEED))
 from paper import Row, read_rows  # noqa: E402
 from tables import write_csv  # noqa: E402
 
-from pushreduce.programs.benchmark.pairs import STATISTICS, describe  # noqa: E402
-from pushreduce.programs.readme_tables import insert_table  # noqa: E402
+from experiments.benchmark.pairs import STATISTICS, describe  # noqa: E402
+from experiments.harness.readme_tables import insert_table  # noqa: E402
 
 SIZES = (8, 16)
 BATCH_SIZE_PER_GPU = 64

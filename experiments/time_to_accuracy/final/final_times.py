@@ -29,8 +29,8 @@ from blocks import read  # noqa: E402
 from pieces import DAMPED, FACTORED, NETWORKS, NUM_LAYERS, WIDTH, Piece  # noqa: E402
 from tables import summarise  # noqa: E402
 
-from pushreduce.communication.virtual.cluster.model import load_cluster_model  # noqa: E402
-from pushreduce.programs.readme_tables import insert_table  # noqa: E402
+from experiments.harness.readme_tables import insert_table  # noqa: E402
+from pushreduce.communication.simulated.cluster.model import load_cluster_model  # noqa: E402
 from pushreduce.simulation.accuracy import TOLERANCE, Accuracies  # noqa: E402
 from pushreduce.simulation.planning import Interval, Prediction, predict  # noqa: E402
 from pushreduce.simulation.recommendation import choose, speed_up_to_accuracy  # noqa: E402

@@ -10,11 +10,12 @@ import sys
 from collections.abc import Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 from pushreduce._compat import patches
-from pushreduce._compat.moved_names import MOVED_MODULES, MOVED_NAMES
+from pushreduce._compat.moved_modules import MOVED_MODULES
+from pushreduce._compat.moved_names import MOVED_NAMES
 
 _PREFIX = "pushreduce."
 _OLD_MODULES = MOVED_MODULES.keys() | MOVED_NAMES.keys()
@@ -52,11 +53,32 @@ class _Finder:
 class _RemovedModuleLoader:
     """Creates an empty module that offers only old names."""
 
-    def create_module(self, spec: ModuleSpec) -> None:
-        """Asks for Python's default module object."""
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        parent, _, name = spec.name.removeprefix(_PREFIX).rpartition(".")
+        function = _targets_of(parent).get(name, "")
+        if not function:
+            return ModuleType(spec.name)
+
+        # The parent package had a function with the module's name, which importing the module hides.
+        class CallableModule(ModuleType):
+            @property
+            def __wrapped__(self) -> Any:
+                return patches.resolve(function)
+
+            def __call__(self, *args: Any, **kwargs: Any) -> Any:
+                return self.__wrapped__(*args, **kwargs)
+
+        return CallableModule(spec.name)
 
     def exec_module(self, module: ModuleType) -> None:
         _add_old_names(module)
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Returns the program that `python -m` runs for the old module."""
+        successor = patches.absolute_name(MOVED_MODULES[fullname.removeprefix(_PREFIX)])
+        return compile(
+            f"import runpy; runpy.run_module({successor!r}, run_name='__main__')", fullname, "exec"
+        )
 
 
 class _ExtendingLoader:
@@ -75,19 +97,24 @@ class _ExtendingLoader:
             _add_old_names(module)
 
 
-def _add_old_names(module: ModuleType) -> None:
-    """Gives `module` a `__getattr__` that resolves its old names."""
-    old_path = module.__name__.removeprefix(_PREFIX)
-    successor = MOVED_MODULES.get(old_path)
-    targets = {
+def _targets_of(old_path: str) -> dict[str, str]:
+    """Returns the "module:name" that each moved name of an old module has today."""
+    return {
         entry.partition("=")[0]: f"{new_path}:{entry.rpartition('=')[2]}"
         for new_path, entries in MOVED_NAMES.get(old_path, {}).items()
         for entry in entries.split()
     }
+
+
+def _add_old_names(module: ModuleType) -> None:
+    """Gives `module` a `__getattr__` that resolves its old names."""
+    old_path = module.__name__.removeprefix(_PREFIX)
+    successor = MOVED_MODULES.get(old_path)
+    targets = _targets_of(old_path)
     own_getattr = vars(module).get("__getattr__")
 
     def public_names() -> list[str]:
-        inherited = dir(import_module(_PREFIX + successor)) if successor else []
+        inherited = dir(patches.load_module(successor)) if successor else []
         return sorted({name for name in (*vars(module), *targets, *inherited) if not name.startswith("_")})
 
     def find(name: str) -> Any:
@@ -95,7 +122,9 @@ def _add_old_names(module: ModuleType) -> None:
             return patches.resolve(targets[name])
         if name == "__all__":
             return public_names()
-        if successor and not name.startswith("__") and hasattr(import_module(_PREFIX + successor), name):
+        if f"{old_path}.{name}" in _OLD_MODULES:  # The successor may use this name for something else.
+            return import_module(f"{module.__name__}.{name}")
+        if successor and not name.startswith("__") and hasattr(patches.load_module(successor), name):
             return patches.resolve(f"{successor}:{name}")
         if own_getattr is not None:
             return own_getattr(name)

@@ -1,87 +1,77 @@
-"""Old import paths and names. All paths are relative to `pushreduce`.
-
-An entry may point to a path that has itself moved since, so a later move never requires editing existing entries.
-"""
-
-MOVED_MODULES: dict[str, str] = {
-    "algorithms.averaged_gradients": "algorithms.parts.averaged_gradients",
-    "algorithms.buffers": "algorithms.consensus_buffers",
-    "algorithms.host_exchange": "algorithms.parts.host_exchange",
-    "algorithms.host_worker": "algorithms.parts.host_worker",
-    "algorithms.round_tally": "algorithms.parts.round_tally",
-    "algorithms.tally": "algorithms.parts.tally",
-    "algorithms.wire": "algorithms.parts.wire",
-    "command_line": "training.settings.command_line",
-    "communication.agreement": "communication.contract.agreement",
-    "communication.base": "communication.contract.communicator",
-    "communication.emulated_host": "communication.real.emulated_host",
-    "communication.environment": "communication.real.environment",
-    "communication.flat": "communication.contract.flat",
-    "communication.horovod_mpi": "communication.real.horovod_mpi",
-    "communication.host_devices": "communication.real.host_devices",
-    "communication.host_leaders": "communication.real.host_leaders",
-    "communication.host_memory": "communication.real.host_memory",
-    "communication.hostfile": "communication.real.hostfile",
-    "communication.mailbox": "communication.contract.mailbox",
-    "communication.mailbox_check": "communication.real.mailbox_check",
-    "communication.mpi_settings": "communication.real.mpi_settings",
-    "communication.push_sum_window": "communication.real.push_sum_window",
-    "communication.simulated": "communication.virtual.communicator",
-    "communication.simulated_exchange": "communication.virtual.exchange",
-    "communication.simulated_mailbox": "communication.virtual.mailbox",
-    "communication.simulated_transport": "communication.virtual.transport",
-    "communication.startup": "communication.real.startup",
-    "communication.stop_signals": "communication.real.stop_signals",
-    "communication.topology": "communication.contract.topology",
-    "communication.virtual_time": "communication.virtual.scheduler",
-    "main": "programs.train",
-    "settings_file": "settings.file",
-    "simulate": "programs.simulate",
-    "simulation.cluster_model": "communication.virtual.cluster.model",
-    "simulation.cluster_transport": "communication.virtual.cluster.transport",
-    "simulation.collectives": "communication.virtual.cluster.collectives",
-    "simulation.event_queue": "communication.virtual.cluster.event_queue",
-    "simulation.global_view": "algorithms.global_view",
-    "simulation.network": "communication.virtual.cluster.network",
-    "simulation.push_sum_trace": "algorithms.sgp.trace_rules",
-    "simulation.push_sum_view": "algorithms.sgp.oracle",
-    "simulation.time_line": "communication.virtual.cluster.time_line",
-    "training.atomic_file": "settings.atomic_file",
-    "workloads.image_arrays": "workloads.images.arrays",
-    "workloads.image_dataset": "workloads.images.dataset",
-    "workloads.models": "workloads.images.models",
-    "workloads.synthetic_images": "workloads.images.synthetic",
-}
-"""Maps an old module to the module that has all of its names now, except those in `MOVED_NAMES`."""
+"""The classes, functions and constants of earlier releases that have moved. Paths are as in `moved_modules.py`."""
 
 MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms": {
-        "algorithms.allreduce.page": "AllReduceSGD",
+        "algorithms": "room=spec rooms=specs",
+        "algorithms.allreduce.algorithm": "AllReduceSGD",
         "algorithms.base": "Algorithm Progress Recorder Stats",
-        "algorithms.lasgd.page": "LASGD",
-        "algorithms.parts.host_worker": "HostWorker",
-        "algorithms.sgp.page": "SGP",
+        "algorithms.lasgd.algorithm": "LASGD",
+        "algorithms.components.host_worker": "HostWorker",
+        "algorithms.sgp.algorithm": "SGP",
         "_compat.adapters.algorithms": "build_algorithm",
     },
-    "algorithms.allreduce": {"algorithms.allreduce.page": "AllReduceSGD"},
+    "algorithms.adpsgd": {"algorithms.adpsgd": "ROOM=SPEC"},
+    "algorithms.allreduce": {
+        "algorithms.allreduce.algorithm": "AllReduceSGD",
+        "algorithms.allreduce": "ROOM=SPEC",
+    },
     "algorithms.averaged_gradients": {"_compat.adapters.algorithms": "AveragedGradients average_gradients"},
     "algorithms.base": {
-        "algorithms.contract": "Recorder",
-        "algorithms.progress": "Progress Stats Timed",
+        "algorithms.base.algorithm": "Recorder",
+        "algorithms.base.progress": "Progress Stats Timed",
         "_compat.adapters.algorithms": "Algorithm",
     },
-    "algorithms.lasgd": {"algorithms.lasgd.page": "LASGD"},
-    "algorithms.sgp": {"algorithms.sgp.page": "SGP"},
+    "algorithms.dpsgd": {"algorithms.dpsgd": "ROOM=SPEC"},
+    "algorithms.easgd": {"algorithms.easgd": "ROOM=SPEC"},
+    "algorithms.lasgd": {"algorithms.lasgd.algorithm": "LASGD", "algorithms.lasgd": "ROOM=SPEC"},
+    "algorithms.localsgd": {"algorithms.localsgd": "ROOM=SPEC"},
+    "algorithms.parameter_server": {"algorithms.parameter_server": "ROOM=SPEC"},
+    "algorithms.parts.at_own_pace": {"algorithms.components.asynchronous": "AtOwnPace=AsyncAlgorithm"},
+    "algorithms.parts.rate_watch": {
+        "algorithms.components.learning_rate_check": "RateWatch=LearningRateCheck"
+    },
+    "algorithms.parts.round_tally": {"algorithms.components.round_counters": "RoundTally=RoundCounters"},
+    "algorithms.parts.tally": {"algorithms.components.control_counters": "Tally=ControlCounters"},
+    "algorithms.pipesgd": {"algorithms.pipesgd": "ROOM=SPEC"},
+    "algorithms.pipesgd.factors": {
+        "algorithms.pipesgd.low_rank": "FactorPayload=LowRankPayload KeptGradients=ErrorFeedback"
+    },
+    "algorithms.powersgd": {"algorithms.powersgd": "ROOM=SPEC"},
+    "algorithms.preduce": {"algorithms.preduce": "ROOM=SPEC"},
+    "algorithms.room": {"algorithms.base.spec": "AlgorithmRoom=AlgorithmSpec"},
+    "algorithms.round_tally": {"algorithms.components.round_counters": "RoundTally=RoundCounters"},
+    "algorithms.several": {"algorithms.base.group": "Company=AlgorithmGroup company_of=group_of"},
+    "algorithms.sgp": {"algorithms.sgp.algorithm": "SGP", "algorithms.sgp": "ROOM=SPEC"},
+    "algorithms.tally": {"algorithms.components.control_counters": "Tally=ControlCounters"},
     "command_line": {"_compat.adapters.settings": "parse"},
     "communication.base": {"_compat.adapters.communicator": "Communicator"},
-    "communication.mpi_settings": {"communication.contract.averages": "RING_THRESHOLD_BYTES SEGMENT_BYTES"},
-    "communication.startup": {
-        "communication.real.ending": "BAD_INPUT abort before_shut_down exit_with_bad_input has_lost_a_rank "
-        "install_exception_hook seconds_to_come shut_down",
-        "communication.real.mpi_start": "StartupError mpi_library num_cores rank_without_horovod settings_made",
+    "communication.mpi_settings": {"communication.interface.averages": "RING_THRESHOLD_BYTES SEGMENT_BYTES"},
+    "communication.real.heartbeat": {"communication.mpi.health.heartbeat": "say_farewell=announce_exit"},
+    "communication.real.last_meeting": {"communication.mpi.health.exit_barrier": "LastMeeting=ExitBarrier"},
+    "communication.real.windows": {"communication.mpi.rma.windows": "NoRoomError=OutOfWindowMemoryError"},
+    "communication.simulated": {
+        "communication.simulated.communicator": "Aborted SimulatedCluster SimulatedCommunicator SimulatedDevices "
+        "SimulatedHost",
+        "communication.simulated.scheduler": "Deadlock",
     },
+    "communication.startup": {
+        "communication.mpi.health.shutdown": "BAD_INPUT abort before_shut_down exit_with_bad_input has_lost_a_rank "
+        "install_exception_hook seconds_to_come shut_down",
+        "communication.mpi.startup.mpi_start": "StartupError mpi_library num_cores rank_without_horovod settings_made",
+    },
+    "communication.virtual.cluster.locked_vectors": {
+        "communication.simulated.cluster.locked_vectors": "at_own_pace=asynchronous_exchanges"
+    },
+    "communication.virtual.cluster.time_line": {
+        "communication.simulated.cluster.timeline": "TimeLine=Timeline"
+    },
+    "communication.virtual.cluster.weight_averages": {
+        "communication.simulated.cluster.weight_averages": "TALLY_BYTES=CONTROL_COUNTER_BYTES"
+    },
+    "integrations.optimizer": {"integrations.optimizer": "apart_from_gradients=without_autograd"},
+    "programs.entry": {"cli.entry": "ending_cleanly=clean_exit"},
     "settings": {
-        "communication.virtual.cluster.time_line": "FORWARD_SHARE",
+        "communication.simulated.cluster.timeline": "FORWARD_SHARE",
         "settings.section": "SettingsError leaves option",
         "training.settings.emulation": "EmulationSettings",
         "training.settings.run": "check",
@@ -99,24 +89,44 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "simulation.recommendation": "MAX_LOCAL_STEPS WORTH_IT choose recommend",
         "_compat.adapters.simulation": "AS_FAST SGD_AR VARIANTS",
     },
-    "simulation.push_timing": {"communication.virtual.cluster.gossip": "sgp=gossip"},
-    "simulation.replay": {
-        "programs.replay": "TOLERANCES main",
-        "simulation.traces": "read_num_ranks read_trace",
-    },
+    "simulation.push_timing": {"communication.simulated.cluster.gossip": "sgp=gossip"},
+    "simulation.replay": {"cli.replay": "TOLERANCES main", "simulation.traces": "read_num_ranks read_trace"},
+    "simulation.time_line": {"communication.simulated.cluster.timeline": "TimeLine=Timeline"},
     "simulation.timing": {
-        "algorithms.allreduce.timing": "allreduce overlapped_allreduce",
-        "algorithms.lasgd.timing": "lasgd",
+        "algorithms.allreduce.cost_model": "allreduce overlapped_allreduce",
+        "algorithms.lasgd.cost_model": "lasgd",
     },
-    "training.checkpoint": {"training.checkpoint_names": "NAME=_NAME"},
-    "workloads": {"workloads.batches": "Batch TrainBatches", "workloads.base": "Workload"},
+    "training.checkpoint": {"training.checkpointing.names": "NAME=_NAME"},
+    "training.declared": {"training.reporting.run_metadata": "Declared=RunMetadata"},
+    "training.growing_file": {"training.reporting.append_only_file": "GrowingFile=AppendOnlyFile"},
+    "training.metrics": {"training.reporting.metrics": "read_declared=read_metadata"},
+    "training.straggler": {"training.reporting.straggler": "StragglerWatch=StragglerDetector"},
+    "workloads": {
+        "workloads": "room=spec rooms=specs",
+        "workloads.batches": "Batch TrainBatches",
+        "workloads.base": "Workload",
+    },
     "workloads.base": {"workloads.batches": "Batch", "_compat.adapters.workloads": "Workload"},
     "workloads.image_files": {
         "workloads.images.encoded": "CorruptImageError",
         "workloads.images.folders": "open_image_folder",
         "_compat.adapters.image_files": "ImageFiles read_image",
     },
-    "workloads.images": {"workloads.images.workload": "ImageClassification deal_images"},
+    "workloads.images": {
+        "workloads.images.workload": "ImageClassification deal_images=partition_images",
+        "workloads.images": "ROOM=SPEC",
+    },
+    "workloads.images.workload": {"workloads.images.workload": "deal_images=partition_images"},
+    "workloads.language": {"workloads.language": "ROOM=SPEC"},
+    "workloads.language.workload": {"workloads.language.workload": "deal_text=partition_text"},
+    "workloads.partition": {
+        "workloads.partition": "deal_iid=partition_iid deal_dirichlet=partition_dirichlet"
+    },
+    "workloads.room": {"workloads.workload_spec": "WorkloadRoom=WorkloadSpec"},
+    "workloads.translation": {"workloads.translation": "ROOM=SPEC"},
+    "workloads.translation.workload": {
+        "workloads.translation.workload": "deal_translation=partition_translation deal_corpus=partition_corpus"
+    },
 }
 """Maps a module, which may still exist, to the modules that have its former names now.
 

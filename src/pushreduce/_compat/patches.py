@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Callable, Iterator, Mapping
-from functools import reduce, wraps
+from functools import partial, reduce, wraps
 from importlib import import_module
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, TypeVar
 
 from pushreduce._compat.changed_calls import (
@@ -25,10 +27,33 @@ PATCHED_MODULES = {
 }
 
 
+def absolute_name(path: str) -> str:
+    """Returns the importable name of a module in the tables.
+
+    Raises:
+        ImportError: if the module belongs to `experiments`, and pushreduce was not installed from a checkout.
+    """
+    if path.partition(".")[0] != "experiments":
+        return f"pushreduce.{path}"
+    checkout = os.path.realpath(os.path.join(os.path.dirname(__file__), "..", "..", ".."))
+    if not os.path.isdir(os.path.join(checkout, "experiments", "harness")):
+        raise ImportError(
+            f"{path} is not part of the wheel: install a checkout of pushreduce with pip install -e"
+        )
+    if checkout not in sys.path:
+        sys.path.append(checkout)
+    return path
+
+
+def load_module(path: str) -> ModuleType:
+    """Imports a module that the tables name."""
+    return import_module(absolute_name(path))
+
+
 def resolve(target: str) -> Any:
-    """Returns the object that "module:name" refers to. The module's path is relative to `pushreduce`."""
+    """Returns the object that "module:name" refers to."""
     module, _, name = target.partition(":")
-    return reduce(getattr, name.split("."), import_module(f"pushreduce.{module}"))
+    return reduce(getattr, name.split("."), load_module(module))
 
 
 def resolve_adapter(adapter: str) -> Any:
@@ -40,6 +65,8 @@ def apply(module: ModuleType) -> None:
     """Applies all table entries that refer to `module`."""
     for owner, name, source in _entries(OLD_ATTRIBUTES, module):
         setattr(owner, name, _old_attribute(source))
+        if ":" not in source and isinstance(vars(owner).get(source), FunctionType):
+            _forward_overrides(owner, name, source)
     for owner, name, adapter in _entries(INTERCEPTED_CALLS, module):
         _wrap(owner, name, _intercepted, adapter)
     for owner, name, adapter in _entries(OLD_SIGNATURES, module):
@@ -71,7 +98,32 @@ def _old_attribute(source: str) -> property:
             lambda self: resolve_adapter(source).__get__(self),
             lambda self, value: resolve_adapter(source).__set__(self, value),
         )
-    return property(lambda self: getattr(self, source), lambda self, value: setattr(self, source, value))
+    return property(partial(_inherited, name=source), lambda self, value: setattr(self, source, value))
+
+
+def _inherited(self: object, name: str) -> Any:
+    """Returns an attribute, but skips forwarded overrides so that `super().old_name()` does not call itself."""
+    members = [vars(each)[name] for each in type(self).__mro__ if name in vars(each)]
+    own = [each for each in members if not hasattr(each, "forwards_to")]
+    return getattr(self, name) if len(own) == len(members) else own[0].__get__(self)
+
+
+def _forward_overrides(owner: Any, old: str, new: str) -> None:
+    """Makes a subclass that overrides a method under its old name override the renamed method."""
+    previous = vars(owner).get("__init_subclass__")
+
+    def init_subclass(cls: type, **options: Any) -> None:
+        initialise = previous.__get__(None, cls) if previous else super(owner, cls).__init_subclass__
+        initialise(**options)
+        if old in vars(cls) and new not in vars(cls):
+
+            def forward(self: object, *args: Any, **kwargs: Any) -> Any:
+                return getattr(self, old)(*args, **kwargs)
+
+            vars(forward)["forwards_to"] = old
+            setattr(cls, new, forward)
+
+    owner.__init_subclass__ = classmethod(init_subclass)
 
 
 def _intercepted(current: Function, adapter: str) -> Function:

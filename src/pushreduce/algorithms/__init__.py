@@ -20,58 +20,58 @@ from pushreduce.algorithms import (
     preduce,
     sgp,
 )
-from pushreduce.algorithms.room import AlgorithmRoom, load
+from pushreduce.algorithms.base.spec import AlgorithmSpec, load
 
 if TYPE_CHECKING:
     import torch
     from torch import nn
     from typing_extensions import Unpack
 
-    from pushreduce.algorithms.contract import Algorithm, Shared
-    from pushreduce.communication.contract.communicator import Communicator
+    from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+    from pushreduce.communication.interface.communicator import Communicator
 
-_ROOMS: dict[str, AlgorithmRoom] = {}
-DEFAULT = lasgd.ROOM.name
+_SPECS: dict[str, AlgorithmSpec] = {}
+DEFAULT = lasgd.SPEC.name
 """What trains where nothing is said."""
 
 
-def register(room: AlgorithmRoom) -> None:
+def register(spec: AlgorithmSpec) -> None:
     """Makes an algorithm known by its name to all programs of this process; call it before they read settings.
 
     Raises:
         ValueError: another one has the name.
     """
-    if _ROOMS.setdefault(room.name, room) is not room:
-        raise ValueError(f"an algorithm named {room.name} is registered already: choose another name")
+    if _SPECS.setdefault(spec.name, spec) is not spec:
+        raise ValueError(f"an algorithm named {spec.name} is registered already: choose another name")
 
 
-register(allreduce.ROOM)
-register(lasgd.ROOM)
-register(sgp.ROOM)
-register(dpsgd.ROOM)
-register(adpsgd.ROOM)
-register(preduce.ROOM)
-register(localsgd.ROOM)
-register(pipesgd.ROOM)
-register(powersgd.ROOM)
-register(easgd.ROOM)
-register(parameter_server.ROOM)
+register(allreduce.SPEC)
+register(lasgd.SPEC)
+register(sgp.SPEC)
+register(dpsgd.SPEC)
+register(adpsgd.SPEC)
+register(preduce.SPEC)
+register(localsgd.SPEC)
+register(pipesgd.SPEC)
+register(powersgd.SPEC)
+register(easgd.SPEC)
+register(parameter_server.SPEC)
 
 
-def rooms() -> dict[str, AlgorithmRoom]:
+def specs() -> dict[str, AlgorithmSpec]:
     """All registered algorithms by name, in order."""
-    return dict(_ROOMS)
+    return dict(_SPECS)
 
 
-def room(name: str) -> AlgorithmRoom:
+def spec(name: str) -> AlgorithmSpec:
     """The algorithm of that name.
 
     Raises:
         ValueError: there is none.
     """
-    if name not in _ROOMS:
-        raise ValueError(f"no algorithm is named {name}: known are {', '.join(_ROOMS)}")
-    return _ROOMS[name]
+    if name not in _SPECS:
+        raise ValueError(f"no algorithm is named {name}: known are {', '.join(_SPECS)}")
+    return _SPECS[name]
 
 
 def build(
@@ -98,18 +98,18 @@ def build(
     Raises:
         ValueError: no such algorithm, or as for `Algorithm` and `HostWorker`.
     """
-    page = load((drop_in and room(name).drop_in) or room(name).page)
+    implementation = load((drop_in and spec(name).drop_in) or spec(name).implementation)
 
     def build_among(workers: Communicator) -> Algorithm:
-        algorithm: Algorithm = page(model, optimizer, workers, settings, seed=seed, **shared)
+        algorithm: Algorithm = implementation(model, optimizer, workers, settings, seed=seed, **shared)
         return algorithm
 
     if worker == "host":
-        from pushreduce.algorithms.parts.host_worker import HostWorker
+        from pushreduce.algorithms.components.host_worker import HostWorker
 
-        if not room(name).among_hosts:
+        if not spec(name).among_hosts:
             raise ValueError(
-                f"{room(name).title} averages over all ranks: hosts as workers change nothing, use it as it is"
+                f"{spec(name).title} averages over all ranks: hosts as workers change nothing, use it as it is"
             )
         return HostWorker(model, optimizer, communicator, build_among, **shared)
     return build_among(communicator)

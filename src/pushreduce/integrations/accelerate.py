@@ -17,7 +17,7 @@ import torch
 from accelerate.accelerator import Accelerator
 from accelerate.state import DistributedType, PartialState
 
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations import trainers
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.worker.parameters import parameters_of

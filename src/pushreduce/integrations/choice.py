@@ -19,24 +19,24 @@ def settings_of(algorithm: str, given: dict[str, Any]) -> Any:
             value of the wrong type or out of range, or settings that contradict each other.
     """
     try:
-        room = algorithms.room(algorithm)
+        spec = algorithms.spec(algorithm)
     except ValueError as error:
         raise SettingsError(str(error)) from None
-    own = {item.name for item in fields(room.settings)} if room.settings is not None else set()  # type: ignore[arg-type]
+    own = {item.name for item in fields(spec.settings)} if spec.settings is not None else set()  # type: ignore[arg-type]
     for name in given.keys() - own:
         _refuse(name, algorithm, own)
-    if room.settings is None:
+    if spec.settings is None:
         return None
-    made = file.dataclass_from_values(room.settings, given)
+    made = file.dataclass_from_values(spec.settings, given)
     section.check(made)
     return made
 
 
 def _refuse(name: str, algorithm: str, own: set[str]) -> None:
     owners = [
-        room.name
-        for room in algorithms.rooms().values()
-        if room.settings is not None and name in {item.name for item in fields(room.settings)}  # type: ignore[arg-type]
+        spec.name
+        for spec in algorithms.specs().values()
+        if spec.settings is not None and name in {item.name for item in fields(spec.settings)}  # type: ignore[arg-type]
     ]
     if owners:
         raise SettingsError(

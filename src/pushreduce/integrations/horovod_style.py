@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 import torch
 
-from pushreduce.communication.contract.broadcast import broadcast_tensors
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.communication.interface.broadcast import broadcast_tensors
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations import process
 from pushreduce.integrations.collectives import tensors
 from pushreduce.integrations.collectives.coordinator import Coordinator, coordinator_of
@@ -95,7 +95,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
     _meet_for_rank_0("broadcast_optimizer_state()", root_rank)
     initial_state.broadcast_optimizer_state(process.own_communicator(), optimizer, always=True)
     if isinstance(optimizer, DistributedOptimizer):
-        optimizer.begin_anew()
+        optimizer.reset()
 
 
 def _meet_for_rank_0(name: str, root_rank: int) -> None:

@@ -20,7 +20,7 @@ from lightning.pytorch.strategies import ParallelStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import nn
 
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations import process
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous

@@ -18,20 +18,20 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from pushreduce import algorithms
-from pushreduce.algorithms.contract import Algorithm
-from pushreduce.communication.contract.agreement import agree, build_on_all
-from pushreduce.communication.contract.communicator import Communicator
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.communication.interface.agreement import agree, build_on_all
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations import process, trainers
 from pushreduce.integrations.choice import settings_of
-from pushreduce.integrations.collectives.coordinator import apart_from_gradients, coordinator_of
+from pushreduce.integrations.collectives.coordinator import coordinator_of, without_autograd
 from pushreduce.integrations.worker import state as algorithm_state
 from pushreduce.integrations.worker.combined_optimizer import CombinedOptimizer, parts_of
 from pushreduce.integrations.worker.consensus import consensus
 from pushreduce.integrations.worker.parameters import layout_of, parameters_of, refuse_sharded
 from pushreduce.integrations.worker.worker import Worker
 
-__all__ = ["DistributedOptimizer", "apart_from_gradients"]
+__all__ = ["DistributedOptimizer", "without_autograd"]
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
@@ -285,7 +285,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if not self._worker.is_in_consensus:
             self.finish()
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """Restarts the algorithm at the next step, from the parameters as they are then. All ranks call it."""
         self._worker.request_restart()
 

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
 
 import torch
 
-from pushreduce.communication.contract.communicator import Communicator
-from pushreduce.communication.real import ending, startup
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.mpi import connection
+from pushreduce.communication.mpi.health import shutdown
 from pushreduce.integrations import trainers
 from pushreduce.integrations.collectives import tensors
 from pushreduce.integrations.collectives.coordinator import coordinator_of
@@ -46,8 +47,8 @@ def init(*, worker: Literal["process", "host"] = "process", process_group: bool 
     """
     global _communicator, _worker
     if _communicator is None:
-        _communicator, _worker = startup.connect(worker=worker), worker
-        ending.install_exception_hook(usage_errors_in_one_line=True)
+        _communicator, _worker = connection.connect(worker=worker), worker
+        shutdown.install_exception_hook(usage_errors_in_one_line=True)
         coordinator = coordinator_of(_communicator)
         if process_group and torch.distributed.is_available():
             from pushreduce.integrations.collectives.process_group import start

@@ -13,9 +13,9 @@ from typing import Any
 
 from torch import nn
 
-from pushreduce.communication.contract.communicator import Communicator
-from pushreduce.communication.contract.errors import CoordinationError
-from pushreduce.integrations.collectives.coordinator import apart_from_gradients, coordinator_of
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import CoordinationError
+from pushreduce.integrations.collectives.coordinator import coordinator_of, without_autograd
 from pushreduce.integrations.optimizer import DistributedOptimizer
 
 _END = "the end of training"
@@ -96,11 +96,11 @@ class Rendezvous:
 
         That is the consensus model, or what a trainer has loaded since, such as the best one that it saved.
         """
-        with apart_from_gradients():
+        with without_autograd():
             tensors = [*model.named_parameters(), *model.named_buffers()]
             kept = [tensor.detach().clone() for _, tensor in tensors]
             for optimizer in self._optimizers:
-                optimizer.begin_anew()
+                optimizer.reset()
             self.leave_consensus()
             for (name, tensor), value in zip(tensors, kept, strict=True):
                 tensor.copy_(value)

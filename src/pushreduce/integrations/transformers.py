@@ -25,7 +25,7 @@ from transformers.trainer import Trainer
 from transformers.trainer_callback import CallbackHandler
 
 from pushreduce import algorithms
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations import process
 from pushreduce.integrations.accelerate import check_accelerator, distributed_optimizer_in, with_own_data
 from pushreduce.integrations.collectives.coordinator import coordinator_of

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from typing import Any, ClassVar, NamedTuple
 
-from pushreduce.settings.mistakes import without_breaks
+from pushreduce.settings.error_text import without_breaks
 
 
 class SettingsError(ValueError):

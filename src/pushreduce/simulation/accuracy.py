@@ -14,7 +14,7 @@ from importlib.resources import files
 from itertools import groupby
 from typing import Literal
 
-from pushreduce.communication.virtual.cluster.time_line import Variant
+from pushreduce.communication.simulated.cluster.timeline import Variant
 
 FILE = "accuracies.csv"
 TOLERANCE = 0.5

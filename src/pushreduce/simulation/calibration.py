@@ -16,7 +16,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from pushreduce.communication.virtual.cluster.model import HALF_WIDTH_95, ClusterModel, Uncertainty
+from pushreduce.communication.simulated.cluster.model import HALF_WIDTH_95, ClusterModel, Uncertainty
 
 Kind = Literal["message", "sum", "average", "put", "puts at once", "in-host sum"]
 """A message between two hosts, one way; an all-reduce of a few bytes by MPI alone; an average of the program's own,
@@ -120,13 +120,13 @@ def fit_steps(seconds_by_rank: Sequence[Sequence[float]]) -> StepTimes:
     # The standard error of a variance depends on the fourth moment: rare, long steps make it large.
     excess = float((deviations**4).mean()) / variance**2 - 1.0 if variance > 0 else 0.0
     standard_error = jitter / math.sqrt(seconds.shape[1])
-    are_alike = np.all(
+    is_iid = np.all(
         np.abs(slowness - 1.0) <= max(_SMALLEST_SLOWNESS, _STANDARD_ERRORS_OF_SLOWNESS * standard_error)
     )
     return StepTimes(
         mean,
         jitter,
-        None if are_alike else tuple(slowness.tolist()),
+        None if is_iid else tuple(slowness.tolist()),
         HALF_WIDTH_95 * jitter / math.sqrt(seconds.size),
         min(_LARGEST_UNCERTAINTY, HALF_WIDTH_95 * math.sqrt(max(0.0, excess) / num_free) / 2),
     )

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from pushreduce.communication.contract.communicator import Communicator
-from pushreduce.communication.contract.mailbox import Mailbox, Message
-from pushreduce.communication.contract.topology import Topology
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.mailbox import Mailbox, Message
+from pushreduce.communication.interface.topology import Topology
 from pushreduce.simulation.repetition import READY_SECONDS
 
 _RING_ROUNDS = 3

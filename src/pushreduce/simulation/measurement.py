@@ -16,7 +16,7 @@ from typing import Protocol
 
 import torch
 
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.simulation.calibration import Kind, Sample
 from pushreduce.simulation.mailbox_turns import Turns
 from pushreduce.simulation.repetition import READY_SECONDS, Repetition
@@ -34,7 +34,7 @@ _STEPS_SHARE = 0.2
 
 
 class BelowTheCommunicator(Protocol):
-    """`communication/real/plain_mpi.py`, or virtual time's. Called by all ranks alike."""
+    """`communication/mpi/collectives/plain_mpi.py`, or virtual time's. Called by all ranks alike."""
 
     def message_seconds(self, first: int, second: int, num_bytes: int) -> float | None:
         """A message from rank `first` to rank `second`, one way: half of there and back. None but on `first`."""

@@ -1,6 +1,6 @@
 """How fast a topology averages, without delays and gradients: two figures, from its mixing matrices in float64.
 
-Owns the figures; the matrices are `communication/contract/topology.py`'s. Cubic in the number of ranks: 0.1 s a
+Owns the figures; the matrices are `communication/interface/topology.py`'s. Cubic in the number of ranks: 0.1 s a
 round at 1024.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from pushreduce.communication.contract.topology import Topology
+from pushreduce.communication.interface.topology import Topology
 
 
 def consensus_errors(topology: Topology, num_rounds: int) -> list[float]:

@@ -18,10 +18,10 @@ import matplotlib.pyplot as plt
 from matplotlib.lines import Line2D
 from matplotlib.ticker import NullLocator, StrMethodFormatter
 
-from pushreduce.communication.virtual.cluster.time_line import Variant
+from pushreduce.communication.simulated.cluster.timeline import Variant
 from pushreduce.simulation.accuracy import Accuracies
 from pushreduce.simulation.planning import Interval, Prediction, baseline, variants
-from pushreduce.training.curves import COLOURS, STYLE
+from pushreduce.training.reporting.curves import COLOURS, STYLE
 
 CSV_FIELDS = (
     "algorithm",

@@ -1,7 +1,7 @@
 """How long an iteration of every algorithm will take on a cluster: predictions by number of ranks.
 
 Owns the list of algorithms that are compared, and how uncertainty is propagated. Does not own the times (each
-algorithm's `timing.py`), the cluster's numbers (`communication/virtual/cluster/model.py`), what follows for who has to
+algorithm's `cost_model.py`), the cluster's numbers (`communication/simulated/cluster/model.py`), what follows for who has to
 choose (`recommendation.py`), or how the result looks (`plan_view.py`).
 """
 
@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 from scipy.stats import t as student_t
 
 from pushreduce import algorithms
-from pushreduce.communication.virtual.cluster.model import ClusterModel
-from pushreduce.communication.virtual.cluster.time_line import (
+from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.communication.simulated.cluster.timeline import (
     Seconds,
     Variant,
     draw_compute_seconds,
@@ -34,14 +34,14 @@ def variants() -> list[Variant]:
 
     Where whole hosts may be the workers, so do they, and ask less than as many single workers would.
     """
-    of_rooms = [
+    of_specs = [
         variant
-        for room in algorithms.rooms().values()
-        if room.timing is not None
-        for variant in algorithms.load(room.timing)
+        for spec in algorithms.specs().values()
+        if spec.cost_model is not None
+        for variant in algorithms.load(spec.cost_model)
     ]
-    of_hosts = [_of_hosts(variant) for variant in of_rooms if variant.among_hosts]
-    return sorted(of_rooms + of_hosts, key=lambda variant: variant.demand)
+    of_hosts = [_of_hosts(variant) for variant in of_specs if variant.among_hosts]
+    return sorted(of_specs + of_hosts, key=lambda variant: variant.demand)
 
 
 def _of_hosts(variant: Variant) -> Variant:
@@ -56,10 +56,10 @@ def _of_hosts(variant: Variant) -> Variant:
 
 def baseline() -> Variant:
     """What the others are measured against: the baseline algorithm with its default settings."""
-    (room,) = (room for room in algorithms.rooms().values() if room.is_baseline)
-    assert room.timing is not None
-    options = f"--algorithm {room.name}"
-    return next(variant for variant in algorithms.load(room.timing) if variant.options == options)
+    (spec,) = (spec for spec in algorithms.specs().values() if spec.is_baseline)
+    assert spec.cost_model is not None
+    options = f"--algorithm {spec.name}"
+    return next(variant for variant in algorithms.load(spec.cost_model) if variant.options == options)
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.simulation.calibration import Kind
 
 T = TypeVar("T")

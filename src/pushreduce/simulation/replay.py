@@ -2,7 +2,7 @@
 parameters.
 
 Owns recomputing the run's gradients in float64. The algorithms are their rooms' (`oracle.py`); batches, model and loss
-are the workload's own, which the oracle does not check. Files are `traces.py`'s, the verdict `programs/replay.py`'s.
+are the workload's own, which the oracle does not check. Files are `traces.py`'s, the verdict `cli/replay.py`'s.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from pushreduce import algorithms
-from pushreduce.algorithms.global_view import SGD, Adam, Event, Rule, Vector
+from pushreduce.algorithms.oracles.global_view import SGD, Adam, Event, Rule, Vector
 from pushreduce.simulation.traces import read_trace, read_vector
 from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.batches import Batch
-from pushreduce.workloads.contract import Workload
+from pushreduce.workloads.interface import Workload
 
 
 @dataclass(frozen=True)
@@ -68,10 +68,10 @@ def _replay(run_dir: Path, settings: Settings, workloads: Sequence[Workload]) ->
     num_samples = [[e["num_samples"] for e in trace if e.get("num_samples", 0) > 0] for trace in events]
     gradient = _Gradient(workloads, workers, num_samples, settings.optimizer.accumulation_steps)
     initial = read_vector(run_dir / "trace.initial.pt", gradient.num_parameters)
-    room = algorithms.room(settings.algorithm)
-    if room.oracle is None:
-        raise ValueError(f"{room.title} has no oracle: it cannot be replayed")
-    replay, rule = algorithms.load(room.oracle), build_rule(settings.optimizer, gradient.parameters)
+    spec = algorithms.spec(settings.algorithm)
+    if spec.oracle is None:
+        raise ValueError(f"{spec.title} has no oracle: it cannot be replayed")
+    replay, rule = algorithms.load(spec.oracle), build_rule(settings.optimizer, gradient.parameters)
     replayed = replay(initial, events, gradient, rule, settings.of_algorithm, seed=settings.seed)
     worker_of_rank = {rank: worker for worker, ranks in enumerate(workers) for rank in ranks}
     by_rank = [worker_of_rank[rank] for rank in range(len(workloads))]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from pushreduce.algorithms.global_view import Event, Vector
+from pushreduce.algorithms.oracles.global_view import Event, Vector
 
 
 def read_num_ranks(run_dir: Path) -> int:

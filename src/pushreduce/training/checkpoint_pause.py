@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 
 from pushreduce.training import run_state
-from pushreduce.training.checkpoint_draft import CheckpointError
-from pushreduce.training.metrics import MetricsRecord
+from pushreduce.training.checkpointing.draft import CheckpointError
+from pushreduce.training.reporting.metrics import MetricsRecord
 from pushreduce.training.run import Run
 
 logger = logging.getLogger(__name__)

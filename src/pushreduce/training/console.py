@@ -15,19 +15,19 @@ from typing import Any
 from tqdm import tqdm
 
 from pushreduce import algorithms
-from pushreduce.algorithms.contract import Algorithm
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.section import leaves, option
-from pushreduce.training.curves import draw_curves
-from pushreduce.training.growing_file import GrowingFile, OnFailure
-from pushreduce.training.metrics import read_records
+from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
+from pushreduce.training.reporting.curves import draw_curves
+from pushreduce.training.reporting.metrics import read_records
+from pushreduce.training.reporting.summary import print_summary, summarise, write_summary
+from pushreduce.training.reporting.view import RunView
 from pushreduce.training.run import Run
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.run_state import describe_workers
 from pushreduce.training.settings.run import Settings
-from pushreduce.training.summary import print_summary, summarise, write_summary
-from pushreduce.training.view import RunView
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ class _LogFile(logging.Handler):
 
     def __init__(self, path: Path, on_failure: OnFailure | None) -> None:
         super().__init__()
-        self._file = GrowingFile(path, on_failure=on_failure)
+        self._file = AppendOnlyFile(path, on_failure=on_failure)
 
     def emit(self, record: logging.LogRecord) -> None:
         self._file.write(f"{self.format(record)}\n".encode())
@@ -56,7 +56,7 @@ class _LogFile(logging.Handler):
 def open_log(
     run_directory: RunDirectory, communicator: Communicator, on_failure: OnFailure | None = None
 ) -> None:
-    """Sends the package's log to the terminal and, on rank 0, to `log.txt`; `on_failure` as of `GrowingFile`."""
+    """Sends the package's log to the terminal and, on rank 0, to `log.txt`; `on_failure` as of `AppendOnlyFile`."""
     package = logging.getLogger("pushreduce")
     package.setLevel(logging.INFO if communicator.rank == 0 else logging.WARNING)
     terminal = _BesideProgressBar()
@@ -81,7 +81,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
     run.view = RunView(
         settings,
         run_directory,
-        run.declared,
+        run.run_metadata,
         num_samples=round(settings.training.epochs * run.workload.num_train_samples),
         resumed_from_samples=run.resumed_from_samples,
         on_failure=run.on_disk_failure,
@@ -149,13 +149,13 @@ def options_by_default(settings: Settings, num_workers: int) -> list[str]:
 
 def model_sizes(settings: Settings, algorithm: Algorithm) -> tuple[float, float]:
     """What a worker sends at a time, and its memory beside model, gradients and optimizer, as its room declares."""
-    room, own = (
-        algorithms.room(settings.algorithm),
+    spec, own = (
+        algorithms.spec(settings.algorithm),
         settings.for_workers(algorithm.progress.size).of_algorithm,
     )
     shapes = [each.shape for each in algorithm.parameters.parameters]
     has_average = settings.optimizer.ema_decay is not None
-    return room.payload_model_sizes(own, shapes), room.memory_model_sizes(own) + has_average
+    return spec.payload_model_sizes(own, shapes), spec.memory_model_sizes(own) + has_average
 
 
 def about_emulated_hosts(settings: Settings, by_rank: list[dict[str, Any]]) -> list[str]:

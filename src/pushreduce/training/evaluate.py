@@ -15,13 +15,13 @@ import torch
 from torch import Tensor, nn
 from torch.optim.swa_utils import update_bn
 
-from pushreduce.algorithms.consensus_buffers import average_buffers
-from pushreduce.algorithms.contract import Algorithm
-from pushreduce.communication.contract.agreement import AgreedError, agree
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.consensus_buffers import average_buffers
+from pushreduce.communication.interface.agreement import AgreedError, agree
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.moving_average import MovingAverage
 from pushreduce.workloads.batches import Batch
-from pushreduce.workloads.contract import Samples, Workload
+from pushreduce.workloads.interface import Samples, Workload
 
 _REESTIMATION_BATCHES = 50
 _NUM_SHOWN_SAMPLES = 16

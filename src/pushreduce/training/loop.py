@@ -1,7 +1,7 @@
 """The training loop: the same for every algorithm, on a real, an emulated and a simulated cluster.
 
 Owns the order of a run: steps until a milestone, then what is due there (evaluation, checkpoint, end). Knows no
-algorithm by name, no launcher and no signal; the entry point (`programs/train.py`) hands it those.
+algorithm by name, no launcher and no signal; the entry point (`cli/train.py`) hands it those.
 
 Milestones are counts of global samples. A rank leaves its steps when *it* believes that one is reached and enters
 `algorithm.finish()`, which returns when all ranks have. All act there on what they know alike: a request to stop, or
@@ -18,21 +18,21 @@ from typing import NoReturn, TypeVar
 import torch
 from torch import nn
 
-from pushreduce.algorithms.phases import phase
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.algorithms.base.phases import phase
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training import run_state
-from pushreduce.training.autocast import autocast
 from pushreduce.training.checkpoint_pause import is_stopped_by_disk, save_checkpoint
+from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
-from pushreduce.training.metrics import MetricsRecord
-from pushreduce.training.pending_losses import PendingLosses, StepFacts
-from pushreduce.training.profile import StepProfile
+from pushreduce.training.reporting.metrics import MetricsRecord
+from pushreduce.training.reporting.pending_losses import PendingLosses, StepFacts
+from pushreduce.training.reporting.profile import StepProfile
+from pushreduce.training.reporting.straggler import StragglerDetector
+from pushreduce.training.reporting.update_size import UpdateSize
 from pushreduce.training.run import Run
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
-from pushreduce.training.straggler import StragglerWatch
-from pushreduce.training.update_size import UpdateSize
-from pushreduce.workloads.contract import Workload
+from pushreduce.workloads.interface import Workload
 
 logger = logging.getLogger(__name__)
 
@@ -71,13 +71,13 @@ class TrainingLoop(Run):
             self.resumed_from_samples = run_state.restore(self)
         self.record = MetricsRecord(
             run_directory.metrics(communicator.rank) if communicator.rank in self.recorded_ranks else None,
-            self.declared,
+            self.run_metadata,
             keep_until_step=self.num_steps if settings.resume else None,
             on_failure=self.on_disk_failure,
         )
         self._losses = PendingLosses(self._show_step)
         self._update_size = UpdateSize(self.algorithm)
-        self._stragglers = StragglerWatch(communicator)
+        self._stragglers = StragglerDetector(communicator)
         num_profiled = settings.training.profile_steps if communicator.rank == 0 else 0
         self._profile = StepProfile(num_profiled, run_directory.profile, device)
         if self.trace:
@@ -305,7 +305,7 @@ class TrainingLoop(Run):
             headline_by_rank=result.headline_by_rank,
             consensus_distance=result.consensus_distance,
             update_norm=update_norm,
-            shown=self.algorithm.stats.shown(self.declared.shows),
+            shown=self.algorithm.stats.shown(self.run_metadata.shows),
         )
         if self.view:
             self.view.evaluation(record, result.samples)

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from pushreduce.training.settings.run import Settings
-from pushreduce.workloads.contract import Workload
+from pushreduce.workloads.interface import Workload
 
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
 

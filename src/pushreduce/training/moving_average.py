@@ -19,9 +19,9 @@ from typing import Any
 
 import torch
 
-from pushreduce.algorithms.consensus_buffers import average_buffers
-from pushreduce.algorithms.contract import Algorithm
-from pushreduce.algorithms.progress import Timed
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.consensus_buffers import average_buffers
+from pushreduce.algorithms.base.progress import Timed
 
 
 class MovingAverage:

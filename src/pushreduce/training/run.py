@@ -12,22 +12,22 @@ import torch
 from torch import nn
 
 from pushreduce import algorithms
-from pushreduce.communication.contract.agreement import build_on_all
-from pushreduce.communication.contract.communicator import Communicator
-from pushreduce.training.checkpoint import Checkpoints
-from pushreduce.training.declared import Declared
-from pushreduce.training.device_batches import DeviceBatches
-from pushreduce.training.emulated_compute import EmulatedCompute
-from pushreduce.training.growing_file import on_failure_of
+from pushreduce.communication.interface.agreement import build_on_all
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.training.checkpointing.checkpoint import Checkpoints
+from pushreduce.training.compute.device_batches import DeviceBatches
+from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.milestones import Milestones
 from pushreduce.training.model import compile_model
 from pushreduce.training.moving_average import MovingAverage
+from pushreduce.training.reporting.append_only_file import on_failure_of
+from pushreduce.training.reporting.run_metadata import RunMetadata
+from pushreduce.training.reporting.trace import Trace
+from pushreduce.training.reporting.view import RunView
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.schedule import LearningRate, build_optimizer
 from pushreduce.training.settings.run import Settings
-from pushreduce.training.trace import Trace
-from pushreduce.training.view import RunView
-from pushreduce.workloads.contract import Workload
+from pushreduce.workloads.interface import Workload
 
 
 class Run:
@@ -123,8 +123,8 @@ class Run:
             worker_of_rank=self.algorithm.worker_of_rank,
         )
         self.milestones = Milestones(settings.training, workload.num_train_samples, self.global_batch_size)
-        self.declared = Declared(
-            workload.metrics, algorithms.room(settings.algorithm).shows, workload.sample_noun
+        self.run_metadata = RunMetadata(
+            workload.metrics, algorithms.spec(settings.algorithm).shows, workload.sample_noun
         )
         self.num_steps = 0
         self.wall_seconds = 0.0  # training only: evaluation and checkpoints are outside the clock

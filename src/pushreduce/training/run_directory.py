@@ -18,8 +18,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TextIO
 
-from pushreduce.communication.contract.agreement import agree_with_root
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.interface.agreement import agree_with_root
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.file import to_yaml
 from pushreduce.training.settings.run import Settings

@@ -13,15 +13,15 @@ from typing import Any
 import torch
 from torch import nn
 
-from pushreduce.communication.contract.agreement import agree_with_root
+from pushreduce.communication.interface.agreement import agree_with_root
 from pushreduce.settings.atomic_file import atomic_file
 from pushreduce.settings.section import option
-from pushreduce.training.checkpoint import fingerprint
-from pushreduce.training.checkpoint_draft import CheckpointError
+from pushreduce.training.checkpointing.checkpoint import fingerprint
+from pushreduce.training.checkpointing.draft import CheckpointError
+from pushreduce.training.checkpointing.verified_files import write_state
 from pushreduce.training.evaluate import reestimate_batch_norm
 from pushreduce.training.run import Run
 from pushreduce.training.settings.run import Settings
-from pushreduce.training.verified_files import write_state
 
 logger = logging.getLogger(__name__)
 

@@ -10,47 +10,47 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from pushreduce.workloads import images, language, translation
-from pushreduce.workloads.room import WorkloadRoom
 from pushreduce.workloads.settings import DataSettings
+from pushreduce.workloads.workload_spec import WorkloadSpec
 
 if TYPE_CHECKING:
-    from pushreduce.workloads.contract import Workload
+    from pushreduce.workloads.interface import Workload
 
-_ROOMS: dict[str, WorkloadRoom] = {}
+_SPECS: dict[str, WorkloadSpec] = {}
 
 
-def register(room: WorkloadRoom) -> None:
+def register(spec: WorkloadSpec) -> None:
     """Makes a workload known by its data sets' names to all programs of this process.
 
     Raises:
         ValueError: another one has its name, or one of its data sets.
     """
-    for other in _ROOMS.values():
-        if other.name == room.name or set(other.datasets) & set(room.datasets):
-            raise ValueError(f"workload {room.name}: its name or a data set of it is registered already")
-    _ROOMS[room.name] = room
+    for other in _SPECS.values():
+        if other.name == spec.name or set(other.datasets) & set(spec.datasets):
+            raise ValueError(f"workload {spec.name}: its name or a data set of it is registered already")
+    _SPECS[spec.name] = spec
 
 
-register(images.ROOM)
-register(language.ROOM)
-register(translation.ROOM)
+register(images.SPEC)
+register(language.SPEC)
+register(translation.SPEC)
 
 
-def rooms() -> dict[str, WorkloadRoom]:
+def specs() -> dict[str, WorkloadSpec]:
     """All registered workloads by name, in order."""
-    return dict(_ROOMS)
+    return dict(_SPECS)
 
 
-def room(dataset: str) -> WorkloadRoom:
+def spec(dataset: str) -> WorkloadSpec:
     """The workload that a data set belongs to.
 
     Raises:
         ValueError: there is no such data set.
     """
-    for each in _ROOMS.values():
+    for each in _SPECS.values():
         if dataset in each.datasets:
             return each
-    known = ", ".join(name for each in _ROOMS.values() for name in each.datasets)
+    known = ", ".join(name for each in _SPECS.values() for name in each.datasets)
     raise ValueError(f"no data set is named {dataset}: known are {known}")
 
 
@@ -58,7 +58,7 @@ def resolve(settings: DataSettings) -> DataSettings:
     """With the data set's own model where none is given."""
     if settings.model is not None:
         return settings
-    return replace(settings, model=room(settings.dataset).default_model)
+    return replace(settings, model=spec(settings.dataset).default_model)
 
 
 def build_workload(
@@ -88,8 +88,8 @@ def workload_of_rank(
     Raises:
         ValueError: as `build_workload`.
     """
-    of = room(settings.dataset)
+    of = spec(settings.dataset)
     if own_settings is None and of.settings is not None:
         own_settings = of.settings()
-    deal: Callable[..., Callable[[int], Workload]] = of.load_deal()
+    deal: Callable[..., Callable[[int], Workload]] = of.load_builder()
     return deal(resolve(settings), own_settings, seed=seed, size=size)

@@ -64,13 +64,13 @@ def resolve_batch_size(batch_size: int | None, shard_sizes: Sequence[int]) -> in
     return batch_size
 
 
-def deal_iid(shard_sizes: Sequence[int], seed: int) -> list[np.ndarray]:
+def partition_iid(shard_sizes: Sequence[int], seed: int) -> list[np.ndarray]:
     """Deals all samples at random: for every rank its sample numbers, int64, ascending."""
     order = np.random.default_rng([seed, _IID]).permutation(sum(shard_sizes))
     return [np.sort(shard) for shard in np.split(order, np.cumsum(shard_sizes)[:-1])]
 
 
-def deal_dirichlet(
+def partition_dirichlet(
     labels: np.ndarray, shard_sizes: Sequence[int], alpha: float, seed: int
 ) -> list[np.ndarray]:
     """Deals all samples with class shares that differ by rank: for every rank its sample numbers, ascending.

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 
 import pushreduce
 from pushreduce import algorithms
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations import transformers as integration
 from pushreduce.integrations.worker.ddp import PassiveDDP
 
@@ -374,7 +374,7 @@ def accelerate_loop(side):
 
 @only_pushreduce
 def accelerate_saves_and_loads_during_training(side):
-    for algorithm in algorithms.rooms():
+    for algorithm in algorithms.specs():
         loop = Loop(side.folder / algorithm, algorithm)
         loop.epoch()
         loop.accelerator.save_state()  # outside consensus(), this is rank 0's own model

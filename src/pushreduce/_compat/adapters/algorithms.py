@@ -11,22 +11,22 @@ import torch
 from torch import nn
 
 from pushreduce import algorithms
-from pushreduce.algorithms import contract
-from pushreduce.algorithms.parts.averaged_gradients import GradientPayload
-from pushreduce.algorithms.progress import Progress, Stats
-from pushreduce.algorithms.waiting import Waits
-from pushreduce.communication.contract.communicator import Communicator, Handle
+from pushreduce.algorithms.base import algorithm as base
+from pushreduce.algorithms.base.progress import Progress, Stats
+from pushreduce.algorithms.base.waiting import Waits
+from pushreduce.algorithms.components.averaged_gradients import GradientPayload
+from pushreduce.communication.interface.communicator import Communicator, Handle
 
 if TYPE_CHECKING:
     from pushreduce.training.settings.run import Settings
 
 
-class Algorithm(contract.Algorithm):
+class Algorithm(base.Algorithm):
     """The base class for algorithms that override `step` and `finish` themselves. All algorithms count as instances."""
 
     @classmethod
     def __subclasshook__(cls, other: type) -> Any:
-        return True if cls is Algorithm and contract.Algorithm in other.__mro__ else NotImplemented
+        return True if cls is Algorithm and base.Algorithm in other.__mro__ else NotImplemented
 
     @abstractmethod
     def step(self, num_samples: int) -> None:  # type: ignore[override]  # It had no loss_divisor.
@@ -49,8 +49,8 @@ def build_algorithm(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
     communicator: Communicator,
-    recorder: contract.Recorder | None = None,
-) -> contract.Algorithm:
+    recorder: base.Recorder | None = None,
+) -> base.Algorithm:
     """Builds the algorithm that the settings of a run describe."""
     return algorithms.build(
         settings.algorithm,
@@ -79,7 +79,7 @@ class AveragedGradients:
         self._payload.read(self._num_samples, self._handle.wait())
 
 
-def average_gradients(algorithm: contract.Algorithm, num_samples: int) -> AveragedGradients:
+def average_gradients(algorithm: base.Algorithm, num_samples: int) -> AveragedGradients:
     """Starts averaging the gradients of all ranks. Collective."""
     payload = GradientPayload(algorithm)
     own = payload.new()

@@ -10,9 +10,9 @@ import numpy as np
 if TYPE_CHECKING:
     import torch
 
-    from pushreduce.communication.contract.communicator import Communicator
-    from pushreduce.communication.contract.mailbox import Bytes
-    from pushreduce.communication.real.horovod_mpi import HorovodHandle, HorovodMPI
+    from pushreduce.communication.interface.communicator import Communicator
+    from pushreduce.communication.interface.mailbox import Bytes
+    from pushreduce.communication.mpi.horovod_mpi import HorovodHandle, HorovodMPI
 
 
 def broadcast(
@@ -49,5 +49,5 @@ def init_horovod_handle(
     work: torch.Tensor,
     result: torch.Tensor,
 ) -> None:
-    handle = communicator._under_way(name, handles, work, result)
+    handle = communicator._in_flight(name, handles, work, result)
     current(self, communicator, name, handle._is_done, handle._take)

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 import torch
 
-from pushreduce.communication.contract import communicator
+from pushreduce.communication.interface import communicator
 
 
 class Communicator(communicator.Communicator):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pushreduce._compat.adapters import settings as old
-from pushreduce.communication.contract.agreement import agree_with_root
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.interface.agreement import agree_with_root
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
 

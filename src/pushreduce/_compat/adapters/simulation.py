@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from pushreduce.algorithms.global_view import Rule, Vector
-from pushreduce.communication.virtual.cluster.time_line import Program, Variant
+from pushreduce.algorithms.oracles.global_view import Rule, Vector
+from pushreduce.communication.simulated.cluster.timeline import Program, Variant
 from pushreduce.simulation.accuracy import Accuracies
 from pushreduce.simulation.planning import Interval, Prediction, baseline, variants
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from pushreduce.algorithms.global_view import Event, Vector
+from pushreduce.algorithms.oracles.global_view import Event, Vector
 
 
 def replay_lasgd(

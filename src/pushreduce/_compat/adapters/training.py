@@ -11,17 +11,17 @@ from torch import Tensor
 
 from pushreduce._compat.adapters.workloads import Predictions, predictions_of, samples_of
 from pushreduce._compat.formats.results import FORMAT_1_DECLARED, record_from_format_1
-from pushreduce.training.declared import Declared
-from pushreduce.training.metrics import MetricsRecord, Record
-from pushreduce.workloads.contract import Samples
+from pushreduce.training.reporting.metrics import MetricsRecord, Record
+from pushreduce.training.reporting.run_metadata import RunMetadata
+from pushreduce.workloads.interface import Samples
 
 if TYPE_CHECKING:
+    from pushreduce.training.reporting.tensorboard_view import TensorBoardView
     from pushreduce.training.run_directory import RunDirectory
     from pushreduce.training.settings.run import Settings
     from pushreduce.training.settings.training import TrainingSettings
-    from pushreduce.training.tensorboard_view import TensorBoardView
 
-_DECLARED = Declared.from_json(FORMAT_1_DECLARED)
+_DECLARED = RunMetadata.from_json(FORMAT_1_DECLARED)
 
 validation_loss = property(lambda evaluation: evaluation.measured["validation_loss"])
 top1_percent = property(lambda evaluation: evaluation.measured["top1_percent"])

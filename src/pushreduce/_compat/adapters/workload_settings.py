@@ -8,7 +8,7 @@ from typing import Any
 
 from pushreduce._compat.adapters.positional_order import positional_order
 from pushreduce.workloads import settings as current_settings
-from pushreduce.workloads.images import ROOM
+from pushreduce.workloads.images import SPEC
 from pushreduce.workloads.images.settings import ImageSettings
 
 _IMAGE_SETTINGS = ("image_size", "num_synthetic_samples", "num_synthetic_classes")
@@ -49,6 +49,6 @@ def workload_of_rank(
     seed: int,
     size: int,
 ) -> Any:
-    if own_settings is None and settings.dataset in ROOM.datasets:
+    if own_settings is None and settings.dataset in SPEC.datasets:
         own_settings = image_settings_of(settings)
     return current(settings, own_settings, seed=seed, size=size)

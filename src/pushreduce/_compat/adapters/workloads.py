@@ -10,7 +10,7 @@ import numpy as np
 from torch import Tensor, nn
 
 from pushreduce._compat.adapters.workload_settings import image_settings_of
-from pushreduce.workloads import contract
+from pushreduce.workloads import interface
 from pushreduce.workloads.batches import Batch, Request, SampleStream, Source, TrainBatches
 from pushreduce.workloads.images.dataset import ImageDataset
 from pushreduce.workloads.images.workload import ImageClassification
@@ -20,15 +20,15 @@ Predictions = tuple[Tensor, list[str]]
 """Images, and one caption for each."""
 
 
-def predictions_of(samples: contract.Samples | None) -> Predictions | None:
-    return (samples.images, samples.captions) if isinstance(samples, contract.ImageSamples) else None
+def predictions_of(samples: interface.Samples | None) -> Predictions | None:
+    return (samples.images, samples.captions) if isinstance(samples, interface.ImageSamples) else None
 
 
-def samples_of(images: Tensor, captions: Sequence[str]) -> contract.ImageSamples:
-    return contract.ImageSamples("true class and prediction", list(captions), images)
+def samples_of(images: Tensor, captions: Sequence[str]) -> interface.ImageSamples:
+    return interface.ImageSamples("true class and prediction", list(captions), images)
 
 
-class Workload(contract.Workload):
+class Workload(interface.Workload):
     """The base class for classifiers that implement `describe_predictions`. All workloads count as instances."""
 
     metrics = ImageClassification.metrics
@@ -36,7 +36,7 @@ class Workload(contract.Workload):
 
     @classmethod
     def __subclasshook__(cls, other: type) -> Any:
-        return True if cls is Workload and contract.Workload in other.__mro__ else NotImplemented
+        return True if cls is Workload and interface.Workload in other.__mro__ else NotImplemented
 
     @abstractmethod
     def describe_predictions(self, model: nn.Module, batch: Batch, num_images: int) -> Predictions | None:
@@ -45,13 +45,13 @@ class Workload(contract.Workload):
     def measure(self, sums: Mapping[str, float]) -> dict[str, float]:
         return ImageClassification.measure(self, sums)  # type: ignore[arg-type]  # It does not use self.
 
-    def samples(self, model: nn.Module, batch: Batch, num_samples: int) -> contract.Samples | None:
+    def samples(self, model: nn.Module, batch: Batch, num_samples: int) -> interface.Samples | None:
         predictions = self.describe_predictions(model, batch, num_samples)
         return None if predictions is None else samples_of(*predictions)
 
 
 def describe_predictions(
-    self: contract.Workload, model: nn.Module, batch: Batch, num_images: int
+    self: interface.Workload, model: nn.Module, batch: Batch, num_images: int
 ) -> Predictions | None:
     return predictions_of(self.samples(model, batch, num_images))
 

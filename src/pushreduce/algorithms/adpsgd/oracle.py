@@ -1,6 +1,6 @@
 """AD-PSGD from the global view: all workers at once, in float64 NumPy, along a trace.
 
-Shares nothing with `page.py`, and must not. Odd ranks are passive: others average with their m. Events, one list a
+Shares nothing with `algorithm.py`, and must not. Odd ranks are passive: others average with their m. Events, one list a
 rank:
 
     {"event": "step", "step": k, "num_samples": b, "learning_rate": eta}    local step k, counted from 0
@@ -21,8 +21,16 @@ from collections.abc import Sequence
 import numpy as np
 
 from pushreduce.algorithms.adpsgd.settings import ADPSGDSettings
-from pushreduce.algorithms.global_view import Event, Gradient, NumberedChanges, Rule, Vector, follow, reject
-from pushreduce.algorithms.traced_worker import workers_at
+from pushreduce.algorithms.oracles.global_view import (
+    Event,
+    Gradient,
+    NumberedChanges,
+    Rule,
+    Vector,
+    follow,
+    reject,
+)
+from pushreduce.algorithms.oracles.traced_worker import workers_at
 
 
 def replay(

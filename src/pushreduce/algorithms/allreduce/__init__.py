@@ -1,20 +1,20 @@
 """SGD-AR, synchronous all-reduce SGD: what the others are measured against."""
 
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
-from pushreduce.algorithms.room import AlgorithmRoom
+from pushreduce.algorithms.base.spec import AlgorithmSpec
 
-ROOM = AlgorithmRoom(
+SPEC = AlgorithmSpec(
     name="allreduce",
     title="SGD-AR",
     summary="gradients averaged before every step, while backward still runs",
-    page="pushreduce.algorithms.allreduce.page:AllReduceSGD",
+    implementation="pushreduce.algorithms.allreduce.algorithm:AllReduceSGD",
     drop_in="pushreduce.algorithms.allreduce.drop_in:DropInAllReduce",
     settings=AllReduceSettings,
     oracle="pushreduce.algorithms.allreduce.oracle:replay",
-    timing="pushreduce.algorithms.allreduce.timing:VARIANTS",
+    cost_model="pushreduce.algorithms.allreduce.cost_model:VARIANTS",
     among_hosts=False,
     is_baseline=True,
-    travels="the gradients, by an all-reduce at every step",
+    payload_description="the gradients, by an all-reduce at every step",
     traffic_model_sizes=2.0,
     payload_model_sizes=lambda settings, shapes: settings.wire_share,
     # What rounding leaves is kept, and as much again is under way.

@@ -21,12 +21,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from pushreduce.algorithms.allreduce.page import AllReduceSGD
-from pushreduce.algorithms.early_average import EarlyAverage
-from pushreduce.algorithms.waiting import Wait, Waits
-from pushreduce.communication.contract.broadcast import broadcast_tensors
-from pushreduce.communication.contract.communicator import Handle
-from pushreduce.communication.contract.errors import RankEndedError, UsageError
+from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
+from pushreduce.algorithms.base.early_average import EarlyAverage
+from pushreduce.algorithms.base.waiting import Wait, Waits
+from pushreduce.communication.interface.broadcast import broadcast_tensors
+from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.errors import RankEndedError, UsageError
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         if not self.averages_early:
             return
         self._refuse_unready()
-        self._company.begin_step(self)
+        self._algorithm_group.begin_step(self)
         missing = self._missing()
         try:
             vote, counters = self._post_vote(_Vote(averages=1)), self._begin_round(1)

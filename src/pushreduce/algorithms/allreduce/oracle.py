@@ -1,6 +1,6 @@
 """SGD-AR from the global view: one model, the mean gradient of all ranks, in float64 NumPy, along a trace.
 
-Shares nothing with `page.py`, and must not. Events, one list a rank in that rank's order:
+Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
 
     {"event": "round", "round": k, "num_samples": b, "learning_rate": eta}  b = 0: contributes nothing
 
@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
-from pushreduce.algorithms.global_view import Event, Gradient, Rule, Vector, reject, rounded_mean
+from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vector, reject, rounded_mean
 
 
 def replay(
@@ -29,7 +29,7 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """A run's trace; see `replay_allreduce`, and `room.AlgorithmRoom.oracle`."""
+    """A run's trace; see `replay_allreduce`, and `spec.AlgorithmSpec.oracle`."""
     return replay_allreduce(x0, events, gradient, rule, wire_dtype=settings.wire_dtype)
 
 

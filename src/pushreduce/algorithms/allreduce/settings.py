@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from pushreduce.algorithms.shared_settings import WireSettings
+from pushreduce.algorithms.base.shared_settings import WireSettings
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """D-PSGD: each worker averages its weights with its neighbours' in every step, both ways along an undirected graph."""
 
+from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
-from pushreduce.algorithms.room import AlgorithmRoom
 
 _NUM_NEIGHBOURS = {"ring": 2, "bipartite-exponential": 1}
 
@@ -20,15 +20,15 @@ def _memory_model_sizes(settings: DPSGDSettings) -> float:
     )
 
 
-ROOM = AlgorithmRoom(
+SPEC = AlgorithmSpec(
     name="dpsgd",
     title="D-PSGD",
     summary="each worker averages with its neighbours on an undirected graph; D2 for unlike data",
-    page="pushreduce.algorithms.dpsgd.page:DPSGD",
+    implementation="pushreduce.algorithms.dpsgd.algorithm:DPSGD",
     settings=DPSGDSettings,
     oracle="pushreduce.algorithms.dpsgd.oracle:replay",
-    timing="pushreduce.algorithms.dpsgd.timing:VARIANTS",
-    travels="the weights, by one-sided puts to each neighbour in every step",
+    cost_model="pushreduce.algorithms.dpsgd.cost_model:VARIANTS",
+    payload_description="the weights, by one-sided puts to each neighbour in every step",
     traffic_model_sizes=2.0,
     payload_model_sizes=lambda settings, shapes: _payload_model_sizes(settings),
     memory_model_sizes=_memory_model_sizes,

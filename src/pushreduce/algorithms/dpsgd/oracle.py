@@ -1,6 +1,6 @@
 """D-PSGD and D2 from the global view: all workers at once, one matrix W a round, in float64 NumPy, along a trace.
 
-Shares nothing with `page.py`, and must not, but the graph. Events, one list a rank, one event a round k:
+Shares nothing with `algorithm.py`, and must not, but the graph. Events, one list a rank, one event a round k:
 
     {"event": "round", "round": k, "step": s, "num_samples": b, "learning_rate": eta}
 
@@ -20,8 +20,8 @@ from collections.abc import Sequence
 import numpy as np
 
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
-from pushreduce.algorithms.global_view import Event, Gradient, Rule, Vector, reject
-from pushreduce.communication.contract.topology import build_topology
+from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vector, reject
+from pushreduce.communication.interface.topology import build_topology
 
 
 def replay(

@@ -1,18 +1,18 @@
 """EASGD: workers and a centre pull at each other; one by one, the centre in locked memory, or all together."""
 
+from pushreduce.algorithms.base.spec import AlgorithmSpec, Quantity
 from pushreduce.algorithms.easgd.settings import EASGDSettings
-from pushreduce.algorithms.room import AlgorithmRoom, Quantity
 
-ROOM = AlgorithmRoom(
+SPEC = AlgorithmSpec(
     name="easgd",
     title="EASGD",
     summary="workers and a centre pull at each other every few steps; with a momentum EAMSGD",
-    page="pushreduce.algorithms.easgd.page:easgd",
+    implementation="pushreduce.algorithms.easgd.algorithm:easgd",
     settings=EASGDSettings,
     oracle="pushreduce.algorithms.easgd.oracle:replay",
-    timing="pushreduce.algorithms.easgd.timing:VARIANTS",
+    cost_model="pushreduce.algorithms.easgd.cost_model:VARIANTS",
     shows=(Quantity("centre_distance", "distance to the centre", "gauge", "L2"),),
-    travels="the centre to the worker and back, by one-sided get and put, every `--communication-period` steps",
+    payload_description="the centre to the worker and back, by one-sided get and put, every `--communication-period` steps",
     traffic_model_sizes=0.5,
     payload_model_sizes=lambda settings, shapes: 1.0,
     memory_model_sizes=lambda settings: 3.0,

@@ -28,8 +28,16 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from pushreduce.algorithms.easgd.settings import EASGDSettings
-from pushreduce.algorithms.global_view import Event, Gradient, NumberedChanges, Rule, Vector, follow, reject
-from pushreduce.algorithms.traced_worker import TracedWorker, workers_at
+from pushreduce.algorithms.oracles.global_view import (
+    Event,
+    Gradient,
+    NumberedChanges,
+    Rule,
+    Vector,
+    follow,
+    reject,
+)
+from pushreduce.algorithms.oracles.traced_worker import TracedWorker, workers_at
 
 
 def replay(

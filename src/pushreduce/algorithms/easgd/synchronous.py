@@ -1,4 +1,4 @@
-"""Synchronous EASGD: the equations of `page.py` for all workers at once, by an all-reduce of the weights.
+"""Synchronous EASGD: the equations of `algorithm.py` for all workers at once, by an all-reduce of the weights.
 
 Every worker keeps the centre, and moves it alike. The all-reduce and the end are `weight_averaging.py`'s.
 """
@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from pushreduce.algorithms.contract import Shared
+from pushreduce.algorithms.base.algorithm import Shared
+from pushreduce.algorithms.components.weight_averaging import Fragment, WeightAveraging
 from pushreduce.algorithms.easgd.settings import EASGDSettings
-from pushreduce.algorithms.parts.weight_averaging import Fragment, WeightAveraging
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.interface.communicator import Communicator
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -50,10 +50,10 @@ class SynchronousEASGD(WeightAveraging):
         self.parameters.copy_to(self._centre)
         self._samples_before = 0  # agreed on until the last pull
 
-    def _go_on(self) -> None:
+    def _after_local_step(self) -> None:
         """After x_i <- x_i - gamma g(x_i)."""
         self._steps_since += 1
-        if self._under_way:
+        if self._in_flight:
             self._synchronise()
         if self._steps_since == self.settings.communication_period:
             self._send()
@@ -78,7 +78,7 @@ class SynchronousEASGD(WeightAveraging):
     @contextmanager
     def _parameters_averaged(self) -> Iterator[None]:
         """The centre, which all workers hold alike."""
-        assert not self._under_way  # the payload is free
+        assert not self._in_flight  # the payload is free
         own = self._fragments[0].sent
         self.parameters.copy_to(own)
         self.parameters.copy_from(self._centre)

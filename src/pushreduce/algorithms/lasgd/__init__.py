@@ -1,22 +1,22 @@
 """LASGD, Locally Asynchronous SGD: local steps go on while an all-reduce of the weights is under way."""
 
+from pushreduce.algorithms.base.spec import AlgorithmSpec, Quantity
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
-from pushreduce.algorithms.room import AlgorithmRoom, Quantity
 
-ROOM = AlgorithmRoom(
+SPEC = AlgorithmSpec(
     name="lasgd",
     title="LASGD",
     summary="local steps go on while an all-reduce of the weights is under way",
-    page="pushreduce.algorithms.lasgd.page:LASGD",
+    implementation="pushreduce.algorithms.lasgd.algorithm:LASGD",
     settings=LASGDSettings,
     defaults_of_run=lambda settings, *run: {"gradient_point": settings.point_for(*run)},
     oracle="pushreduce.algorithms.lasgd.oracle:replay",
-    timing="pushreduce.algorithms.lasgd.timing:VARIANTS",
+    cost_model="pushreduce.algorithms.lasgd.cost_model:VARIANTS",
     shows=(
         # tau_max + 1: not done after tau_max steps, the last column of the paper's table 2.
         Quantity("steps_per_allreduce", "local steps per all-reduce", "distribution", "local steps"),
     ),
-    travels="the weights, by an all-reduce that nobody waits for",
+    payload_description="the weights, by an all-reduce that nobody waits for",
     traffic_model_sizes=2.0,
     payload_model_sizes=lambda settings, shapes: settings.wire_share,
     # A rounded message has the last mean beside it, and as much again while it is under way.

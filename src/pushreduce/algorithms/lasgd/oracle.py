@@ -1,6 +1,6 @@
 """LASGD from the global view: Algorithm 1 for all workers at once, in float64 NumPy, along a trace.
 
-Shares nothing with `page.py`, and must not. Events, one list a rank in that rank's order:
+Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
 
     {"event": "step", "step": k, "num_samples": b, "learning_rate": eta}    local step k, counted from 0
     {"event": "post", "round": t, "rounded": r}                             the snapshot s is sent, perhaps rounded
@@ -15,8 +15,17 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from pushreduce.algorithms.global_view import SGD, Event, Gradient, Rule, Vector, follow, reject, rounded_mean
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
+from pushreduce.algorithms.oracles.global_view import (
+    SGD,
+    Event,
+    Gradient,
+    Rule,
+    Vector,
+    follow,
+    reject,
+    rounded_mean,
+)
 
 
 def replay(
@@ -28,7 +37,7 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """A run's trace; see `replay_lasgd`, and `room.AlgorithmRoom.oracle`."""
+    """A run's trace; see `replay_lasgd`, and `spec.AlgorithmSpec.oracle`."""
     nesterov_momentum = rule.momentum if isinstance(rule, SGD) and rule.nesterov else 0.0
     return replay_lasgd(
         x0,

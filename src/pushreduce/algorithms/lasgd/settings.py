@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from pushreduce.algorithms.shared_settings import WireSettings
+from pushreduce.algorithms.base.shared_settings import WireSettings
 from pushreduce.settings.section import SettingsError
 
 MANY_WORKERS, POINT_OF_MANY, MAX_MOMENTUM = 16, 0.65, 0.9

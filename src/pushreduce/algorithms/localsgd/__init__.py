@@ -1,7 +1,7 @@
 """Local SGD: some local steps, then the mean of all weights; SlowMo, DiLoCo and CO2 as settings of it."""
 
+from pushreduce.algorithms.base.spec import AlgorithmSpec, Quantity
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
-from pushreduce.algorithms.room import AlgorithmRoom, Quantity
 
 
 def _memory_model_sizes(settings: LocalSGDSettings) -> float:
@@ -13,16 +13,16 @@ def _memory_model_sizes(settings: LocalSGDSettings) -> float:
     return 1.0 + (settings.delay_steps > 0 or rounds) + 2.0 * rounds + 2.0 * (settings.outer != "none")
 
 
-ROOM = AlgorithmRoom(
+SPEC = AlgorithmSpec(
     name="localsgd",
     title="Local SGD",
     summary="some local steps, then the mean of all weights; with --outer SlowMo or DiLoCo",
-    page="pushreduce.algorithms.localsgd.page:LocalSGD",
+    implementation="pushreduce.algorithms.localsgd.algorithm:LocalSGD",
     settings=LocalSGDSettings,
     oracle="pushreduce.algorithms.localsgd.oracle:replay",
-    timing="pushreduce.algorithms.localsgd.timing:VARIANTS",
+    cost_model="pushreduce.algorithms.localsgd.cost_model:VARIANTS",
     shows=(Quantity("drift", "drift before the last average", "gauge", "L2 to the mean"),),
-    travels="the weights, by an all-reduce every `--local-steps` steps",
+    payload_description="the weights, by an all-reduce every `--local-steps` steps",
     traffic_model_sizes=0.25,
     payload_model_sizes=lambda settings, shapes: settings.wire_share / settings.num_fragments,
     memory_model_sizes=_memory_model_sizes,

@@ -1,6 +1,6 @@
 """Local SGD and its relatives from the global view: all workers at once, in float64 NumPy, along a trace.
 
-Shares nothing with `page.py`, and must not. Events, one list a rank in that rank's order:
+Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
 
     {"event": "average", "step": k, "num_samples": b, "learning_rate": eta}    averaged gradients; b = 0: none
     {"event": "step", "step": k, "num_samples": b, "learning_rate": eta}       local step k, counted from 0
@@ -19,8 +19,16 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from pushreduce.algorithms.global_view import Event, Gradient, Rule, Vector, follow, reject, rounded_mean
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.oracles.global_view import (
+    Event,
+    Gradient,
+    Rule,
+    Vector,
+    follow,
+    reject,
+    rounded_mean,
+)
 
 
 def replay(

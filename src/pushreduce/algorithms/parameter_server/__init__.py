@@ -1,18 +1,18 @@
 """Parameter server: workers push what they have done to parameters that lie in shards on some ranks, and pull them."""
 
+from pushreduce.algorithms.base.spec import AlgorithmSpec, Quantity
 from pushreduce.algorithms.parameter_server.settings import ParameterServerSettings
-from pushreduce.algorithms.room import AlgorithmRoom, Quantity
 
-ROOM = AlgorithmRoom(
+SPEC = AlgorithmSpec(
     name="parameter-server",
     title="Parameter server",
     summary="workers push to and pull from parameters in shards, asynchronously or with bounded staleness",
-    page="pushreduce.algorithms.parameter_server.page:ParameterServer",
+    implementation="pushreduce.algorithms.parameter_server.algorithm:ParameterServer",
     settings=ParameterServerSettings,
     oracle="pushreduce.algorithms.parameter_server.oracle:replay",
-    timing="pushreduce.algorithms.parameter_server.timing:VARIANTS",
+    cost_model="pushreduce.algorithms.parameter_server.cost_model:VARIANTS",
     shows=(Quantity("push_steps", "steps that a push took", "distribution", "steps"),),
-    travels="the parameters to the worker and back, by one-sided get and put, in every step",
+    payload_description="the parameters to the worker and back, by one-sided get and put, in every step",
     traffic_model_sizes=2.0,
     payload_model_sizes=lambda settings, shapes: 1.0,
     memory_model_sizes=lambda settings: 4.0,

@@ -1,6 +1,6 @@
 """The parameter server from the global view: workers and servers at once, in float64 NumPy, along a trace.
 
-Shares nothing with `page.py`, and must not. Events, one list a rank in that rank's order:
+Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
 
     {"event": "step", "step": k, "num_samples": b, "learning_rate": eta}    local step k, counted from 0
     {"event": "begin", "push": p}                           s <- x
@@ -19,9 +19,17 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from pushreduce.algorithms.global_view import Event, Gradient, NumberedChanges, Rule, Vector, follow, reject
+from pushreduce.algorithms.oracles.global_view import (
+    Event,
+    Gradient,
+    NumberedChanges,
+    Rule,
+    Vector,
+    follow,
+    reject,
+)
+from pushreduce.algorithms.oracles.traced_worker import workers_at
 from pushreduce.algorithms.parameter_server.settings import ParameterServerSettings
-from pushreduce.algorithms.traced_worker import workers_at
 
 
 def replay(

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from math import prod
 
+from pushreduce.algorithms.base.spec import AlgorithmSpec, num_factor_elements
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
-from pushreduce.algorithms.room import AlgorithmRoom, num_factor_elements
 
 
 def _payload_model_sizes(settings: PipeSGDSettings, shapes: Sequence[Sequence[int]]) -> float:
@@ -18,16 +18,16 @@ def _memory_model_sizes(settings: PipeSGDSettings) -> float:
     return (2.0 if settings.sent_rank else settings.pipeline_steps + 1.0) + (settings.damped_rank > 0)
 
 
-ROOM = AlgorithmRoom(
+SPEC = AlgorithmSpec(
     name="pipesgd",
     title="Pipe-SGD",
     summary="gradients averaged while the next steps compute, applied so much later, and damped",
-    page="pushreduce.algorithms.pipesgd.page:PipeSGD",
+    implementation="pushreduce.algorithms.pipesgd.algorithm:PipeSGD",
     settings=PipeSGDSettings,
     oracle="pushreduce.algorithms.pipesgd.oracle:replay",
-    timing="pushreduce.algorithms.pipesgd.timing:VARIANTS",
+    cost_model="pushreduce.algorithms.pipesgd.cost_model:VARIANTS",
     among_hosts=False,
-    travels="the gradients, or with `--sent-rank` a part of low rank, by an all-reduce that has a step to end",
+    payload_description="the gradients, or with `--sent-rank` a part of low rank, by an all-reduce that has a step to end",
     traffic_model_sizes=2.0,
     payload_model_sizes=_payload_model_sizes,
     memory_model_sizes=_memory_model_sizes,

@@ -1,7 +1,7 @@
 """Updates that are shorter in their largest directions, so that late gradients do not overshoot. Not in the paper.
 
 Along a direction of curvature h, SGD with Nesterov momentum 0.9 converges up to a rate of 1.36 / h, and with gradients
-that are a step old up to 0.25 / h (`tests/unit/test_pipesgd_stability.py`). Few directions of a network are that steep,
+that are a step old up to 0.25 / h (`tests/unit/algorithms/test_pipesgd_stability.py`). Few directions of a network are that steep,
 and one that begins to swing is soon among the largest of the update. So of each matrix's update U [rows, columns],
 whatever the optimizer, one power iteration that begins where the last one ended finds the largest part of rank r:
 
@@ -19,9 +19,9 @@ from collections.abc import Sequence
 
 import torch
 
-from pushreduce.algorithms.parts.matrices import matrix_shapes, orthonormalise_stacks, without_empty_columns
-from pushreduce.algorithms.pipesgd.stacks import stacks_of, times, where_they_fit
-from pushreduce.communication.contract.flat import FlatParameters
+from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.compression.matrices import matrix_shapes, orthonormalise_stacks, without_empty_columns
+from pushreduce.compression.stacks import stacks_of, times, where_they_fit
 
 _DIRECTIONS_PER_DAMPED = 4
 """A small matrix, as a classifier's last, would else have few left in which it learns at the whole rate."""

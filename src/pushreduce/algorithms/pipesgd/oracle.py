@@ -1,6 +1,6 @@
 """Pipe-SGD from the global view: one model, mean gradients applied late, in float64 NumPy, along a trace.
 
-Shares nothing with `page.py`, and must not. Events, one list a rank in that rank's order:
+Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
 
     {"event": "post", "round": k, "step": s, "num_samples": b}     the gradient is taken where the model is; b = 0: none
     {"event": "apply", "round": k, "learning_rate": eta}           x <- rule(x, sum_i b_i g_i / sum_i b_i)
@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from pushreduce.algorithms.global_view import Event, Gradient, Rule, Vector, orthonormal, reject
+from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vector, orthonormal, reject
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 
 

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from math import prod
 
+from pushreduce.algorithms.base.spec import AlgorithmSpec, Quantity, num_factor_elements
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
-from pushreduce.algorithms.room import AlgorithmRoom, Quantity, num_factor_elements
 
 
 def _payload_model_sizes(settings: PowerSGDSettings, shapes: Sequence[Sequence[int]]) -> float:
@@ -16,16 +16,16 @@ def _payload_model_sizes(settings: PowerSGDSettings, shapes: Sequence[Sequence[i
     return (sum(num_factor_elements(rank, shape) for shape in shapes) + num_late) / sum(map(prod, shapes))
 
 
-ROOM = AlgorithmRoom(
+SPEC = AlgorithmSpec(
     name="powersgd",
     title="PowerSGD",
     summary="a part of low rank of the mean gradient at once, the rest a step late",
-    page="pushreduce.algorithms.powersgd.page:PowerSGD",
+    implementation="pushreduce.algorithms.powersgd.algorithm:PowerSGD",
     settings=PowerSGDSettings,
     oracle="pushreduce.algorithms.powersgd.oracle:replay",
-    timing="pushreduce.algorithms.powersgd.timing:VARIANTS",
+    cost_model="pushreduce.algorithms.powersgd.cost_model:VARIANTS",
     shows=(Quantity("low_rank_share", "gradient's part of low rank", "gauge", "share of its L2 norm"),),
-    travels="a part of low rank of the gradients, by two small all-reduces; the rest by one that may take a step",
+    payload_description="a part of low rank of the gradients, by two small all-reduces; the rest by one that may take a step",
     traffic_model_sizes=2.0,
     payload_model_sizes=_payload_model_sizes,
     memory_model_sizes=lambda settings: 1.0,

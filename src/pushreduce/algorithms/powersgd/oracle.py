@@ -1,6 +1,6 @@
 """PowerSGD from the global view: one model and the workers' mean gradient, in float64 NumPy, along a trace.
 
-Shares nothing with `page.py`, and must not. Events, one list a rank in that rank's order:
+Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
 
     {"event": "round", "round": k, "num_samples": b, "learning_rate": eta}      b = 0: contributes nothing
 
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from pushreduce.algorithms.global_view import Event, Gradient, Rule, Vector, orthonormal, reject
+from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vector, orthonormal, reject
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
 
 

@@ -1,6 +1,6 @@
 """Partial all-reduce from the global view: all workers at once, in float64 NumPy, along a trace.
 
-Shares nothing with `page.py`, and must not. Events, one list a rank in that rank's order:
+Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
 
     {"event": "step", "step": k, "num_samples": b, "learning_rate": eta}    local step k, counted from 0
     {"event": "begin", "exchange": e}               s <- x
@@ -15,9 +15,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from pushreduce.algorithms.global_view import Event, Gradient, Rule, Vector, follow, reject
+from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vector, follow, reject
+from pushreduce.algorithms.oracles.traced_worker import workers_at
 from pushreduce.algorithms.preduce.settings import PReduceSettings
-from pushreduce.algorithms.traced_worker import workers_at
 
 
 def replay(

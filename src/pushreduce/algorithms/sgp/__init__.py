@@ -1,6 +1,6 @@
 """SGP, Stochastic Gradient Push: PushSum gossip of the weights along a directed graph; OSGP overlaps it."""
 
-from pushreduce.algorithms.room import AlgorithmRoom, Quantity
+from pushreduce.algorithms.base.spec import AlgorithmSpec, Quantity
 from pushreduce.algorithms.sgp.settings import SGPSettings
 
 
@@ -13,19 +13,19 @@ def _memory_model_sizes(settings: SGPSettings) -> float:
     return 1.0 + (num_peers + 1) * settings.num_slot_rounds * settings.wire_share
 
 
-ROOM = AlgorithmRoom(
+SPEC = AlgorithmSpec(
     name="sgp",
     title="SGP",
     summary="each worker pushes a share of its weights to one or two others; OSGP with --tau 1 or more",
-    page="pushreduce.algorithms.sgp.page:SGP",
+    implementation="pushreduce.algorithms.sgp.algorithm:SGP",
     settings=SGPSettings,
     oracle="pushreduce.algorithms.sgp.oracle:replay",
-    timing="pushreduce.algorithms.sgp.timing:VARIANTS",
+    cost_model="pushreduce.algorithms.sgp.cost_model:VARIANTS",
     shows=(
         Quantity("staleness", "rounds that a message was late", "distribution", "rounds"),
         Quantity("messages_kept_back", "messages kept back", "counter", "messages"),
     ),
-    travels="a share of the weights, by one-sided puts to one or two others a round",
+    payload_description="a share of the weights, by one-sided puts to one or two others a round",
     traffic_model_sizes=1.0,
     payload_model_sizes=lambda settings, shapes: settings.num_peers * settings.wire_share,
     memory_model_sizes=_memory_model_sizes,

@@ -15,10 +15,10 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from pushreduce.algorithms.global_view import SGD, Event, Gradient, Rule, Vector, follow, reject
+from pushreduce.algorithms.oracles.global_view import SGD, Event, Gradient, Rule, Vector, follow, reject
 from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.algorithms.sgp.trace_rules import Message, RankTrace, Rules, check_trace
-from pushreduce.communication.contract.topology import Topology, build_topology
+from pushreduce.communication.interface.topology import Topology, build_topology
 
 MASS_TOLERANCE = 1e-9
 """Of `mass_drift` at the end of a replay: rounding in 10 000 rounds is below a thousandth of it."""
@@ -35,7 +35,7 @@ def replay(
 ) -> Vector:
     """A run's trace, by round where senders wait for their slots, by event where they may keep the mass instead.
 
-    See `room.AlgorithmRoom.oracle`.
+    See `spec.AlgorithmSpec.oracle`.
 
     Raises:
         ValueError: messages were rounded; or as in `replay_sgp` and `replay_sgp_by_event`.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from pushreduce.algorithms.shared_settings import WireSettings
+from pushreduce.algorithms.base.shared_settings import WireSettings
 from pushreduce.settings.section import OnlyWith, SettingsError
 
 

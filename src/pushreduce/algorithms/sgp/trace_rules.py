@@ -21,8 +21,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from pushreduce.algorithms.global_view import Event, reject
-from pushreduce.communication.contract.topology import Topology
+from pushreduce.algorithms.oracles.global_view import Event, reject
+from pushreduce.communication.interface.topology import Topology
 
 
 class Message(NamedTuple):

@@ -4,7 +4,7 @@ Every call begins with an all-gather of small headers on the side channel. The h
 same call, and whether they have taken the same number of steps. There are three cases:
 
     equal steps             Nothing is drained. A rank that waits assists the others if their algorithm needs that
-                            (`algorithms/assisting.py`). A background thread does the same while the script waits in a
+                            (`algorithms/base/assisting.py`). A background thread does the same while the script waits in a
                             collective of another library.
     unequal steps           The ranks that are ahead need the others' messages, so all ranks drain their algorithms. A
                             waiting rank begins as soon as a status shows that another rank is ahead or draining.
@@ -22,12 +22,12 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 
-from pushreduce.algorithms.contract import Algorithm
-from pushreduce.algorithms.several import company_of
-from pushreduce.algorithms.waiting import Wait, Waits
-from pushreduce.communication.contract.communicator import Communicator
-from pushreduce.communication.contract.errors import CoordinationError, RankEndedError, TimeLimitError
-from pushreduce.communication.contract.side_channel import Gathering
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.group import group_of
+from pushreduce.algorithms.base.waiting import Wait, Waits
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import CoordinationError, RankEndedError, TimeLimitError
+from pushreduce.communication.interface.side_channel import Gathering
 from pushreduce.integrations.collectives import messages
 from pushreduce.integrations.collectives.messages import Header, Position, Status
 
@@ -40,7 +40,7 @@ _SHORTEST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.02, 0.5
 
 
 @contextmanager
-def apart_from_gradients() -> Iterator[None]:
+def without_autograd() -> Iterator[None]:
     """Turns off gradients and inference mode. Tensors made in inference mode cannot be changed outside it."""
     # The order matters, because leaving inference mode turns gradients on.
     with torch.inference_mode(False), torch.no_grad():
@@ -83,8 +83,8 @@ class Coordinator:
 
     def __init__(self, communicator: Communicator) -> None:
         self.communicator, self._clock = communicator, communicator.clock
-        self._company = company_of(communicator)
-        self.lock = self._company.lock
+        self._algorithm_group = group_of(communicator)
+        self.lock = self._algorithm_group.lock
         self.members: dict[int, Member] = {}
         """By the algorithms' numbers. They are held strongly, since ranks collect garbage at different times."""
         self._position = Position()
@@ -155,7 +155,7 @@ class Coordinator:
         pickled = pickle.dumps(value)
         inline = pickled if len(pickled) <= _MAX_INLINE_BYTES else None
         description = _shortened(detail or name + messages.call_site())
-        with self.lock, apart_from_gradients():
+        with self.lock, without_autograd():
             while True:
                 own = Header(_shortened(name), description, self._position.steps, frozenset(drains), inline)
                 headers = self._exchange(own)
@@ -260,11 +260,11 @@ class Coordinator:
                 call = f"{own.description} inside consensus()"
                 raise messages.left_alone(self.communicator.rank, call, "another rank has left consensus()")
             with member.draining(may_defer=may_defer):
-                yield from self._company.finishing(member.algorithm)
+                yield from self._algorithm_group.finishing(member.algorithm)
             drained[number] = member
 
         waits = {number: finish_if_wanted(number, member) for number, member in self.members.items()}
-        self._company.finish_with(self.communicator, waits)
+        self._algorithm_group.finish_with(self.communicator, waits)
         self.communicator.wait_until(gathering.done)
         defers = may_defer and self._is_ahead(gathering, own)
         self._activity = None
@@ -316,7 +316,7 @@ class Coordinator:
         try:
             is_idle = self._clock.now() - self._left_step_at > max(0.1, 2 * self._usual_seconds)
             if is_idle and (algorithm := self._to_assist()) is not None:
-                with apart_from_gradients():
+                with without_autograd():
                     algorithm.assist()
         finally:
             self.lock.release()

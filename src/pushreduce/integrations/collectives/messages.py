@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 
 import pushreduce
-from pushreduce.communication.contract.errors import CoordinationError
+from pushreduce.communication.interface.errors import CoordinationError
 
 _LIBRARIES = tuple(os.path.dirname(str(each.__file__)) + os.sep for each in (pushreduce, torch))
 _SAME_CALLS = (

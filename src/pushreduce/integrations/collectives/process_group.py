@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import _create_work_from_future
 
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations.collectives import tensors
 from pushreduce.integrations.collectives.coordinator import Coordinator
 from pushreduce.integrations.patching import replace_everywhere

@@ -7,9 +7,9 @@ from functools import reduce as fold
 
 import torch
 
-from pushreduce.communication.contract.communicator import dtype_of_sum
-from pushreduce.communication.contract.errors import UsageError
-from pushreduce.integrations.collectives.coordinator import Coordinator, apart_from_gradients
+from pushreduce.communication.interface.communicator import dtype_of_sum
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.integrations.collectives.coordinator import Coordinator, without_autograd
 
 _LARGE_BYTES = 1 << 18
 """From this size on, an all-reduce is cheaper than sending every rank's tensor to every rank."""
@@ -38,7 +38,7 @@ def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation:
     name = f"{name} of {_describe(tensor)}" + ("" if operation == "mean" else f" by {operation}")
     if operation in ("sum", "mean") and tensor.is_floating_point() and tensor.nbytes >= _LARGE_BYTES:
         coordinator.meet(name)
-        with apart_from_gradients():
+        with without_autograd():
             mean = communicator.average(tensor.reshape(-1).clone(), "user.mean").view(tensor.shape)
         return mean * communicator.size if operation == "sum" else mean
     parts = [_unpack(each) for each in coordinator.meet(name, _pack(tensor))]

@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 import torch
 
-from pushreduce.algorithms.contract import Algorithm
+from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.integrations.patching import replace_everywhere
 
 _in_use: WeakSet[DeferredClipping] = WeakSet()

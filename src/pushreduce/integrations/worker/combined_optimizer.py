@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations.worker.parameters import parameters_of
 
 _FURTHER = "further_entries"

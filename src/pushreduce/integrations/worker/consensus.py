@@ -6,8 +6,8 @@ import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from pushreduce.communication.contract.broadcast import broadcast_tensors
-from pushreduce.integrations.collectives.coordinator import apart_from_gradients
+from pushreduce.communication.interface.broadcast import broadcast_tensors
+from pushreduce.integrations.collectives.coordinator import without_autograd
 from pushreduce.integrations.worker.worker import Worker
 
 
@@ -31,7 +31,7 @@ def consensus(worker: Worker) -> Iterator[None]:
 def _visit(worker: Worker) -> Iterator[None]:
     algorithm, flat = worker.algorithm, worker.algorithm.parameters
     own_model = ExitStack()
-    with apart_from_gradients():
+    with without_autograd():
         if algorithm.replicas_are_identical:
             _make_replicas_equal(worker)
         _enter_with_equal_buffers(worker, own_model)
@@ -42,7 +42,7 @@ def _visit(worker: Worker) -> Iterator[None]:
         yield
     finally:
         worker.is_in_consensus = False
-        with apart_from_gradients():
+        with without_autograd():
             if not worker.is_closed:
                 flat.reclaim()
             # Identical replicas keep their parameters anyway, but a loaded model's buffers must stay, too.

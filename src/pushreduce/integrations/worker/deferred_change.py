@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from pushreduce.communication.contract.flat import FlatParameters
+from pushreduce.communication.interface.flat import FlatParameters
 
 
 class DeferredChange:

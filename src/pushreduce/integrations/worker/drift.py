@@ -11,9 +11,9 @@ from collections.abc import Callable
 
 import torch
 
-from pushreduce.communication.contract.communicator import Communicator, Handle
-from pushreduce.communication.contract.errors import UsageError
-from pushreduce.communication.contract.flat import FlatParameters
+from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.integrations.worker.sample import ParameterSample
 
 logger = logging.getLogger(__name__)

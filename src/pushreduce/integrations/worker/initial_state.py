@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch.utils import _pytree
 
-from pushreduce.communication.contract.broadcast import broadcast_tensors
-from pushreduce.communication.contract.communicator import Communicator
+from pushreduce.communication.interface.broadcast import broadcast_tensors
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.integrations.worker.parameters import parameters_of
 
 

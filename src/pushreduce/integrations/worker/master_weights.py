@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 
 import torch
 
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations.worker.parameters import parameters_of
 
 _SEARCHED_UPDATES = 3

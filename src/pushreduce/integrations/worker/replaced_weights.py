@@ -15,7 +15,7 @@ from weakref import WeakSet
 import torch
 from torch import nn
 
-from pushreduce.communication.contract.flat import FlatParameters
+from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.integrations.worker.sample import ParameterSample
 
 _TIMES_THE_USUAL = 4.0

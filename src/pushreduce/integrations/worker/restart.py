@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from pushreduce.algorithms.contract import Algorithm
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.communication.interface.errors import UsageError
 
 
 class LoadedState(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from pushreduce.communication.contract.flat import FlatParameters
+from pushreduce.communication.interface.flat import FlatParameters
 
 _MIN_PER_PARAMETER, _MIN_IN_ALL = 8, 512
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from pushreduce._compat.formats.checkpoints import migrate_algorithm_state
 from pushreduce._compat.formats.version import check_format, with_format
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations.worker.restart import LoadedState
 from pushreduce.integrations.worker.worker import Worker
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
-from pushreduce.algorithms.contract import Algorithm
-from pushreduce.algorithms.early_average import EarlyAverage
-from pushreduce.communication.contract.errors import UsageError
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.early_average import EarlyAverage
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations.worker.combined_optimizer import parts_of
 from pushreduce.integrations.worker.drift import DriftCheck
 from pushreduce.integrations.worker.master_weights import MasterWeights

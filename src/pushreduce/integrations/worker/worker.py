@@ -10,9 +10,9 @@ from contextlib import contextmanager
 import torch
 from torch import nn
 
-from pushreduce.algorithms.contract import Algorithm
-from pushreduce.algorithms.early_average import EarlyAverage
-from pushreduce.communication.contract.agreement import build_on_all
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.early_average import EarlyAverage
+from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.integrations.collectives.coordinator import RESTART, Coordinator
 from pushreduce.integrations.collectives.sync_batchnorm import synchronise_batchnorm
 from pushreduce.integrations.worker import ddp
@@ -174,7 +174,7 @@ class Worker:
                 self._clipping.before_step()
             with self.coordinator.stepping(self.algorithm, "step()"):
                 if num_samples is None:
-                    self.algorithm.leave_out()
+                    self.algorithm.skip_step()
                 else:
                     self.algorithm.step(num_samples)
             if self._replaced is not None:

@@ -22,7 +22,7 @@ from pushreduce.training.settings.run import Settings, check, load, run_settings
 
 DESCRIPTION = (
     "Trains a model with decentralised SGD, under horovodrun or mpirun, or alone. "
-    f"Without options: {algorithms.room(algorithms.DEFAULT).title} and a small CNN on scikit-learn's digits."
+    f"Without options: {algorithms.spec(algorithms.DEFAULT).title} and a small CNN on scikit-learn's digits."
 )
 _FILE_HELP = (
     "YAML file with settings; options override it. A run saves all of its own as RUN_DIR/settings.yaml."

@@ -15,15 +15,15 @@ import tyro
 
 from pushreduce import algorithms, workloads
 from pushreduce._compat.formats.settings import migrate_settings
-from pushreduce.algorithms.room import AlgorithmRoom
+from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.settings import file as settings_file
 from pushreduce.settings import section
 from pushreduce.settings.section import OnlyWith, Section, SettingsError, SharedSection, leaves
 from pushreduce.training.settings.emulation import EmulationSettings
 from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.training.settings.training import TrainingSettings
-from pushreduce.workloads.room import WorkloadRoom
 from pushreduce.workloads.settings import DataSettings
+from pushreduce.workloads.workload_spec import WorkloadSpec
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class Settings(Section):
     @property
     def of_algorithm(self) -> Any:
         """The settings of the algorithm that trains, shared ones included; None: it has none."""
-        settings = algorithms.room(self.algorithm).settings
+        settings = algorithms.spec(self.algorithm).settings
         if settings is None:
             return None
         own = _names_of(settings)
@@ -63,16 +63,16 @@ class Settings(Section):
     @property
     def of_workload(self) -> Any:
         """The section of the workload that the data set belongs to; None: it has none."""
-        return getattr(self, workloads.room(self.data.dataset).name, None)
+        return getattr(self, workloads.spec(self.data.dataset).name, None)
 
     def for_workers(self, num_workers: int) -> Settings:
         """With the algorithm's defaults given that depend on the run."""
-        room, optimizer = algorithms.room(self.algorithm), self.optimizer
-        if room.defaults_of_run is None:
+        spec, optimizer = algorithms.spec(self.algorithm), self.optimizer
+        if spec.defaults_of_run is None:
             return self
         momentum = optimizer.momentum if optimizer.optimizer == "sgd" and optimizer.nesterov else 0.0
-        values = room.defaults_of_run(self.of_algorithm, num_workers, momentum)
-        return replace(self, **{room.section: replace(getattr(self, room.section), **values)})
+        values = spec.defaults_of_run(self.of_algorithm, num_workers, momentum)
+        return replace(self, **{spec.section: replace(getattr(self, spec.section), **values)})
 
     def check(self) -> None:
         if (own := self.of_algorithm) is not None:
@@ -100,7 +100,7 @@ class Settings(Section):
 
 def settings_class() -> type[Settings]:
     """`Settings` with a section for every algorithm and workload that is registered now."""
-    return _settings_class(tuple(algorithms.rooms().values()), tuple(workloads.rooms().values()))
+    return _settings_class(tuple(algorithms.specs().values()), tuple(workloads.specs().values()))
 
 
 def run_settings(**values: Any) -> Settings:
@@ -131,14 +131,14 @@ def check(settings: Settings) -> None:
 def only_with() -> list[OnlyWith]:
     """Which settings have an effect with which algorithms and data sets, as their catalogues say."""
     algorithms_of: dict[str, list[str]] = {}
-    for each in algorithms.rooms().values():
+    for each in algorithms.specs().values():
         for name in _names_of(each.settings) if each.settings is not None else ():
             algorithms_of.setdefault(name, []).append(each.name)
     rules = [OnlyWith((name,), "algorithm", tuple(names)) for name, names in algorithms_of.items()]
-    among_hosts = tuple(each.name for each in algorithms.rooms().values() if each.among_hosts)
+    among_hosts = tuple(each.name for each in algorithms.specs().values() if each.among_hosts)
     rules.append(OnlyWith(("worker",), "algorithm", among_hosts))
     datasets_of: dict[str, list[str]] = {}
-    for workload in workloads.rooms().values():
+    for workload in workloads.specs().values():
         for name, datasets in workload.uses.items():
             datasets_of.setdefault(name, []).extend(datasets)
         if workload.settings is not None:  # what it says itself of its data sets is narrower
@@ -160,12 +160,12 @@ def _names_of(section_class: type[Section]) -> tuple[str, ...]:
 
 @lru_cache
 def _settings_class(
-    algorithm_rooms: tuple[AlgorithmRoom, ...], workload_rooms: tuple[WorkloadRoom, ...]
+    algorithm_specs: tuple[AlgorithmSpec, ...], workload_specs: tuple[WorkloadSpec, ...]
 ) -> type[Settings]:
-    names = tuple(room.name for room in algorithm_rooms)
-    described = "; ".join(f"{room.name}: {room.summary}" for room in algorithm_rooms)
-    datasets = tuple(name for room in workload_rooms for name in room.datasets)
-    dataset = _choice(datasets, "; ".join(room.summary for room in workload_rooms))
+    names = tuple(spec.name for spec in algorithm_specs)
+    described = "; ".join(f"{spec.name}: {spec.summary}" for spec in algorithm_specs)
+    datasets = tuple(name for spec in workload_specs for name in spec.datasets)
+    dataset = _choice(datasets, "; ".join(spec.summary for spec in workload_specs))
     data = make_dataclass(
         "DataSettings",
         [("dataset", dataset, field(default=datasets[0]))],
@@ -174,10 +174,10 @@ def _settings_class(
         namespace={"__doc__": DataSettings.__doc__},
     )
     own_sections: dict[str, type[Section]] = {}
-    for room in algorithm_rooms:
-        if room.settings is not None:
-            own_sections |= _sections_of(room.section, room.settings)
-    own_sections |= {room.name: room.settings for room in workload_rooms if room.settings is not None}
+    for spec in algorithm_specs:
+        if spec.settings is not None:
+            own_sections |= _sections_of(spec.section, spec.settings)
+    own_sections |= {spec.name: spec.settings for spec in workload_specs if spec.settings is not None}
     made: type[Settings] = make_dataclass(
         "RunSettings",
         [

@@ -2,16 +2,16 @@
 
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.metric import Metric
-from pushreduce.workloads.room import WorkloadRoom
+from pushreduce.workloads.workload_spec import WorkloadSpec
 
 _DATASETS = ("digits", "fashion-mnist", "cifar10", "imagefolder", "webdataset", "synthetic")
 
-ROOM = WorkloadRoom(
+SPEC = WorkloadSpec(
     name="images",
     datasets=_DATASETS,
     summary="digits comes with scikit-learn; imagefolder is the ImageNet layout (train/CLASS/*, val/CLASS/* or val/*), "
     "webdataset its shards (train-*.tar, val-*.tar)",
-    deal="pushreduce.workloads.images.workload:deal_images",
+    deal="pushreduce.workloads.images.workload:partition_images",
     metrics=(Metric("top1_percent", "top-1", "%"),),
     default_model="cnn",
     sample_noun="images",

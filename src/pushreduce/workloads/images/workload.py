@@ -22,11 +22,11 @@ from pushreduce.workloads.batches import (
     load_batches,
     requests_in_order,
 )
-from pushreduce.workloads.contract import ImageSamples, Workload
-from pushreduce.workloads.images import ROOM, arrays, models, synthetic
+from pushreduce.workloads.components.loss import cross_entropy
+from pushreduce.workloads.images import SPEC, arrays, models, synthetic
 from pushreduce.workloads.images.dataset import ImageDataset
 from pushreduce.workloads.images.settings import ImageSettings
-from pushreduce.workloads.parts.loss import cross_entropy
+from pushreduce.workloads.interface import ImageSamples, Workload
 from pushreduce.workloads.settings import DataSettings
 
 
@@ -52,7 +52,7 @@ _DATASETS: dict[str, Callable[[DataSettings, ImageSettings, int], ImageDataset]]
 }
 
 
-def deal_images(
+def partition_images(
     settings: DataSettings, own: ImageSettings, *, seed: int, size: int
 ) -> Callable[[int], ImageClassification]:
     """Opens the data set and deals it to `size` ranks; what is returned makes the workload of a rank.
@@ -67,9 +67,9 @@ def deal_images(
     shard_sizes = partition.compute_shard_sizes(len(labels), size, settings.shard_proportions)
     batch_size = partition.resolve_batch_size(settings.batch_size_per_rank, shard_sizes)
     if settings.shards == "dirichlet":
-        shards = partition.deal_dirichlet(labels, shard_sizes, settings.dirichlet_alpha, seed)
+        shards = partition.partition_dirichlet(labels, shard_sizes, settings.dirichlet_alpha, seed)
     else:
-        shards = partition.deal_iid(shard_sizes, seed)
+        shards = partition.partition_iid(shard_sizes, seed)
     return lambda rank: ImageClassification(settings, own, dataset, shards, batch_size, seed=seed, rank=rank)
 
 
@@ -86,8 +86,8 @@ class ImageClassification(Workload):
         rank: whose shard.
     """
 
-    metrics = ROOM.metrics
-    sample_noun = ROOM.sample_noun
+    metrics = SPEC.metrics
+    sample_noun = SPEC.sample_noun
 
     def __init__(
         self,
@@ -107,13 +107,13 @@ class ImageClassification(Workload):
         self.batch_size_per_rank = batch_size
         self._train = dataset.train.select(shards[rank])
         self._validation = dataset.validation.select(np.arange(rank, len(dataset.validation), len(shards)))
-        self._model = settings.model or ROOM.default_model
+        self._model = settings.model or SPEC.default_model
         self._label_smoothing = settings.label_smoothing
         self._mixing = {"mixup_alpha": own.mixup_alpha, "cutmix_alpha": own.cutmix_alpha}
         self._image_shape = dataset.image_shape
         self._class_names = dataset.class_names
         self._normalisation = dataset.normalisation
-        uses_loaders = settings.dataset in ROOM.uses["num_loader_workers"]
+        uses_loaders = settings.dataset in SPEC.uses["num_loader_workers"]
         self._num_loader_workers = (settings.num_loader_workers or 0) if uses_loaders else 0
         self._seed = seed
         self._rank = rank

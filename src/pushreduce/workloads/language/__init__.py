@@ -2,13 +2,13 @@
 
 from pushreduce.workloads.language.settings import LanguageSettings
 from pushreduce.workloads.metric import Metric
-from pushreduce.workloads.room import WorkloadRoom
+from pushreduce.workloads.workload_spec import WorkloadSpec
 
-ROOM = WorkloadRoom(
+SPEC = WorkloadSpec(
     name="language",
     datasets=("text",),
     summary="text is what scripts/prepare_text makes of yours, for a language model",
-    deal="pushreduce.workloads.language.workload:deal_text",
+    deal="pushreduce.workloads.language.workload:partition_text",
     metrics=(Metric("perplexity", "perplexity", higher_is_better=False),),
     default_model="gpt-tiny",
     sample_noun="sequences",

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from pushreduce.workloads.parts.attention import Attention, KeysAndValues, feed_forward
+from pushreduce.workloads.components.attention import Attention, KeysAndValues, feed_forward
 
 
 class Size(NamedTuple):

@@ -15,8 +15,8 @@ from tqdm import tqdm
 
 from pushreduce.settings.atomic_file import atomic_directory, atomic_file, write_atomically
 from pushreduce.settings.file import to_yaml
+from pushreduce.workloads.components.vocabulary import END, VOCABULARY, Vocabulary, train_vocabulary
 from pushreduce.workloads.language.record import RECORD, Split, TextRecord
-from pushreduce.workloads.parts.vocabulary import END, VOCABULARY, Vocabulary, train_vocabulary
 
 VOCABULARY_CHARACTERS = 100_000_000
 """Of more text a vocabulary is learnt from a sample: about so much is held in memory, several times over."""

@@ -1,6 +1,6 @@
 """What lies beside the tokens of a text: its vocabulary, and a record of what they were made of.
 
-`programs/prepare_text.py` writes both, the workload reads them.
+`cli/prepare_text.py` writes both, the workload reads them.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pushreduce.settings.file import load_dataclass
-from pushreduce.workloads.parts.vocabulary import VOCABULARY, Vocabulary
+from pushreduce.workloads.components.vocabulary import VOCABULARY, Vocabulary
 
 RECORD = "text.yaml"
 

@@ -12,14 +12,14 @@ from torch import Tensor, nn
 
 from pushreduce.workloads import partition
 from pushreduce.workloads.batches import Batch, SampleStream, TrainBatches, load_batches, requests_in_order
-from pushreduce.workloads.contract import TextSamples, Workload
-from pushreduce.workloads.language import ROOM
+from pushreduce.workloads.components.loss import cross_entropy
+from pushreduce.workloads.components.vocabulary import VOCABULARY, Vocabulary
+from pushreduce.workloads.interface import TextSamples, Workload
+from pushreduce.workloads.language import SPEC
 from pushreduce.workloads.language.model import GPT, SIZES
 from pushreduce.workloads.language.record import open_vocabulary
 from pushreduce.workloads.language.settings import LanguageSettings
 from pushreduce.workloads.language.shards import Sequences
-from pushreduce.workloads.parts.loss import cross_entropy
-from pushreduce.workloads.parts.vocabulary import VOCABULARY, Vocabulary
 from pushreduce.workloads.settings import DataSettings
 
 _NUM_SHOWN, _PROMPT_LENGTH, _WRITTEN_LENGTH = 4, 32, 64
@@ -60,7 +60,7 @@ def open_text(settings: DataSettings, own: LanguageSettings) -> Text:
     return Text(train, validation, vocabulary, vocabulary_size)
 
 
-def deal_text(
+def partition_text(
     settings: DataSettings, own: LanguageSettings, *, seed: int, size: int
 ) -> Callable[[int], LanguageModelling]:
     """Opens the text and deals its sequences to `size` ranks; what is returned makes the workload of a rank.
@@ -73,7 +73,7 @@ def deal_text(
     text = open_text(settings, own)
     shard_sizes = partition.compute_shard_sizes(len(text.train), size, settings.shard_proportions)
     batch_size = partition.resolve_batch_size(settings.batch_size_per_rank, shard_sizes)
-    shards = partition.deal_iid(shard_sizes, seed)
+    shards = partition.partition_iid(shard_sizes, seed)
     return lambda rank: LanguageModelling(
         settings, own.context_length, text, shards, batch_size, seed=seed, rank=rank
     )
@@ -94,7 +94,7 @@ class LanguageModelling(Workload):
         rank: whose share.
     """
 
-    sample_noun = ROOM.sample_noun
+    sample_noun = SPEC.sample_noun
     num_skipped = 0
 
     def __init__(
@@ -110,7 +110,7 @@ class LanguageModelling(Workload):
     ) -> None:
         self.name = settings.dataset
         kind = f"vocabulary {text.vocabulary.digest}" if text.vocabulary else f"{text.vocabulary_size} kinds"
-        self.metrics = (replace(ROOM.metrics[0], definition=f"exp(mean loss of a token), tokens of {kind}"),)
+        self.metrics = (replace(SPEC.metrics[0], definition=f"exp(mean loss of a token), tokens of {kind}"),)
         self.num_train_samples = len(text.train)
         self.num_validation_samples = len(text.validation)
         self.shard_sizes = [len(shard) for shard in shards]
@@ -118,7 +118,7 @@ class LanguageModelling(Workload):
         self._train = text.train.select(shards[rank])
         self._validation = text.validation.select(np.arange(rank, len(text.validation), len(shards)))
         self._vocabulary, self._vocabulary_size = text.vocabulary, text.vocabulary_size
-        self._model = settings.model or ROOM.default_model
+        self._model = settings.model or SPEC.default_model
         self._dropout = settings.dropout or 0.0
         self._label_smoothing = settings.label_smoothing
         self._context_length = context_length

@@ -1,14 +1,14 @@
 """Translation: a Transformer on parallel text, as WMT's English and German."""
 
 from pushreduce.workloads.metric import Metric
-from pushreduce.workloads.room import WorkloadRoom
 from pushreduce.workloads.translation.settings import TranslationSettings
+from pushreduce.workloads.workload_spec import WorkloadSpec
 
-ROOM = WorkloadRoom(
+SPEC = WorkloadSpec(
     name="translation",
     datasets=("translation",),
     summary="translation is parallel text that scripts/prepare_translation has made ready",
-    deal="pushreduce.workloads.translation.workload:deal_translation",
+    deal="pushreduce.workloads.translation.workload:partition_translation",
     metrics=(Metric("bleu", "BLEU"), Metric("token_accuracy_percent", "token accuracy", "%")),
     default_model="transformer-tiny",
     sample_noun="tokens",

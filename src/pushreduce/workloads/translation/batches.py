@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from pushreduce.workloads.batches import Batch, Loaded, Request
-from pushreduce.workloads.parts.vocabulary import BEGIN, END, PADDING
+from pushreduce.workloads.components.vocabulary import BEGIN, END, PADDING
 from pushreduce.workloads.translation.corpus import Sentences
 
 _NOISE = 0.1

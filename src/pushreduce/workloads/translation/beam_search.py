@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from pushreduce.workloads.parts.loss import at_least_float32
-from pushreduce.workloads.parts.vocabulary import BEGIN, END, PADDING
+from pushreduce.workloads.components.loss import at_least_float32
+from pushreduce.workloads.components.vocabulary import BEGIN, END, PADDING
 from pushreduce.workloads.translation.model import Transformer
 
 _NEVER = -float("inf")
@@ -29,7 +29,7 @@ class Hypothesis(NamedTuple):
     score: float
 
 
-class _UnderWay(NamedTuple):
+class _InFlight(NamedTuple):
     """Sentences that are being searched, n of them, and their places."""
 
     numbers: Tensor
@@ -43,11 +43,11 @@ class _UnderWay(NamedTuple):
     prefixes: Tensor
     """All tokens, int64 [n, places, steps], then END."""
 
-    def select(self, rows: Tensor) -> _UnderWay:
-        return _UnderWay(*(each[rows] for each in self))
+    def select(self, rows: Tensor) -> _InFlight:
+        return _InFlight(*(each[rows] for each in self))
 
-    def followed_by(self, others: _UnderWay) -> _UnderWay:
-        return _UnderWay(*(torch.cat(both) for both in zip(self, others, strict=True)))
+    def followed_by(self, others: _InFlight) -> _InFlight:
+        return _InFlight(*(torch.cat(both) for both in zip(self, others, strict=True)))
 
 
 @torch.no_grad()
@@ -102,7 +102,7 @@ def beam_search(
         best_tokens[numbers[is_better]] = prefixes[is_better, place[is_better]]
         num_open = num_open - has_ended.sum(dim=1, keepdim=True)
         log_probabilities.masked_fill_(has_ended, _NEVER)
-        searches = _UnderWay(numbers, num_open, log_probabilities, newest, prefixes)
+        searches = _InFlight(numbers, num_open, log_probabilities, newest, prefixes)
 
         # No log-probability rises and no penalty falls: better than this a sentence will not get.
         bound = log_probabilities.max(dim=1).values / penalties[longest[numbers] + 1]
@@ -124,11 +124,11 @@ def beam_search(
     ]
 
 
-def _begin(numbers: Tensor, beam_size: int, num_steps: int) -> _UnderWay:
+def _begin(numbers: Tensor, beam_size: int, num_steps: int) -> _InFlight:
     n, device = len(numbers), numbers.device
     log_probabilities = torch.full((n, beam_size), _NEVER, dtype=torch.float64, device=device)
     log_probabilities[:, 0] = 0.0  # the others would be the same
-    return _UnderWay(
+    return _InFlight(
         numbers=numbers,
         num_open=torch.full((n, 1), beam_size, device=device),
         log_probabilities=log_probabilities,

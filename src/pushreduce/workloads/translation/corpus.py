@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from pushreduce.workloads.parts.vocabulary import VOCABULARY, Vocabulary
+from pushreduce.workloads.components.vocabulary import VOCABULARY, Vocabulary
 from pushreduce.workloads.translation.text import find_text, read_references
 
 RECORD = "record.json"

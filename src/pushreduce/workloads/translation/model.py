@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from pushreduce.workloads.parts.attention import Attention, KeysAndValues, feed_forward, sinusoids
-from pushreduce.workloads.parts.vocabulary import PADDING
+from pushreduce.workloads.components.attention import Attention, KeysAndValues, feed_forward, sinusoids
+from pushreduce.workloads.components.vocabulary import PADDING
 
 
 class Size(NamedTuple):

@@ -18,7 +18,7 @@ import numpy as np
 from tqdm import tqdm
 
 from pushreduce.settings.atomic_file import atomic_directory, write_atomically
-from pushreduce.workloads.parts.vocabulary import VOCABULARY, Vocabulary, train_vocabulary
+from pushreduce.workloads.components.vocabulary import VOCABULARY, Vocabulary, train_vocabulary
 from pushreduce.workloads.translation.corpus import (
     RECORD,
     Sentences,

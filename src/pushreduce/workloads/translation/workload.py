@@ -15,11 +15,11 @@ from torch import Tensor, nn
 
 from pushreduce.workloads import partition
 from pushreduce.workloads.batches import Batch, Request, TrainBatches
-from pushreduce.workloads.contract import TextSamples, Workload
-from pushreduce.workloads.parts.loss import cross_entropy
-from pushreduce.workloads.parts.vocabulary import PADDING, VOCABULARY
+from pushreduce.workloads.components.loss import cross_entropy
+from pushreduce.workloads.components.vocabulary import PADDING, VOCABULARY
+from pushreduce.workloads.interface import TextSamples, Workload
 from pushreduce.workloads.settings import DataSettings
-from pushreduce.workloads.translation import ROOM, bleu
+from pushreduce.workloads.translation import SPEC, bleu
 from pushreduce.workloads.translation.batches import BucketOrder, PairSource, alike_in_length
 from pushreduce.workloads.translation.beam_search import beam_search
 from pushreduce.workloads.translation.corpus import Corpus, open_corpus
@@ -29,7 +29,7 @@ from pushreduce.workloads.translation.settings import TranslationSettings
 _DEFAULT_BATCH_SIZE = 2048
 
 
-def deal_translation(
+def partition_translation(
     settings: DataSettings, own: TranslationSettings, *, seed: int, size: int
 ) -> Callable[[int], Translation]:
     """Opens the corpus and deals its pairs to `size` ranks; what is returned makes the workload of a rank.
@@ -44,16 +44,16 @@ def deal_translation(
         target_language=own.target_language,
         validation_set=own.validation_set,
     )
-    return deal_corpus(corpus, settings, own, seed=seed, size=size)
+    return partition_corpus(corpus, settings, own, seed=seed, size=size)
 
 
-def deal_corpus(
+def partition_corpus(
     corpus: Corpus, settings: DataSettings, own: TranslationSettings, *, seed: int, size: int
 ) -> Callable[[int], Translation]:
     """The same of an open corpus. Pairs are dealt at random, so that ranks have about as many tokens as pairs."""
     lengths = corpus.train[1].lengths + 1
     num_pairs = partition.compute_shard_sizes(len(lengths), size, settings.shard_proportions)
-    shards = partition.deal_iid(num_pairs, seed)
+    shards = partition.partition_iid(num_pairs, seed)
     shard_sizes = [int(lengths[shard].sum()) for shard in shards]
     batch_size = settings.batch_size_per_rank or min(_DEFAULT_BATCH_SIZE, *shard_sizes)
     batch_size = partition.resolve_batch_size(batch_size, shard_sizes)
@@ -76,7 +76,7 @@ class Translation(Workload):
         rank: whose share.
     """
 
-    sample_noun = ROOM.sample_noun
+    sample_noun = SPEC.sample_noun
     num_skipped = 0
 
     def __init__(
@@ -92,13 +92,13 @@ class Translation(Workload):
         rank: int,
     ) -> None:
         self.name = settings.dataset
-        headline, *others = ROOM.metrics
+        headline, *others = SPEC.metrics
         self.metrics = (replace(headline, definition=bleu.signature()), *others)
         self.num_train_samples = sum(shard_sizes)
         self.num_validation_samples = int((corpus.validation[1].lengths + 1).sum())
         self.shard_sizes = shard_sizes
         self.batch_size_per_rank = batch_size
-        self._size = find_size(settings.model or ROOM.default_model, settings.dropout)
+        self._size = find_size(settings.model or SPEC.default_model, settings.dropout)
         self._label_smoothing = settings.label_smoothing
         self._own = own
         self._corpus = corpus

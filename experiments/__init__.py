@@ -1,0 +1,1 @@
+"""The experiments, benchmarks and table generators of pushreduce. They are not part of the wheel."""

@@ -1,0 +1,1 @@
+"""Builds small data sets for experiments and tests."""

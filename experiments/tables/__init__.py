@@ -1,0 +1,1 @@
+"""Generates the tables and plots that compare all algorithms."""

@@ -1,0 +1,90 @@
+"""What `scripts/plan` knows of accuracy, from the experiments whose `runs.yaml` has `known_to_plan: true`.
+
+They train to the end, at one learning rate for all, and measure top-1. The rule by which the numbers are read is
+`simulation/accuracy.py`'s.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import shlex
+import statistics
+from collections.abc import Iterator, Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from experiments.harness.experiment import read_plan, read_results
+from pushreduce import algorithms
+from pushreduce.simulation.planning import variants
+from pushreduce.training.reporting.intervals import half_width_95
+from pushreduce.training.settings.command_line import parse
+from pushreduce.training.settings.run import Settings
+
+COLUMNS = ("options", "num_workers", "data", "points", "half_width", "seeds", "experiment")
+
+
+def measured_accuracies(experiments: Path) -> str:
+    """CSV: a line for every variant of `scripts/plan` in every group of an experiment that has it.
+
+    Args:
+        experiments: the folder of that name.
+    """
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow(COLUMNS)
+    folders = {
+        path.parent.relative_to(experiments).as_posix(): path.parent
+        for path in experiments.rglob("runs.yaml")
+    }
+    writer.writerows(sorted((*row, name) for name, folder in folders.items() for row in _rows(folder)))
+    return text.getvalue()
+
+
+def _rows(experiment: Path) -> Iterator[tuple[Any, ...]]:
+    """Without the experiment's name."""
+    plan, results = read_plan(experiment), read_results(experiment)
+    if not plan.get("known_to_plan"):
+        return
+    planned = [each.options for each in variants() if each.options and not each.worker_is_host]
+    for group, content in plan["groups"].items():
+        options = {variant: _options(each) for variant, each in plan["variants"].items()}
+        top1: dict[str, dict[int, float]] = {variant: {} for variant in options}
+        num_workers = {}
+        for (of_group, variant, seed), row in results.items():
+            if of_group == group and variant in options:
+                top1[variant][seed] = float(row["top1_percent"])
+                num_workers[variant] = int(row["num_workers"])
+        (baseline,) = (
+            variant for variant, own in options.items() if algorithms.spec(_parsed(own).algorithm).is_baseline
+        )
+        data = "skewed" if "--shards dirichlet" in content.get("options", "") else "alike"
+        for variant, own in options.items():
+            seeds = top1[variant].keys() & top1[baseline].keys()
+            differences = [top1[variant][seed] - top1[baseline][seed] for seed in sorted(seeds)]
+            if variant == baseline or len(differences) < 2:
+                continue
+            mean, half_width = statistics.mean(differences), half_width_95(differences)
+            numbers = (f"{mean:.2f}", f"{half_width:.2f}", len(differences))
+            count = num_workers[variant]
+            for each in planned:
+                # A plan knows no optimizer, and with some the options mean for many workers what they mean for one.
+                if _rule(own, count) in (_rule(each, count), _rule(each, 1)):
+                    yield each, count, data, *numbers
+
+
+def _options(variant: str | Mapping[str, Any]) -> str:
+    return variant if isinstance(variant, str) else variant["options"]
+
+
+@cache
+def _parsed(options: str) -> Settings:
+    return parse(shlex.split(options))
+
+
+@cache
+def _rule(options: str, num_workers: int) -> tuple[str, Any]:
+    """The algorithm and its settings: names differ by experiment, and defaults may be given or left out."""
+    settings = _parsed(options)
+    return settings.algorithm, settings.for_workers(num_workers).of_algorithm

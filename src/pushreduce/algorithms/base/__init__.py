@@ -1,0 +1,1 @@
+"""The `Algorithm` base class, the `AlgorithmSpec` that describes an algorithm, and their supporting classes."""

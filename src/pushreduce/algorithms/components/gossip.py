@@ -1,0 +1,121 @@
+"""Algorithms in which all ranks take the same rounds, in which they pass parts of their weights to others on a graph.
+
+Owns how rounds end together, the consensus and the state: a rank that has no more gradients goes on taking rounds
+without one, since others wait for what it passes on. The messages are `push_sum.py`'s. What is sent in a round, and
+what is waited for, is the page's.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from pushreduce.algorithms.base.waiting import Waits
+from pushreduce.algorithms.components.loosely_coupled import LooselyCoupled
+from pushreduce.algorithms.components.push_sum import PushSum
+
+
+class Gossip(LooselyCoupled):
+    """See above. Args: those of `Algorithm`."""
+
+    _round = -1
+    """k, the last that was begun."""
+    _push_sum: PushSum | None = None
+    """Of several workers; the page makes it."""
+
+    @abstractmethod
+    def _take_round(self, num_samples: int) -> Waits[None]:
+        """Round k; with 0 samples one without a gradient, which only passes on what others wait for."""
+
+    @abstractmethod
+    def _drain(self, push_sum: PushSum) -> Waits[None]:
+        """Applies what is still under way, all ranks having taken the last round that any has begun with a gradient."""
+
+    def _sending_round_of(self, round_number: int) -> int:
+        """Where messages are not sent in every round: the number of the last sending up to that one, -1 before any."""
+        return round_number
+
+    def _record_round(self, event: str, num_samples: int) -> None:
+        self._record(
+            event,
+            round=self._round,
+            step=self._num_steps if num_samples > 0 else None,
+            num_samples=num_samples,
+            learning_rate=self._learning_rate,
+        )
+
+    def _step(self, num_samples: int) -> None:
+        self._run_step(self._take_round(num_samples), num_samples, rounds_begun=self._round + 2)
+
+    def _skip_step(self) -> None:
+        """Counts as a round: the others' needs what this rank passes on."""
+        if self._push_sum:
+            self._push_sum.take_written()
+            self._counters.rounds_begun = self._round + 2
+            self._run(self._take_round(0))
+            self._counters.advance()
+
+    def _finish(self) -> Waits[None]:
+        """Rounds without a gradient up to the last that any rank has begun with one; then all messages are applied."""
+        counters, push_sum = self._counters, self._push_sum
+        counters.finishing, counters.stop_wanted = True, self._stop_wanted
+
+        def has_round_to_take() -> bool:
+            return self._round + 1 < counters.max_rounds_begun
+
+        if push_sum:
+            push_sum.take_written()
+        wait = push_sum.wait if push_sum else counters.wait
+        while True:
+            yield from wait(lambda: has_round_to_take() or counters.all_finishing)
+            if not has_round_to_take():
+                break
+            yield from self._take_round(0)
+        if push_sum:
+            yield from self._drain(push_sum)
+            yield from push_sum.check_drained(self._name("gossip.weight"))
+        counters.end_finish()
+
+    @contextmanager
+    def _parameters_averaged(self) -> Iterator[None]:
+        """The sum of x over the sum of w, which is the number of ranks."""
+        if self._push_sum is None:
+            yield
+            return
+        own = self._push_sum.x[: self.parameters.num_elements]
+        self.parameters.copy_from(self.communicator.average(own, self._name("consensus.weights")))
+        try:
+            yield
+        finally:
+            self._push_sum.debias()
+
+    def _state(self) -> dict[str, Any]:
+        assert not self._counters.in_flight
+        x, weight = (self._push_sum.x, self._push_sum.weight) if self._push_sum else (None, 1.0)
+        return {"round": self._round, "x": x, "weight": weight}
+
+    def _restore(self, state: dict[str, Any]) -> None:
+        assert not self._counters.in_flight
+        if self._push_sum and self._round >= 0:
+            # The mailbox's rounds only go up.
+            raise RuntimeError("the algorithm has taken rounds: make another one to load a state into")
+        self._round, x, weight = state["round"], state["x"], state["weight"]
+        self._counters.rounds_begun = self._counters.max_rounds_begun = self._round + 1
+        if self._push_sum:
+            self._push_sum.restore(x, weight, self._sending_round_of(self._round))
+
+    def begin_at(self, samples: int) -> None:
+        """See `Algorithm.begin_at`; as where a run is resumed on another number of ranks.
+
+        Rounds are counted from 0, for those of before belong to another graph.
+        """
+        super().begin_at(samples)
+        if self._push_sum:
+            self._push_sum.begin()
+
+    def close(self) -> None:
+        super().close()
+        if self._push_sum:
+            self._push_sum.free()

@@ -1,0 +1,238 @@
+"""PushSum at one worker: the numerator x, its weight w, and the messages that carry parts of both.
+
+Owns what is sent, received and waited for, and the invariants: the sums of x and of w over workers and messages under
+way never change but by `adding_step`. A message is scaled only once its slot at the receiver is reserved, and what is
+not sent is kept. One more element at the end of x, the canary, is treated as a parameter is and has no gradient, so
+that it must always equal w. In which rounds one sends is the page's.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import torch
+
+from pushreduce.algorithms.base.phases import phase
+from pushreduce.algorithms.base.progress import Stats, Timed
+from pushreduce.algorithms.base.waiting import Wait, Waits
+from pushreduce.algorithms.components.round_counters import RoundCounters
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.interface.mailbox import Message
+from pushreduce.communication.interface.topology import Topology
+from pushreduce.compression.wire import Wire
+
+_SMALLEST_WEIGHT = 1e-9
+
+
+class PushSum:
+    """x [num_elements + 1] and w of one of several workers; opens a mailbox, so the constructor is collective.
+
+    Args:
+        parameters: of the model, which z is written to.
+        communicator: this rank's.
+        topology: who sends to whom.
+        wire_dtype: see `Wire`.
+        biased: z is x, the weight being ignored (an ablation).
+        num_slot_rounds: of the mailbox.
+        tally: taken part in while waiting, since others may wait for it.
+        stats: where times and messages are counted.
+        on_apply: told of every message that has been added.
+    """
+
+    def __init__(
+        self,
+        parameters: FlatParameters,
+        communicator: Communicator,
+        topology: Topology,
+        *,
+        wire_dtype: str,
+        biased: bool,
+        num_slot_rounds: int,
+        counters: RoundCounters,
+        stats: Stats,
+        on_apply: Callable[[Message], None],
+    ) -> None:
+        self._parameters, self._communicator, self._topology = parameters, communicator, topology
+        self._biased = biased
+        self._counters, self._stats, self._on_apply = counters, stats, on_apply
+        self.x = parameters.new_payload(1)
+        self.weight = 1.0  # w
+        self.begin()
+        self._wire = Wire(wire_dtype, self.x)
+        self._mailbox = communicator.open_mailbox(
+            topology,
+            num_payload_bytes=len(self.x) * self._wire.num_bytes_per_element,
+            num_slot_rounds=num_slot_rounds,
+        )
+        self.sending_round = -1
+        """The last sending round that this worker has reached: messages of later ones wait in their slots."""
+
+    def begin(self) -> None:
+        """x <- the parameters, w <- 1"""
+        self._parameters.copy_to(self.x)
+        self.x[-1] = self.weight = 1.0
+
+    @contextmanager
+    def adding_step(self) -> Iterator[None]:
+        """x <- x + (z_after - z_before) of the update inside, as (x - z_before) + z_after: exact where w is 1.
+
+        z_before is computed from x and not read from the model, so that what the user has written into the parameters
+        since the last round becomes part of the step.
+        """
+        with self._busy():
+            if self._divisor == 1.0 and all(b.dtype == self.x.dtype for b in self._parameters.buffers):
+                self.x[:-1].mul_(0.0)  # not zero_(), which would hide a value that is not finite
+            else:
+                self._parameters.subtract_as_written(self.x, divisor=self._divisor)
+        yield
+        with self._busy():
+            self._parameters.add_to(self.x)
+
+    def take_written(self) -> None:
+        """Adds to x what the user has written into the parameters, before rounds that have no step."""
+        with self._busy():
+            self._parameters.add_changes_to(self.x, divisor=self._divisor)
+
+    @property
+    def _divisor(self) -> float:
+        return 1.0 if self._biased else self.weight
+
+    def debias(self) -> None:
+        """z <- x / w"""
+        if self.weight < _SMALLEST_WEIGHT:
+            raise FloatingPointError(
+                f"the weight of PushSum is {self.weight} in sending round {self.sending_round}"
+            )
+        with self._busy():
+            self._parameters.copy_from(self.x, divisor=self._divisor)
+
+    def subtract_model(self) -> None:
+        """z <- z - x / w, what receiving has taken from the parameters; `debias` is to follow."""
+        with self._busy():
+            self._parameters.add_(self.x, alpha=-1.0 / self._divisor)
+
+    # -- sending ---------------------------------------------------------------------------------------------------
+
+    def push(
+        self, *, patience_seconds: float | None, kept_share: float = 0.0
+    ) -> Waits[tuple[list[int], float]]:
+        """Sends p x and p w to the out-neighbours of the sending round; the rest stays.
+
+        Args:
+            patience_seconds: how long a receiver's slot is waited for; None: for ever.
+            kept_share: what stays before the rest is shared out equally among this worker and its out-neighbours.
+
+        Returns:
+            The ranks that it was sent to, and p.
+        """
+        receivers, reserved = self._topology.out_neighbours(self._communicator.rank, self.sending_round), []
+        # Nothing is applied meanwhile: it would be scaled by this round's share, as if it had come a round earlier.
+        for to in receivers:
+            if (yield from self._reserve(to, patience_seconds)):
+                reserved.append(to)
+        share = (1.0 - kept_share) / (1 + len(receivers))
+        if reserved:
+            with self._blocked():
+                memory = self._mailbox.outgoing(self.sending_round, reserved)
+            with self._busy():
+                sent = self._wire.encode(self.x, share, memory)
+                self.x.sub_(sent, alpha=len(reserved))  # of what was sent as rounded: the sum is conserved
+                self._mailbox.send(self.sending_round, reserved, share * self.weight)
+                self.weight -= len(reserved) * (share * self.weight)
+            self._stats.messages += len(reserved)
+            self._stats.bytes_sent += len(reserved) * len(memory)
+        for to in receivers:
+            if to not in reserved:
+                self._mailbox.skip(self.sending_round, to)
+                self._stats.counters["messages_kept_back"] += 1
+        return reserved, share
+
+    def _reserve(self, to: int, patience_seconds: float | None) -> Waits[bool]:
+        """Whether the message may be sent. A rank whose receivers are always late would gather all mass: so only one
+        that has no more than its share, w <= 1, may lose its patience."""
+        if patience_seconds is None or self.weight > 1.0:
+            patience_seconds = math.inf
+        with self._blocked():
+            is_granted = yield from self._counters.wait(
+                lambda: self._mailbox.is_granted(self.sending_round, to),
+                timeout_seconds=patience_seconds,
+                asks=False,
+            )
+        return is_granted
+
+    # -- receiving and waiting -------------------------------------------------------------------------------------
+
+    def wait(self, condition: Callable[[], bool]) -> Waits[None]:
+        """Waits until `condition()`, answering tallies and receiving meanwhile: others may wait for either."""
+        counters, mailbox = self._counters, self._mailbox
+        while True:
+            counters.advance()
+            with self._blocked():
+                mailbox.receive(self.sending_round, self._apply)
+                while not (condition() or counters.has_news()):
+                    yield Wait(lambda: condition() or counters.has_news() or mailbox.has_news())
+                    mailbox.receive(self.sending_round, self._apply)
+            if condition():
+                return
+
+    def wait_for_messages(self, num_sending_rounds: int) -> Waits[None]:
+        """Until all messages of the first `num_sending_rounds` have been applied."""
+        yield from self.wait(lambda: self._mailbox.num_rounds_received >= num_sending_rounds)
+
+    def _apply(self, message: Message) -> None:
+        """x <- x + what has arrived, straight from the mailbox's memory."""
+        with self._busy():
+            rank = self._communicator.rank
+            where = f"from rank {message.source} in sending round {message.round_number}, on rank {rank},"
+            self.x.add_(self._wire.decode(message.payload, message.weight, where))
+            self.weight += message.weight
+        self._on_apply(message)
+
+    # -- the end ---------------------------------------------------------------------------------------------------
+
+    def check_drained(self, name: str) -> Waits[None]:
+        """That no message was lost or applied twice, once nothing is under way. Collective.
+
+        Args:
+            name: of an average.
+
+        Raises:
+            RuntimeError: one was.
+        """
+        rank, size = self._communicator.rank, self._communicator.size
+        self._wire.check_canary(float(self.x[-1]), self.weight, f"after the drain on rank {rank}")
+        self.x[-1] = self.weight  # so that rounding errors do not add up
+        handle = self._communicator.average_async(torch.tensor([self.weight], dtype=torch.float64), name)
+        yield Wait(handle.done)
+        mean = handle.wait().item()
+        if abs(mean - 1.0) > 1e-9:
+            raise RuntimeError(
+                f"the weights of PushSum sum to {mean * size}, not {size}: a message was lost or applied twice"
+            )
+
+    def restore(self, x: torch.Tensor, weight: float, sending_round: int) -> None:
+        """Goes on after `sending_round`; the mailbox must not have been used."""
+        self.x.copy_(x)
+        self.weight, self.sending_round = weight, sending_round
+        self._mailbox.begin_at(sending_round + 1)
+
+    def free(self) -> None:
+        """Gives the mailbox back. Collective."""
+        self._mailbox.free()
+
+    # -- time ------------------------------------------------------------------------------------------------------
+
+    def _busy(self) -> Timed:
+        return Timed(self._stats, "communication_seconds", self._communicator.clock)
+
+    @contextmanager
+    def _blocked(self) -> Iterator[None]:
+        """Counts the time inside as blocked, less what was spent applying messages."""
+        clock, stats = self._communicator.clock, self._stats
+        start, busy = clock.now(), stats.communication_seconds
+        with phase("blocked"):
+            yield
+        stats.blocked_seconds += clock.now() - start - (stats.communication_seconds - busy)

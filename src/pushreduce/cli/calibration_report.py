@@ -1,0 +1,108 @@
+"""What `scripts/calibrate` found, as files and in words: the fitted numbers, and how well they explain each time."""
+
+from __future__ import annotations
+
+import csv
+import io
+from pathlib import Path
+
+from pushreduce.communication.simulated.cluster.model import save_cluster_model
+from pushreduce.settings.atomic_file import write_atomically
+from pushreduce.simulation.calibration import Calibration
+from pushreduce.simulation.repetition import format_bytes
+
+POOR_FIT = 0.25
+NUMBERS = (  # field, name, factor, unit
+    ("link_bits_per_second", "rate of a link", 1e-9, "Gbit/s"),
+    ("latency_seconds", "latency of a message between hosts", 1e6, "us"),
+    ("average_overhead_seconds", "overhead of an average", 1e3, "ms"),
+    ("average_overhead_seconds_per_doubling", "  and for each doubling of the ranks", 1e3, "ms"),
+    ("average_seconds_per_byte", "copies and sums of an average", 1e9, "ms/MB"),
+    ("put_overhead_seconds", "overhead of a put", 1e3, "ms"),
+    ("put_seconds_per_byte", "copies of a put", 1e9, "ms/MB"),
+    ("in_host_latency_seconds", "barrier in a host", 1e6, "us"),
+    ("in_host_seconds_per_byte", "sums and copies in a host", 1e9, "ms/MB"),
+    ("step_seconds", "computation of a step", 1e3, "ms"),
+    ("step_jitter", "  its relative standard deviation", 1e2, "%"),
+)
+
+
+def write(calibration: Calibration, path: Path) -> None:
+    """The model as YAML and, beside it, the times as CSV."""
+    save_cluster_model(calibration.model, path)
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow(
+        ["kind", "bytes", "ranks", "median_s", "ci_low_s", "ci_high_s", "n", "modelled_s", "relative_error"]
+    )
+    for sample in calibration.samples:
+        seconds = (sample.median_seconds, *sample.interval_seconds)
+        writer.writerow(
+            [
+                sample.kind,
+                sample.num_bytes,
+                sample.num_ranks,
+                *(f"{each:.6g}" for each in seconds),
+                len(sample.seconds),
+                f"{sample.predicted_seconds(calibration.model):.6g}",
+                f"{calibration.relative_error(sample):.4f}",
+            ]
+        )
+    write_atomically(path.with_suffix(".csv"), text.getvalue().encode())
+
+
+def print_times(calibration: Calibration) -> None:
+    """Measured against modelled, a line a sample."""
+    rows = [["", "size", "ranks", "measured ms", "95 % interval", "n", "modelled ms", "error %"]]
+    for sample in calibration.samples:
+        low, high = sample.interval_seconds
+        rows.append(
+            [
+                sample.kind,
+                format_bytes(sample.num_bytes),
+                str(sample.num_ranks),
+                f"{1e3 * sample.median_seconds:.3f}",
+                f"{1e3 * low:.3f} … {1e3 * high:.3f}",
+                str(len(sample.seconds)),
+                f"{1e3 * sample.predicted_seconds(calibration.model):.3f}",
+                f"{100 * calibration.relative_error(sample):+.1f}",
+            ]
+        )
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        first, *others = (cell.rjust(width) for cell, width in zip(row, widths, strict=True))
+        print("  ".join([first.strip().ljust(widths[0]), *others]))
+
+
+def print_numbers(calibration: Calibration, path: Path, is_one_host: bool) -> None:
+    """The model, how good it is, and what to do next."""
+    model = calibration.model
+    print()
+    for field, name, factor, unit in NUMBERS:
+        if model.ranks_per_host == 1 and field.startswith("in_host"):
+            continue
+        value, uncertainty = getattr(model, field), getattr(model.relative_uncertainty, field)
+        interval = f"± {100 * uncertainty:.1f} %" if value else "(too small to be seen)"
+        if field.startswith("step_") and uncertainty == 0.0:
+            interval = "(given)"
+        print(f"{name:40} {factor * value:10.4g} {unit:7} {interval}")
+    if model.rank_slowness is not None:
+        factors = ", ".join(f"{factor:.2f}" for factor in model.rank_slowness)
+        print(f"{'ranks compute at different speeds':40} {factors}")
+    worst = max(calibration.samples, key=lambda sample: abs(calibration.relative_error(sample)))
+    print(
+        f"\nlargest error {100 * calibration.relative_error(worst):+.1f} % "
+        f"({worst.kind}, {format_bytes(worst.num_bytes)})"
+    )
+    if calibration.largest_relative_error > POOR_FIT:
+        print("warning: the model explains these times badly: is anything else running on these machines?")
+    if model.relative_uncertainty.link_bits_per_second >= 1.0:
+        print(
+            "warning: no time surely grows with the bytes that are sent: raise --budget-seconds, or measure hosts"
+        )
+    if is_one_host:
+        print("warning: all ranks are on one host, each taken for a host of its own: no network was measured")
+    print(
+        f"the overhead's growth with the ranks is that of two small all-reduces, up to {model.num_ranks} ranks here"
+    )
+    print(f"\n{path}\n{path.with_suffix('.csv')}")

@@ -1,0 +1,1 @@
+"""Starts, supervises and checks jobs on several hosts, and builds emulated clusters."""

@@ -1,0 +1,179 @@
+"""What is wrong with a cluster, a line each with its remedy, and the table of its hosts. Asks nobody (`answers.py`)."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from statistics import median
+
+from pushreduce.cluster.check.answers import Answer
+from pushreduce.cluster.check.trial import PARTS, Outcome
+from pushreduce.communication.mpi.startup import consistency
+
+_MAX_CLOCK_DIFFERENCE_SECONDS = 1.0
+"""With NTP it is milliseconds; what hosts have logged is then no longer in order."""
+_LEAST_FREE = {
+    ".": (1 << 30, "checkpoints need more; remove old runs, or start from another directory"),
+    "/tmp": (100 << 20, "MPI needs more; remove what is old"),
+    "/dev/shm": (256 << 20, "ranks exchange their messages there; enlarge it (docker run --shm-size 8g)"),
+}
+_SLOW_LINK = 0.5
+"""Of what the others' links carry."""
+
+
+@dataclass(frozen=True)
+class Problem:
+    """One line for who has to repair it."""
+
+    column: str
+    """Of the table."""
+    hosts: frozenset[int]
+    """Where, as numbers of the table's rows."""
+    text: str
+
+
+def about_hosts(answers: Sequence[Answer]) -> list[Problem]:
+    """From what every host says of itself."""
+    problems = [
+        Problem("ssh", frozenset([index]), answer.problem)
+        for index, answer in enumerate(answers)
+        if answer.problem
+    ]
+    there = [index for index, answer in enumerate(answers) if not answer.problem]
+    if not there:
+        return problems
+    names = [answers[index].host.name for index in there]
+    facts = [answers[index].facts for index in there]
+    machines: dict[tuple[str, ...], str] = {}
+    for index, name, each in zip(there, names, facts, strict=True):
+        first = machines.setdefault(tuple(each["machine"]), name)
+        if first != name:
+            text = f"{name} is the same machine as {first}: name it once, with all its slots"
+            problems.append(Problem("ssh", frozenset([index]), text))
+    differences = consistency.differences(
+        [{kind: each[kind] for kind in ("versions", "code")} for each in facts], names
+    )
+    ahead = [answers[index].seconds_ahead for index in there]
+    if wrong_clock := consistency.wrong_clock(ahead, names, _MAX_CLOCK_DIFFERENCE_SECONDS):
+        differences.append(wrong_clock)
+    for each_kind in differences:
+        problems.append(
+            Problem(each_kind.kind, frozenset(there[rank] for rank in each_kind.ranks), each_kind.text)
+        )
+    usual_gpus = Counter(len(each["gpus"]) for each in facts).most_common(1)[0][0]
+    for index, name, each in zip(there, names, facts, strict=True):
+        for place, free in each["free_bytes"].items():
+            least, remedy = _LEAST_FREE[place]
+            if free < least:
+                where = "this directory" if place == "." else place
+                text = f"{name} has {_size(free)} left in {where}: {remedy}"
+                problems.append(Problem(place, frozenset([index]), text))
+        if bool(each["gpus"]) != bool(usual_gpus):
+            text = (
+                f"{name} has {len(each['gpus'])} GPUs, most have {usual_gpus}, and all ranks compute on the same kind: "
+                "see nvidia-smi there, or leave it out"
+            )
+            problems.append(Problem("GPUs", frozenset([index]), text))
+    return problems
+
+
+def about_trial(outcome: Outcome, tried: Sequence[int], answers: Sequence[Answer]) -> list[Problem]:
+    """From the job on the hosts `tried`, in their order."""
+    problems, names = [], [answers[index].host.name for index in tried]
+    has_rank_each = len(tried) > 1
+    if outcome.error:
+        column = next(part for part in PARTS if part not in outcome.results)
+        text = outcome.error
+        if has_rank_each:
+            text = re.sub(r"\brank (\d+)\b", lambda found: names[int(found[1])], text)
+        problems.append(Problem(column, frozenset(tried), f"{column}: {text}"))
+    if has_rank_each:
+        for index, name, seen in zip(tried, names, outcome.results.get("MPI", []), strict=False):
+            if seen < (listed := len(answers[index].facts["gpus"])):
+                text = f"torch sees {seen} of {listed} GPUs of {name}: install a torch that fits the driver there"
+                problems.append(Problem("GPUs", frozenset([index]), text))
+    rates = {index: rate for index, (_, rate) in links_of(outcome, tried).items()}
+    if len(rates) > 2:  # of two, neither is the slow one
+        usual = median(rates.values())
+        for index, rate in rates.items():
+            if rate < _SLOW_LINK * usual:
+                text = (
+                    f"{answers[index].host.name} sends and receives {_rate(rate)}, the others {_rate(usual)}: look at "
+                    "its cable, its port and `ethtool`"
+                )
+                problems.append(Problem("bandwidth", frozenset([index]), text))
+    return problems
+
+
+def versions_of(answers: Sequence[Answer]) -> str:
+    """Those of the first host that has answered; where another's are others, `about_hosts` says so."""
+    versions: dict[str, str] = next((each.facts["versions"] for each in answers if not each.problem), {})
+    named = [f"{name} {version}" for name, version in versions.items() if name not in ("MPI", "pushreduce")]
+    return ", ".join([*named, versions["MPI"]] if versions else [])
+
+
+def links_of(outcome: Outcome, tried: Sequence[int]) -> dict[int, tuple[float, float]]:
+    """Of each host the best (seconds, bits per second) of its links: a host that is slow has no better one."""
+    found: dict[int, tuple[float, float]] = {}
+    if len(tried) > 1:
+        for first, second, latency, rate in outcome.results.get("links", []):
+            for index in (tried[first], tried[second]):
+                best = found.get(index, (latency, rate))
+                found[index] = (min(best[0], latency), max(best[1], rate))
+    return found
+
+
+def table(
+    answers: Sequence[Answer], outcome: Outcome, tried: Sequence[int], problems: Iterable[Problem]
+) -> str:
+    """A row for each host; what is wrong has a mark, what could not be tried a dash."""
+    wrong = {(problem.column, index) for problem in problems for index in problem.hosts}
+    links = links_of(outcome, tried)
+    ahead = median([answer.seconds_ahead for answer in answers if not answer.problem] or [0.0])
+    rows = []
+    for index, answer in enumerate(answers):
+        row = {"host": answer.host.name, "ssh": "ok"}
+        if not answer.problem:
+            gpus = answer.facts["gpus"]
+            row |= {
+                "versions": "ok",
+                "code": "ok",
+                "clock": f"{answer.seconds_ahead - ahead:+.3f} s",
+                "GPUs": f"{len(gpus)} {gpus[0]}" if gpus else "none",
+                **{place: _size(free) for place, free in answer.facts["free_bytes"].items()},
+            }
+        if index in tried:
+            row |= {part: "ok" for part in ("MPI", "Horovod", "windows") if part in outcome.results}
+        if index in links:
+            row |= {"latency": f"{1e3 * links[index][0]:.2f} ms", "bandwidth": _rate(links[index][1])}
+        for column in _COLUMNS:
+            if (column, index) in wrong:
+                value = row.get(column, "ok")
+                row[column] = "WRONG" if value == "ok" else f"{value} !"
+        rows.append([row.get(column, "-") for column in _COLUMNS])
+    titles = [_place(column) if column in _LEAST_FREE else column for column in _COLUMNS]
+    widths = [max(map(len, column)) for column in zip(titles, *rows, strict=True)]
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in [titles, *rows]]
+    return "\n".join(lines)
+
+
+_COLUMNS = [
+    *("host", "ssh", "versions", "code", "clock", "GPUs", *_LEAST_FREE),
+    *("MPI", "Horovod", "windows", "latency", "bandwidth"),
+]
+
+
+def _place(place: str) -> str:
+    return "free here" if place == "." else place
+
+
+def _size(num_bytes: float) -> str:
+    return f"{num_bytes / 1e9:.0f} GB" if num_bytes >= 1e10 else f"{num_bytes / 1e9:.1f} GB"
+
+
+def _rate(bits_per_second: float) -> str:
+    if bits_per_second >= 1e9:
+        return f"{bits_per_second / 1e9:.1f} Gbit/s"
+    return f"{bits_per_second / 1e6:.3g} Mbit/s"

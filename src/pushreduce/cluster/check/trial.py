@@ -1,0 +1,158 @@
+"""A short job with a rank on every host: MPI, Horovod, the links and windows, one after the other.
+
+`run` starts it and returns what came of it; `main` is a rank. Rank 0 tells each part as soon as it is done, since the
+next may end the job, or wait for ever.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from pushreduce.cluster import launch
+from pushreduce.cluster.launcher import environment_of_launcher
+from pushreduce.communication.mpi import connection
+from pushreduce.communication.mpi.startup.hostfile import Host
+
+if TYPE_CHECKING:
+    from pushreduce.communication.interface.communicator import Communicator
+    from pushreduce.communication.mpi.collectives.plain_mpi import PlainMPI
+
+PARTS = ("MPI", "Horovod", "links", "windows")
+_MARK = "check_cluster: "
+_LIMIT_SECONDS = 40.0
+_SECONDS_TO_END = 5.0
+_LINKS_SECONDS = 10.0
+"""For all links together."""
+_NUM_SMALL_MESSAGES = 20
+_MESSAGE_BYTES = (1 << 20, 1 << 26)
+"""Not less: a shaper lets a short burst pass."""
+_PAYLOAD_BYTES = 1 << 20
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """Of the job."""
+
+    results: dict[str, Any]
+    """By part, of those that were done."""
+    error: str
+    """What ended it before the last part; "": nothing did."""
+
+
+def run(hosts: Sequence[Host]) -> Outcome:
+    """Starts the job with the mpirun of this environment. One host alone gets two ranks, if it has the slots."""
+    of_each = [replace(host, slots=1 if len(hosts) > 1 else min(host.slots, 2)) for host in hosts]
+    num_ranks = sum(host.slots for host in of_each)
+    program = [sys.executable, "-m", __name__]
+    command = launch.mpirun_command(launch.mpirun_is_open_mpi(), of_each, num_ranks, program)
+    job = subprocess.Popen(
+        command,
+        env=environment_of_launcher(),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        errors="replace",
+    )
+    hangs = False
+    try:
+        output, _ = job.communicate(timeout=_LIMIT_SECONDS)
+    except subprocess.TimeoutExpired:
+        hangs = True
+        job.terminate()  # mpirun then ends the ranks
+        try:
+            output, _ = job.communicate(timeout=_SECONDS_TO_END)
+        except subprocess.TimeoutExpired:
+            job.kill()
+            output, _ = job.communicate()
+    finally:
+        if job.poll() is None:
+            job.terminate()
+    return read(output, hangs)
+
+
+def read(output: str, hangs: bool) -> Outcome:
+    """What the job's output says.
+
+    Args:
+        hangs: it had to be ended.
+    """
+    lines = [line.strip() for line in output.splitlines() if line.strip()]
+    results: dict[str, Any] = {}
+    for line in lines:
+        if _MARK in line:
+            results |= json.loads(line.partition(_MARK)[2])
+    if all(part in results for part in PARTS):
+        return Outcome(results, "")
+    errors = [line.partition("error: ")[2] for line in lines if "error: " in line]
+    if hangs and not errors:
+        return Outcome(
+            results,
+            f"nothing came for {_LIMIT_SECONDS:g} s; open all TCP ports between the hosts, or name their network "
+            "interface: HYDRA_IFACE and UCX_NET_DEVICES (MPICH), OMPI_MCA_btl_tcp_if_include (Open MPI)",
+        )
+    return Outcome(
+        results, (errors or [line for line in lines if _MARK not in line] or ["it ended without a word"])[0]
+    )
+
+
+def main() -> None:
+    """One rank."""
+    communicator = connection.connect()
+    import torch
+
+    from pushreduce.communication.interface.topology import build_topology
+    from pushreduce.communication.mpi.collectives.plain_mpi import PlainMPI
+    from pushreduce.communication.mpi.health import shutdown
+
+    def tell(part: str, result: Any) -> None:
+        if communicator.rank == 0:
+            print(_MARK + json.dumps({part: result}), flush=True)
+
+    tell("MPI", communicator.allgather(torch.cuda.device_count()))
+    rank, size = communicator.rank, communicator.size
+    mean = communicator.average(torch.full((_PAYLOAD_BYTES // 4,), float(rank)), "check_cluster")
+    if not all(communicator.allgather(bool((mean == (size - 1) / 2).all()))):
+        shutdown.exit_with_bad_input(
+            "Horovod's averages are wrong; build it again: scripts/install_horovod.sh"
+        )
+    tell("Horovod", True)
+    tell("links", measure_links(communicator, PlainMPI(communicator)))
+    try:
+        if size > 1:
+            communicator.open_mailbox(
+                build_topology("exponential", size), num_payload_bytes=_PAYLOAD_BYTES, num_slot_rounds=2
+            )
+    except ValueError as error:  # on all ranks alike
+        shutdown.exit_with_bad_input(str(error))
+    tell("windows", True)
+    shutdown.shut_down()
+
+
+def measure_links(communicator: Communicator, plain: PlainMPI) -> list[tuple[int, int, float, float]]:
+    """From each rank to the next, one after the other: (from, to, seconds of a small message, bits per second)."""
+    size = communicator.size
+    pairs = [(rank, (rank + 1) % size) for rank in range(size if size > 2 else size - 1)]
+
+    def seconds(pair: tuple[int, int], num_bytes: int) -> float:
+        communicator.barrier()
+        return max(each or 0.0 for each in communicator.allgather(plain.message_seconds(*pair, num_bytes)))
+
+    links = []
+    for pair in pairs:
+        latency = min(seconds(pair, 8) for _ in range(_NUM_SMALL_MESSAGES))
+        num_bytes, most_bytes = _MESSAGE_BYTES
+        # There and back, and what comes after it takes four times as long.
+        while (took := seconds(pair, num_bytes)) < _LINKS_SECONDS / len(pairs) / 8 and num_bytes < most_bytes:
+            num_bytes *= 4
+        links.append((*pair, latency, 8 * num_bytes / took))
+    return links
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Collective operations that do not use Horovod's plain all-reduce."""

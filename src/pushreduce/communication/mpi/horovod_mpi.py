@@ -1,0 +1,319 @@
+"""The real Communicator: averages and broadcasts by Horovod, small objects by mpi4py.
+
+Owns the outstanding Horovod operations, all of them named. Starts neither library (`startup.py`), and stops neither
+(`shutdown.py`). Horovod's own `synchronize` sleeps inside C++, where Python's signal handlers cannot run: every wait here
+polls instead.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import pickle
+import time
+from collections.abc import Callable, Iterable
+from typing import Any, NoReturn, cast
+
+import horovod.torch as hvd
+import mpi4py
+import numpy as np
+import torch
+from horovod.common.exceptions import HorovodInternalError
+from horovod.torch.mpi_ops import _allreduce_async
+
+from pushreduce.communication.interface.averages import SEGMENT_BYTES
+from pushreduce.communication.interface.communicator import (
+    Clock,
+    Communicator,
+    Handle,
+    HostSplit,
+    dtype_of_sum,
+)
+from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
+from pushreduce.communication.interface.locked_vectors import LockedVectors
+from pushreduce.communication.interface.mailbox import Mailbox
+from pushreduce.communication.interface.rounding import split_rounded
+from pushreduce.communication.interface.topology import Topology
+from pushreduce.communication.mpi.collectives import host_leaders
+from pushreduce.communication.mpi.collectives.host_memory import HostMemory
+from pushreduce.communication.mpi.collectives.side_channel import MPISideChannel
+from pushreduce.communication.mpi.collectives.two_stage_averages import TwoStageAverages
+from pushreduce.communication.mpi.health import shutdown
+from pushreduce.communication.mpi.rma import one_sided
+from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
+
+mpi4py.rc.initialize = False  # `mpi_start.py` starts MPI, with what it needs in the environment
+from mpi4py import MPI  # noqa: E402
+
+_SHORTEST_PAUSE_SECONDS = 20e-6
+_LONGEST_PAUSE_SECONDS = 1e-3  # Horovod's own cycle: looking more often finds nothing new
+_PAUSE_SHARE = 1 / 8
+"""The pause between two looks, of the time waited so far: what is over is noticed so much later at most."""
+_SECONDS_UNTIL_RANKS_ARE_LOOKED_FOR = 1.0  # of a wait; most are shorter, and cost nothing more
+
+_STANDSTILL_SECONDS = 1.0  # a pause between two looks that takes longer was not the rank's own
+
+
+class WallClock:
+    """The machine's monotonic clock."""
+
+    def now(self) -> float:
+        return time.perf_counter()
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+
+class HorovodMPI(Communicator):
+    """Communicator over Horovod and MPI, to be made once per process after `startup.start()`.
+
+    Args:
+        leaders: None: of all ranks. Else the communicator of the first ranks of all hosts, for `split_by_host`.
+    """
+
+    def __init__(self, leaders: MPI.Intracomm | None = None) -> None:
+        if leaders is None:
+            self._ranks, self._process_set = MPI.COMM_WORLD.Dup(), hvd.global_process_set
+            self.local_rank, self.local_size = hvd.local_rank(), hvd.local_size()
+        else:
+            self._ranks, self._process_set = leaders, host_leaders.process_set or hvd.global_process_set
+            self.local_rank, self.local_size = 0, 1
+        self.rank, self.size = self._ranks.rank, self._ranks.size
+        self.clock: Clock = WallClock()
+        self._outstanding: set[str] = set()
+        self._rounded: TwoStageAverages | None = None  # has a thread, which most runs do not need
+
+    def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
+        if self.size == 1:  # Horovod would wait for its next cycle, a millisecond, to copy it
+            return MeanOfOne(buffer.clone() if out is None else out.copy_(buffer))
+        result = torch.empty_like(buffer) if out is None else out
+        source, work = buffer, result
+        if (wire := dtype_of_sum(buffer.dtype)) != buffer.dtype:
+            source = work = buffer.to(wire)
+        elif buffer.stride() != work.stride():
+            source = work.copy_(buffer)
+        self._claim(name)
+        # With input and output apart, which Horovod has no public call for, its own thread does the copying.
+        try:
+            handles = [
+                _allreduce_async(*segment, f"{name}.{index}", hvd.Average, 1.0, 1.0, self._process_set)
+                for index, segment in enumerate(_segments(_linear(source), _linear(work)))
+            ]
+        except HorovodInternalError as error:
+            raise _other_rank_ended(name, self.rank, error) from error
+        return self._in_flight(name, handles, work, result)
+
+    def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> Handle:
+        if self.size == 1:
+            return MeanOfOne(split_rounded(buffer, dtype, 1)[0])
+        if self._rounded is None:
+            self._rounded = TwoStageAverages(self.rank, self.size, self._process_set)
+        self._claim(name)
+        averages, segments = self._rounded, self._rounded.start(buffer, name, dtype)
+        return HorovodHandle(
+            self,
+            name,
+            is_done=lambda: averages.are_done(segments),
+            take=lambda: averages.take(segments, buffer.numel()),
+        )
+
+    def broadcast(self, buffer: torch.Tensor, name: str) -> None:
+        if buffer.numel() == 0 or self.size == 1:
+            return
+        self._claim(name)
+        has_holes = not torch.ops.aten.is_non_overlapping_and_dense(buffer)
+        work = buffer.clone() if has_holes else buffer
+        as_bytes = _linear(work).view(torch.uint8)  # any dtype, bit for bit
+        root = self._process_set.ranks[0]
+        handles = [  # in segments, also since MPI counts to 2^31
+            hvd.broadcast_async_(segment, root, name=f"{name}.{index}", process_set=self._process_set)
+            for index, segment in enumerate(as_bytes.split(SEGMENT_BYTES))
+        ]
+        self._in_flight(name, handles, work, buffer).wait()
+
+    def allgather(self, value: Any) -> list[Any]:
+        return _allgather(self._ranks, value)
+
+    def barrier(self) -> None:
+        _complete(self._ranks.Ibarrier())
+
+    def wait_until(self, predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
+        return _wait_until(predicate, timeout_seconds)
+
+    def open_mailbox(self, topology: Topology, *, num_payload_bytes: int, num_slot_rounds: int) -> Mailbox:
+        return one_sided.open_mailbox(
+            self, self._ranks, topology, num_payload_bytes=num_payload_bytes, num_slot_rounds=num_slot_rounds
+        )
+
+    def open_vectors(self, own: torch.Tensor) -> LockedVectors:
+        return one_sided.open_vectors(self, self._ranks, own)
+
+    def open_side_channel(self) -> MPISideChannel:
+        return MPISideChannel(self._ranks)
+
+    def split_by_host(self) -> HostSplit:
+        in_host = cast(MPI.Intracomm, self._ranks.Split_type(MPI.COMM_TYPE_SHARED, key=self.rank))
+        colour = 0 if in_host.rank == 0 else MPI.UNDEFINED
+        between = cast(MPI.Intracomm, self._ranks.Split(colour, key=self.rank))
+        leader_of_rank = self.allgather(_allgather(in_host, self.rank)[0])
+        leaders = sorted(set(leader_of_rank))
+        if 1 < len(leaders) < self.size and host_leaders.process_set is None:
+            raise ValueError(
+                'hosts are to be workers: say so at the start, init(worker="host") or connect(worker="host")'
+            )
+        # On every rank, also where no mailbox is to be freed: else leaders at their end would wait for the others.
+        shutdown.before_shut_down(in_host.Free)
+        return HostSplit(
+            host=HostMemory(
+                in_host.rank,
+                in_host.size,
+                barrier=lambda: _complete(in_host.Ibarrier()),
+                allgather=lambda value: _allgather(in_host, value),
+            ),
+            leaders=HorovodMPI(between) if in_host.rank == 0 else None,
+            host_of_rank=[leaders.index(leader) for leader in leader_of_rank],
+        )
+
+    def at_end(self, left_undone: Callable[[], str]) -> None:
+        shutdown.at_end(left_undone)
+
+    def abort(self, message: str, exit_code: int = 1) -> NoReturn:
+        shutdown.abort(message, exit_code)
+
+    def _claim(self, name: str) -> None:
+        if name in self._outstanding:
+            raise RuntimeError(f"'{name}' is already under way: wait for it before you post it again")
+        self._outstanding.add(name)
+
+    def _in_flight(
+        self, name: str, handles: list[int], work: torch.Tensor, result: torch.Tensor
+    ) -> HorovodHandle:
+        """Horovod's operations `handles` on `work`; `result` is what the caller gets."""
+
+        def take() -> torch.Tensor:
+            for handle in handles:
+                hvd.synchronize(handle)
+            return result if result is work else result.copy_(work)
+
+        return HorovodHandle(self, name, lambda: all(map(hvd.poll, handles)), take)
+
+
+class HorovodHandle:
+    """What the ranks of `communicator` do together in Horovod.
+
+    Args:
+        is_done: whether it is over, or has failed.
+        take: ends it; called once. HorovodInternalError: it has failed.
+    """
+
+    def __init__(
+        self,
+        communicator: HorovodMPI,
+        name: str,
+        is_done: Callable[[], bool],
+        take: Callable[[], torch.Tensor],
+    ) -> None:
+        self._communicator, self._name, self._is_done, self._take = communicator, name, is_done, take
+        self._result: torch.Tensor | None = None
+        self._posted_at = time.perf_counter()
+
+    def done(self) -> bool:
+        return self._result is not None or self._is_done()
+
+    def wait(self) -> torch.Tensor:
+        if self._result is None:
+            self._communicator.wait_until(self.done)
+            try:
+                self._result = self._take()
+            except HorovodInternalError as error:
+                raise self._explain(error) from error
+            self._communicator._outstanding.discard(self._name)
+        return self._result
+
+    def _explain(self, error: HorovodInternalError) -> RuntimeError:
+        """Horovod reports a time limit and a rank that has ended in the same words."""
+        rank, limit = self._communicator.rank, time_limit_seconds(os.environ)
+        if 0 < limit <= time.perf_counter() - self._posted_at:
+            return TimeLimitError(
+                f"rank {rank} has waited more than {limit} s for the other ranks: if one of them works alone for "
+                f"that long, for example to evaluate or save, raise {TIME_LIMIT_VARIABLE} (0 means no limit)"
+            )
+        return _other_rank_ended(self._name, rank, error)
+
+
+def _other_rank_ended(name: str, rank: int, error: HorovodInternalError) -> RankEndedError:
+    return RankEndedError(
+        f"'{name}' failed on rank {rank}, since another rank ended or failed, or waited longer than "
+        f"{TIME_LIMIT_VARIABLE} allows: look for the first error among the other ranks' output ({error})"
+    )
+
+
+class MeanOfOne:
+    """The handle where one rank is all: complete from the beginning."""
+
+    def __init__(self, mean: torch.Tensor) -> None:
+        self._mean = mean
+
+    def done(self) -> bool:
+        return True
+
+    def wait(self) -> torch.Tensor:
+        return self._mean
+
+
+def _wait_until(predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
+    start = time.perf_counter()
+    deadline, next_look_for_ranks = start + timeout_seconds, start + _SECONDS_UNTIL_RANKS_ARE_LOOKED_FOR
+    has_lost_a_rank = has_called = False
+    while not (is_true := predicate()):
+        now = time.perf_counter()
+        if now >= deadline:
+            break
+        if now >= next_look_for_ranks:
+            if has_lost_a_rank:  # and what it sent before has had its time to arrive
+                has_called = shutdown.call_lost_ranks()
+                if not has_called:
+                    raise RankEndedError(
+                        "another rank has ended, and is waited for: look for the first error among the other ranks' "
+                        "output"
+                    )
+            has_lost_a_rank = shutdown.has_lost_a_rank()
+            next_look_for_ranks = now + shutdown.seconds_to_come()
+        pause = _PAUSE_SHARE * (now - start)
+        time.sleep(min(max(pause, _SHORTEST_PAUSE_SECONDS), _LONGEST_PAUSE_SECONDS))
+        if (paused := time.perf_counter() - now) > _STANDSTILL_SECONDS:
+            HorovodMPI.stood_still_seconds += paused
+    if has_called:
+        shutdown.call_off()
+    return is_true
+
+
+def _complete(request: MPI.Request) -> None:
+    _wait_until(request.Test)
+
+
+def _allgather(ranks: MPI.Intracomm, value: Any) -> list[Any]:
+    data = np.frombuffer(pickle.dumps(value), np.uint8)
+    counts = np.empty(ranks.size, np.int64)
+    _complete(ranks.Iallgather(np.array([data.size], np.int64), counts))
+    gathered = np.empty(counts.sum(), np.uint8)
+    _complete(ranks.Iallgatherv(data, [gathered, counts]))
+    return [pickle.loads(part.tobytes()) for part in np.split(gathered, np.cumsum(counts)[:-1])]
+
+
+def _segments(source: torch.Tensor, work: torch.Tensor) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
+    """Both in parts of `SEGMENT_BYTES`, since MPI takes as much memory again as half of a message, or all of it."""
+    num_elements = SEGMENT_BYTES // work.element_size()
+    if work.numel() <= num_elements:
+        # Gradients, mostly: two splits would cost as much as handing it to Horovod.
+        return ((source, work),)
+    return zip(source.split(num_elements), work.split(num_elements), strict=True)
+
+
+def _linear(tensor: torch.Tensor) -> torch.Tensor:
+    """All elements as one dimension in memory order, without a copy (Horovod wants contiguous tensors)."""
+    if tensor.is_contiguous():
+        return tensor.view(-1)
+    # Dense in another order, such as channels_last: strides are equal on all ranks, so memory order is as good.
+    assert torch.ops.aten.is_non_overlapping_and_dense(tensor), "cannot send a tensor with holes"
+    return tensor.as_strided((tensor.numel(),), (1,), tensor.storage_offset())

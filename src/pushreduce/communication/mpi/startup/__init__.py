@@ -1,0 +1,1 @@
+"""Configures and starts MPI, and checks that all ranks run in the same environment."""

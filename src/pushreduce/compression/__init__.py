@@ -1,0 +1,1 @@
+"""Compressed message formats with error feedback: 16-bit values and low-rank factors."""

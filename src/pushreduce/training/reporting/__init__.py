@@ -1,0 +1,1 @@
+"""Records and shows a run: metrics, the summary, TensorBoard, plots, traces and the progress bar."""

@@ -1,0 +1,44 @@
+"""Ranks that wait do not fill the network with tallies."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from pushreduce import algorithms
+from pushreduce.algorithms.components.round_counters import RoundCounters
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+
+NUM_STEPS = 5
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "most"),
+    [
+        ("sgp", {}, NUM_STEPS + 2),
+        ("dpsgd", {"mixing": "after"}, NUM_STEPS + 2),
+        # Who waits for what another says next asks again and again, the longer it has waited the more rarely.
+        ("parameter-server", {"staleness_bound": 0}, 60 * NUM_STEPS),
+        ("preduce", {"group_size": 3, "group_steps": 0}, 60 * NUM_STEPS),
+    ],
+)
+def test_the_fast_wait_in_silence(name, settings, most, monkeypatch):
+    """For a rank whose steps take 10 s, where a tally takes some microseconds."""
+    posted = []
+    post = RoundCounters._post
+    monkeypatch.setattr(RoundCounters, "_post", lambda counters: (posted.append(1), post(counters)))
+    spec = algorithms.spec(name)
+
+    def body(communicator):
+        model = torch.nn.Linear(3, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        chosen = spec.settings(**settings)
+        algorithm = algorithms.build(name, model, optimizer, communicator, chosen)
+        for _ in range(NUM_STEPS):
+            communicator.clock.sleep(10.0 if communicator.rank == 0 else 1.0)
+            model(torch.ones(2, 3)).sum().backward()
+            algorithm.step(2)
+        return len(posted)
+
+    num_posted = max(SimulatedCluster(3).run(body))
+    assert NUM_STEPS <= num_posted / 3 <= most

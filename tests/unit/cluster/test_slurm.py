@@ -1,0 +1,93 @@
+"""scripts/slurm.sbatch with programs in place of Slurm's and of the launcher: what it starts, and when it queues again.
+
+With Slurm itself: experiments/reliability/slurm.py.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+from test_launch import program
+
+ROOT = Path(__file__).parents[3]
+SIGNAL = "kill -USR1 $PPID; exec sleep 60"  # Slurm's to the script, which has to hand it on
+RUNNING = "JobId=7 JobState=RUNNING PreemptEligibleTime=2026-12-24T19:14:13 PreemptTime=None Partition=spare"
+PREEMPTED = RUNNING.replace("None", "2026-12-24T19:14:17")
+CANCELLED = PREEMPTED.replace("RUNNING", "COMPLETING")
+
+
+@pytest.fixture
+def start(tmp_path: Path):  # type: ignore[no-untyped-def]
+    """Runs the job's script, whose launcher notes hosts and command, and does `then`. Returns the exit code."""
+
+    def run(*options: str, then: str = "exit 0", job: str = RUNNING, restarts: int = 0) -> int:
+        for folder in (".venv/bin", "scripts"):
+            (tmp_path / folder).mkdir(parents=True, exist_ok=True)
+        (tmp_path / ".venv/bin/activate").touch()
+        program(tmp_path, "scripts/launch", f'cat "$2" >hosts; shift 4; echo "$@" >command; {then}')
+        answers = f'"show hostnames"*) echo a; echo b;; *"show job 7") echo "{job}";; *) echo "$*" >queued;;'
+        program(tmp_path, "scontrol", f'case "$*" in {answers} esac')
+        environment = {
+            **os.environ,
+            "PATH": f"{tmp_path}:{os.environ['PATH']}",
+            "SLURM_SUBMIT_DIR": str(tmp_path),
+            "SLURM_JOB_ID": "7",
+            "SLURM_JOB_NODELIST": "[a-b]",
+            "SLURM_NTASKS_PER_NODE": "4",
+            "SLURM_RESTART_COUNT": str(restarts),
+        }
+        script = ["env", "--default-signal", "bash", str(ROOT / "scripts/slurm.sbatch")]
+        return subprocess.run([*script, *options], env=environment, timeout=60).returncode
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("options", "first", "run_dir", "later"),
+    [
+        ("--seed 1", "--seed 1 --run-dir runs/slurm-7", "runs/slurm-7", None),
+        ("--run-dir a --seed 1", "--run-dir a --seed 1", "a", None),
+        ("--trace --run-dir=a", "--trace --run-dir=a", "a", None),
+        (
+            "--run-dir a --resume --epochs 9",
+            "--run-dir a --resume --epochs 9",
+            "a",
+            "--run-dir a --resume --epochs 9",
+        ),
+    ],
+)
+def test_a_job_that_starts_again_goes_on_with_its_run(  # type: ignore[no-untyped-def]
+    start, tmp_path: Path, options: str, first: str, run_dir: str, later: str | None
+) -> None:
+    assert start(*options.split()) == 0
+    assert (tmp_path / "hosts").read_text() == "a slots=4\nb slots=4\n"
+    assert (tmp_path / "command").read_text() == first + "\n"
+    start(*options.split(), restarts=1)
+    assert (tmp_path / "command").read_text() == first + "\n", "it had not begun"
+    (tmp_path / run_dir).mkdir(parents=True)
+    (tmp_path / run_dir / "settings.yaml").touch()
+    start(*options.split(), restarts=1)
+    later = later or f"--run-dir {run_dir} --resume --no-trace"
+    assert (tmp_path / "command").read_text() == later + "\n"
+
+
+@pytest.mark.parametrize(
+    ("then", "job", "code", "is_queued"),
+    [
+        (SIGNAL, RUNNING, 143, True),  # the time limit is near
+        (SIGNAL, PREEMPTED, 143, True),
+        ("exit 0", PREEMPTED, 0, True),  # as Open MPI ends whose daemons were told to
+        (SIGNAL, CANCELLED, 143, False),
+        ("exit 0", RUNNING, 0, False),
+        ("exit 2", RUNNING, 2, False),  # a mistake, which would come again
+    ],
+)
+def test_only_a_job_that_had_to_make_room_queues_again(  # type: ignore[no-untyped-def]
+    start, tmp_path: Path, then: str, job: str, code: int, is_queued: bool
+) -> None:
+    assert start(then=then, job=job) == code
+    queued = tmp_path / "queued"
+    assert (queued.read_text() if queued.exists() else None) == ("requeue 7\n" if is_queued else None)

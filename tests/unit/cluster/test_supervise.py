@@ -1,0 +1,156 @@
+"""scripts/supervise with programs in place of launchers and ssh: what it starts again, on which hosts, and what not."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from test_launch import VERSIONS, program
+
+ROOT = Path(__file__).parents[3]
+# One job: notes its arguments, saves a checkpoint if told to, and ends as told. $n counts the jobs.
+JOB = """[ "$1" != --version ] || {{ echo "{version}"; exit; }}
+for file; do case $file in */supervise-*/hosts) cat "$file" | tr '\\n' '|'; esac; done >>hosts_read
+printf '%s\\n' "$*" >>jobs
+n=$(wc -l <jobs)
+save() {{ mkdir -p "run/checkpoints/000$n-step-$n"; touch run/settings.yaml; }}
+{then}
+"""
+GO_ON = "train.py --run-dir run --resume --no-trace"
+
+
+@pytest.fixture
+def started(tmp_path: Path):  # type: ignore[no-untyped-def]
+    """Starts scripts/supervise on launchers that do `then`, and an ssh that reaches the hosts in the file `up`."""
+
+    def start(command: str, then: str, *, mpi: str = "mpich", max_restarts: int = 5):  # type: ignore[no-untyped-def]
+        for name in ("mpirun", "horovodrun"):
+            program(tmp_path, name, JOB.format(version=VERSIONS[mpi], then=then))
+        program(
+            tmp_path, "ssh", '[ "$1" = -G ] && { echo proxyjump a; exit; }; grep -q " $5 " up || exit 255'
+        )
+        return subprocess.Popen(
+            [
+                "env",
+                "--default-signal",  # under nohup, or in the background, some are ignored
+                sys.executable,
+                ROOT / "scripts/supervise",
+                "--max-restarts",
+                str(max_restarts),
+                "--",
+                *command.split(),
+            ],
+            cwd=tmp_path,
+            env={**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT / "src")},
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+
+    return start
+
+
+def jobs(directory: Path) -> list[str]:
+    return (directory / "jobs").read_text().splitlines()
+
+
+@pytest.mark.parametrize(
+    ("launcher", "with_all", "without_b"),
+    [
+        ("mpirun -np 4 -hosts a:2,b:2,c:1", "-np 4 -hosts a:2,b:2,c:1", "-np 3 -hosts a:2,c:1"),
+        ("horovodrun -np 3 --hosts=a:2,b:2,c:1", "-np 3 --hosts a:2,b:2,c:1", "-np 3 --hosts a:2,c:1"),
+        ("mpirun -n 6 -H a,b,c", "-n 6 -H a,b,c", "-n 4 -H a,c"),
+        ("mpirun -machinefile FILE", "-machinefile FILE", "-machinefile NEW"),
+    ],
+)
+def test_it_goes_on_where_hosts_answer(started, tmp_path, launcher, with_all, without_b) -> None:  # type: ignore[no-untyped-def]
+    """b is lost in the first job, and back at the end of the second."""
+    (tmp_path / "FILE").write_text("# all\na:2\nb:2  # far\nc:1\n")
+    (tmp_path / "up").write_text(" a c ")
+    then = 'save; [ $n = 1 ] || echo " a b c " >up; [ $n = 3 ] || exit 9'
+    process = started(f"{launcher} python train.py --run-dir run --epochs 3", then)
+    _, errors = process.communicate(timeout=60)
+    assert process.returncode == 0, errors
+    first, second, third = jobs(tmp_path)
+    assert first.endswith("python train.py --run-dir run --epochs 3")
+    if "NEW" in without_b:
+        assert (tmp_path / "hosts_read").read_text() == "a:2|c:1|"
+        second = " ".join("NEW" if "/supervise-" in word else word for word in second.split())
+    assert second == f"{without_b} python {GO_ON}"
+    assert third == f"{with_all} python {GO_ON}"
+    assert "left out: host b (line " in errors
+    assert "restart 1 of 5; newest checkpoint: 0001-step-1" in errors
+    assert ("from the consensus model" in errors) == (with_all[:5] != without_b[:5] or "FILE" in launcher)
+
+
+@pytest.mark.parametrize(
+    ("then", "max_restarts", "code", "num_jobs", "reason"),
+    [
+        ("save; exit 2", 5, 2, 1, ""),
+        ("[ $n != 2 ] || save; exit 9", 5, 9, 3, "no new checkpoint"),
+        ("save; exit 9", 3, 9, 4, "--max-restarts 3"),
+    ],
+    ids=["a-mistake", "no-progress", "too-many"],
+)
+def test_when_it_stops(started, tmp_path, then, max_restarts, code, num_jobs, reason) -> None:  # type: ignore[no-untyped-def]
+    process = started("mpirun -np 2 python train.py --run-dir run", then, max_restarts=max_restarts)
+    _, errors = process.communicate(timeout=60)
+    assert (process.returncode, len(jobs(tmp_path))) == (code, num_jobs), errors
+    assert reason in errors
+
+
+def test_a_run_that_has_not_begun_is_begun_again(started, tmp_path) -> None:  # type: ignore[no-untyped-def]
+    process = started("mpirun -np 2 python train.py --run-dir run --trace", "[ $n = 2 ] || exit 9")
+    _, errors = process.communicate(timeout=60)
+    assert process.returncode == 0, errors
+    assert jobs(tmp_path) == ["-np 2 python train.py --run-dir run --trace"] * 2
+
+
+@pytest.mark.parametrize(
+    ("mpi", "sent", "expected"),
+    [
+        ("mpich", "TERM", "TERM"),
+        ("mpich", "HUP", "USR1"),
+        ("openmpi", "TERM", "USR1"),
+        ("openmpi", "INT", "USR1"),
+    ],
+)
+def test_a_signal_is_the_jobs_and_the_end(started, tmp_path, mpi, sent, expected) -> None:  # type: ignore[no-untyped-def]
+    then = f"trap 'save; exit 77' {expected}; save; while :; do sleep 0.05; done"
+    process = started("mpirun -np 2 python train.py --run-dir run", then, mpi=mpi)
+    deadline = time.monotonic() + 60
+    while not (tmp_path / "run/settings.yaml").exists():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+    process.send_signal(signal.Signals[f"SIG{sent}"])
+    _, errors = process.communicate(timeout=60)
+    assert (process.returncode, len(jobs(tmp_path))) == (77, 1), errors
+
+
+def test_what_has_lost_its_launcher_is_ended_first(started, tmp_path) -> None:  # type: ignore[no-untyped-def]
+    then = "[ $n = 1 ] && { sleep 100 & echo $! >left; exit 9; }; ! grep -q sleep /proc/$(cat left)/cmdline"
+    process = started("mpirun -np 2 python train.py --run-dir run", then)
+    _, errors = process.communicate(timeout=60)
+    assert process.returncode == 0, errors
+
+
+@pytest.mark.parametrize(
+    ("command", "wrong"),
+    [
+        ("mpirun -np 2 true", "no program to start"),
+        ("mpirun -np 2 python train.py", "train.py needs --run-dir"),
+        ("mpirun -np two python train.py --run-dir run", "'two' is no number"),
+        ("mpirun -machinefile none python train.py --run-dir run", "cannot read the hostfile none"),
+    ],
+)
+def test_mistakes_are_one_line(started, command, wrong) -> None:  # type: ignore[no-untyped-def]
+    process = started(command, "exit 9")
+    _, errors = process.communicate(timeout=60)
+    assert process.returncode == 2
+    assert errors.startswith("error: ")
+    assert wrong in errors
+    assert errors.count("\n") == 1

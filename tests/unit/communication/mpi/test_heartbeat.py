@@ -1,0 +1,149 @@
+"""A host's watchdog over processes that stand in for ranks, and the address at which hosts meet."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
+from ipaddress import IPv4Interface
+
+import pytest
+
+from pushreduce.communication.mpi.health import heartbeat, watchdog
+from pushreduce.communication.mpi.health.watchdog import LOST, OVER, Watchdog, Watched
+
+PYTHON = [sys.executable, "-I", "-S"]
+
+
+@contextmanager
+def watched_host() -> Iterator[tuple[subprocess.Popen, list[subprocess.Popen], socket.socket]]:
+    """A watchdog, the processes of its ranks 3 and 4, and the other end of its connection to a host with 0, 1 and 2."""
+    with ExitStack() as stack:
+        watched: dict[socket.socket, Watched] = {}
+        ranks = []
+        for rank in (3, 4):
+            own, other = socket.socketpair()
+            with other:
+                sleeps = [*PYTHON, "-c", "import signal; signal.pause()"]
+                ranks.append(subprocess.Popen(sleeps, pass_fds=[other.fileno()]))
+            stack.callback(ranks[-1].wait)
+            stack.callback(ranks[-1].kill)
+            watched[stack.enter_context(own)] = Watched("here", [rank], ranks[-1].pid)
+        own, there = map(stack.enter_context, socket.socketpair())
+        watched[own] = Watched("there", [0, 1, 2], None)
+        descriptors = [connection.fileno() for connection in watched]
+        program = [*PYTHON, watchdog.__file__]
+        dog = subprocess.Popen(program, stdin=subprocess.PIPE, stderr=subprocess.PIPE, pass_fds=descriptors)
+        stack.callback(dog.kill)
+        assert dog.stdin is not None
+        task = [{"connection": connection.fileno(), **asdict(each)} for connection, each in watched.items()]
+        dog.stdin.write(json.dumps({"watched": task, "silence_seconds": 20, "launchers": []}).encode())
+        for connection in watched:
+            connection.close()
+        yield dog, ranks, there
+
+
+@pytest.mark.parametrize(
+    ("lost", "told"), [("rank", "rank 3 on here is gone"), ("host", "ranks 0, 1, 2 on there are gone")]
+)
+def test_what_is_lost_is_named_once_and_all_others_end(lost, told) -> None:
+    with watched_host() as (dog, ranks, there):
+        if lost == "rank":
+            ranks[0].kill()
+        else:
+            there.close()
+        said = dog.communicate(timeout=60)[1].decode()
+        assert said.startswith(f"error: {told} (")
+        assert said.count("\n") == 1
+        assert [rank.wait(60) for rank in ranks] == [-signal.SIGKILL] * 2
+        if lost == "rank":
+            assert there.recv(9) == LOST
+
+
+@pytest.mark.parametrize("message", [OVER, LOST])
+def test_what_another_host_has_told_is_not_told_again(message) -> None:
+    with watched_host() as (dog, ranks, there):
+        there.send(message)
+        assert dog.communicate(timeout=60)[1] == b""
+        if message == OVER:
+            assert [rank.poll() for rank in ranks] == [None] * 2
+        else:
+            assert [rank.wait(60) for rank in ranks] == [-signal.SIGKILL] * 2
+
+
+def test_a_late_watchdog_tells_who_was_lost_first() -> None:
+    """By then others have ended for want of that rank, or told an error that comes of it."""
+    with ExitStack() as stack:
+        ends = {rank: tuple(map(stack.enter_context, socket.socketpair())) for rank in range(4)}
+        dog = Watchdog({own: Watched("here", [rank], None) for rank, (own, _) in ends.items()}, 20, [])
+        ends[2][1].close()
+        ends[0][1].send(OVER)
+        ends[1][1].close()
+        message, lost, _ = dog.wait()
+        assert (message, lost.ranks) == (b"", [2])
+
+
+@pytest.mark.parametrize(
+    ("ended_by", "of_rank_0", "lost"),
+    [
+        pytest.param({1: signal.SIGKILL}, "nothing", 1, id="before anybody fails for want of it"),
+        pytest.param({1: signal.SIGKILL}, "farewell", 1, id="rank 0 tells an error that comes of it"),
+        pytest.param({0: signal.SIGTERM, 1: signal.SIGKILL}, "end", 0, id="the launcher cleans up"),
+    ],
+)
+def test_a_killed_rank_is_known_before_its_connection_closes(ended_by, of_rank_0, lost) -> None:
+    with ExitStack() as stack:
+        ends = [tuple(map(stack.enter_context, socket.socketpair())) for _ in range(2)]
+        sleeps = [*PYTHON, "-c", "import signal; signal.pause()"]
+        ranks = [stack.enter_context(subprocess.Popen(sleeps)) for _ in ends]
+        for process in ranks:
+            stack.callback(process.kill)
+        dog = Watchdog({ends[rank][0]: Watched("here", [rank], ranks[rank].pid) for rank in range(2)}, 20, [])
+        for rank, number in ended_by.items():
+            ranks[rank].send_signal(number)
+            os.waitid(os.P_PID, ranks[rank].pid, os.WEXITED | os.WNOWAIT)
+        if of_rank_0 == "end":
+            ends[0][1].close()
+        elif of_rank_0 == "farewell":
+            ends[0][1].send(OVER)
+        message, named, _ = dog.wait()
+        assert (message, named.ranks) == (b"", [lost])
+
+
+def test_a_process_that_has_got_the_id_of_an_ended_one_is_left_alone() -> None:
+    with subprocess.Popen([*PYTHON, "-c", "import signal; signal.pause()"]) as process:
+        started = watchdog._started(process.pid)
+        assert not watchdog._signal({process.pid: str(int(started) - 1)}, signal.SIGKILL)
+        assert process.poll() is None
+        assert watchdog._signal({process.pid: started}, signal.SIGTERM)
+        assert process.wait(60) == -signal.SIGTERM
+
+
+def test_a_launcher_is_ended_with_its_ssh_and_no_other_child(tmp_path) -> None:
+    (tmp_path / "mpirun").symlink_to(shutil.which("sh"))
+    (tmp_path / "ssh").symlink_to(shutil.which("sleep"))
+    rank = f'{sys.executable} -c "import {heartbeat.__name__} as h; print(*h._launchers())"'
+    script = f"""
+        sleep 60 & other=$!
+        ./ssh 60 &
+        until grep -qx ssh /proc/$!/comm; do :; done
+        echo $$ $!; {rank}; kill $! $other
+    """
+    said = subprocess.check_output(["./mpirun", "-c", script], cwd=tmp_path, text=True, timeout=60)
+    expected, found = said.splitlines()
+    assert found == expected
+
+
+def test_hosts_meet_in_the_network_that_all_are_in() -> None:
+    first, second, third = (
+        [IPv4Interface(f"192.168.{host}.1/24"), IPv4Interface(f"10.0.0.{host}/16")] for host in (1, 2, 3)
+    )
+    assert heartbeat.common_address([first, second, third]) == "10.0.0.1"
+    assert heartbeat.common_address([first, second[:1]]) == "192.168.1.1"  # by a router

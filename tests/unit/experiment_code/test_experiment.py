@@ -1,0 +1,152 @@
+"""scripts/experiment: its tables go into README files without loss, and mistakes in its plan are one line."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from experiments.harness import experiment
+from experiments.harness.experiment_plot import draw_differences
+from experiments.harness.readme_tables import documents, insert_table
+from pushreduce.workloads.metric import Metric
+
+ROOT = Path(__file__).parents[3]
+
+BEFORE, AFTER = "# Title\n\n<!-- table: new.md -->\n", "<!-- end of table -->\n\nMore.\n"
+
+
+def test_a_table_replaces_the_old_one_and_nothing_else(tmp_path: Path) -> None:
+    readme, table = tmp_path / "README.md", tmp_path / "new.md"
+    table.write_text("| new |\n")
+    insert_table(readme, table)
+    assert not readme.exists()
+    for old in ("", "| old |\n| 1 |\n"):
+        readme.write_text(BEFORE + old + AFTER)
+        insert_table(readme, table)
+        assert readme.read_text() == BEFORE + "| new |\n" + AFTER
+    readme.write_text(unmarked := "# Title\n<!-- table: other.md -->\n<!-- end of table -->\n")
+    insert_table(readme, table)
+    assert readme.read_text() == unmarked
+
+
+def test_a_table_without_an_end_is_refused_before_anything_is_lost(tmp_path: Path) -> None:
+    readme, table = tmp_path / "README.md", tmp_path / "new.md"
+    table.write_text("| new |\n")
+    readme.write_text(BEFORE + "More.\n")
+    with pytest.raises(ValueError, match="no <!-- end of table -->"):
+        insert_table(readme, table)
+    assert readme.read_text() == BEFORE + "More.\n"
+
+
+def test_documents_are_the_readme_and_docs(tmp_path: Path) -> None:
+    (tmp_path / "docs").mkdir()
+    for name in ("b.md", "a.md", "picture.png"):
+        (tmp_path / "docs" / name).touch()
+    assert [path.name for path in documents(tmp_path)] == ["README.md", "a.md", "b.md"]
+
+
+def test_differences_are_drawn_where_a_seed_has_both(tmp_path: Path) -> None:
+    rows = [
+        {"group": group, "variant": variant, "seed": seed, "top1_percent": 90.0 + seed + len(variant)}
+        for group in ("few", "many", "huge")
+        for variant in ("base", "one", "other")
+        for seed in (0, 1)
+    ]
+    metric, png = Metric("top1_percent", "top-1", "%"), tmp_path / "differences.png"
+    draw_differences(rows[:2], "base", metric, png)
+    assert not png.exists()
+    draw_differences(rows, "base", metric, png)
+    assert png.stat().st_size > 0
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("seeds: [0", "runs.yaml: while parsing"),
+        ("- 1", "needs `seeds` and `variants`"),
+        ("{seeds: [0], num_ranks: 2}", "needs `seeds` and `variants`"),
+        ("{seeds: [0], variants: {a: --tau 1}}", "runs.yaml: it needs num_ranks"),
+        ("{seeds: [0], variants: {a: --tau 1}, cluster: c, num_ranks: 2}", "it needs num_hosts"),
+        (
+            "{seeds: [0], variants: {a: --tau 1}, groups: {large: {num_hosts: 2}}}",
+            "group large needs num_ranks",
+        ),
+        ("{seeds: [0], variants: {a: --tau 1}, groups: {large: }}", "group large needs num_ranks"),
+        ("{seeds: [0], variants: {a: --tau 1}, groups: [large]}", "groups must be a mapping"),
+        ("{seeds: [0], variants: {a: --tau 1}, num_ranks: 2, baseline: b}", "baseline b is none"),
+        ("{seeds: 3, variants: {a: --tau 1}, num_ranks: 2}", "seeds must be a list"),
+        ("{seeds: [0], variants: {}, num_ranks: 2}", "at least one variant"),
+        ("{seeds: [0], variants: {a: }, num_ranks: 2}", "variant a needs"),
+    ],
+)
+def test_mistakes_in_a_plan_are_one_line(text, words, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(experiment, "ROOT", tmp_path)
+    (folder := tmp_path / "experiments" / "new").mkdir(parents=True)
+    (folder / "settings.yaml").touch()
+    (folder / "runs.yaml").write_text(text)
+    with pytest.raises(ValueError, match=words) as caught:
+        experiment.read_plan(folder)
+    assert "\n" not in str(caught.value)
+    with pytest.raises(ValueError, match="name a folder of experiments/"):
+        experiment.read_plan(tmp_path)
+
+
+def test_two_variants_of_one_directory_are_refused(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(experiment, "ROOT", tmp_path)
+    (folder := tmp_path / "experiments" / "new").mkdir(parents=True)
+    (folder / "settings.yaml").touch()
+    (folder / "runs.yaml").write_text("{seeds: [0], variants: {a b: --tau 1, a-b: --tau 2}, num_ranks: 2}")
+    monkeypatch.setattr("sys.argv", ["experiment", str(folder)])
+    with pytest.raises(SystemExit, match="2"):
+        experiment.main()
+    assert "rename one" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "path", sorted(ROOT.glob("experiments/**/runs.yaml")), ids=lambda path: path.parent.name
+)
+def test_plans_of_this_repository_are_complete(path: Path) -> None:
+    assert experiment.read_plan(path.parent)["groups"]
+
+
+def test_differences_to_the_baseline_are_paired_by_seed_within_a_group():
+    def row(group: str, variant: str, seed: int, top1: float, loss: float) -> dict[str, str]:
+        row = {
+            "group": group,
+            "variant": variant,
+            "seed": str(seed),
+            "num_ranks": "4",
+            "iteration_ms_mean": "1",
+        }
+        return {**row, "top1_percent": str(top1), "validation_loss": str(loss)}
+
+    rows = [row("g", "base", 0, 90.0, 0.3), row("g", "base", 1, 80.0, 0.5), row("h", "base", 0, 0.0, 9.0)]
+    rows += [row("g", "new", 1, 79.5, 0.51), row("g", "new", 0, 89.5, 0.31), row("g", "new", 2, 1.0, 1.0)]
+    lines = experiment.table(rows, "base", Metric("top1_percent", "top-1", "%")).splitlines()
+    (new,) = (line for line in lines if line.startswith("| g: new"))
+    assert "| -0.50 [-0.50, -0.50] | 10.0 [10.0, 10.0] |" in new  # seed 2 has no partner
+    (base,) = (line for line in lines if line.startswith("| g: base"))
+    assert "|  |  |" in base
+    assert len({line.count("|") for line in lines}) == 1
+
+
+def test_a_run_joins_results_of_an_earlier_version_and_their_numbers_stay(tmp_path, monkeypatch):
+    """Which had the median iteration of a run, where there is now the mean."""
+    monkeypatch.setattr(experiment, "ROOT", tmp_path)
+    (tmp_path / "settings.yaml").write_text("data: {dataset: digits}")
+    (tmp_path / "README.md").touch()
+    earlier = "group,variant,num_ranks,seed,top1_percent,iteration_ms_median\n4 ranks,new,4,0,90.0,58.25\n"
+    (tmp_path / "results.csv").write_text(earlier)
+    runs = [experiment.Run(tmp_path, f"{ranks} ranks", "new", 0) for ranks in (4, 8)]
+    runs[1].path.mkdir()
+    summary = {"num_ranks": 8, "seed": 0, "top1_percent": 91.0, "iteration_ms_mean": 60.5}
+    (runs[1].path / "summary.json").write_text(json.dumps(summary))
+    for _ in range(2):
+        experiment.write_results(tmp_path, runs, baseline=None)
+        before, after = experiment.read_results(tmp_path).values()
+        assert (before["iteration_ms_median"], after["iteration_ms_mean"]) == ("58.25", "60.5")
+    *_, first, last = (tmp_path / "results.md").read_text().splitlines()
+    assert first.endswith("| - |")
+    assert "| 60.5 " in last

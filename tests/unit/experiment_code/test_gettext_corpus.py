@@ -1,0 +1,97 @@
+"""Sentences of programs' messages: without markup and marks of keys, and no split with those of an earlier one."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import polib
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from experiments.corpora.gettext_corpus import SPLITS, messages, sentences, unseen
+
+
+@pytest.mark.parametrize(
+    ("message", "cleaned"),
+    [
+        (("E_xit this program", "Programm _beenden"), ("Exit this program", "Programm beenden")),
+        (("&Save the file", "Die Datei &speichern"), ("Save the file", "Die Datei speichern")),
+        (("bad value of max_size", "max_size hat keinen guten Wert"), None),
+        (("Research & Development office", "Büro für Forschung & Entwicklung"), None),
+        (
+            ("<p>Open <b>%s</b> &amp; read it</p>", "<p>Öffnen und lesen von <b>%s</b></p>"),
+            ("Open %s & read it", "Öffnen und lesen von %s"),
+        ),
+        (
+            ("no <file> was given\n", "es wurde keine <Datei> angegeben\n"),
+            ("no <file> was given", "es wurde keine <Datei> angegeben"),
+        ),
+        (
+            ("a message on\n  two lines", "eine Meldung\nin zwei Zeilen"),
+            ("a message on two lines", "eine Meldung in zwei Zeilen"),
+        ),
+    ],
+)
+def test_a_message_becomes_a_sentence(message: tuple[str, str], cleaned: tuple[str, str] | None) -> None:
+    assert list(sentences([message])) == [cleaned or message]
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        ("<b>%s</b>: %d/%d", "<b>%s</b>: %d von %d"),
+        ("Save file", "Datei speichern"),
+        ("is not translated at all", "is not translated at all"),
+        ("write to one@example.org now", "jetzt an one@example.org schreiben"),
+        ("one two three", "a word " * 40),
+    ],
+)
+def test_what_teaches_nothing_is_left_out(message: tuple[str, str]) -> None:
+    assert list(sentences([message])) == []
+
+
+def test_paragraphs_are_pairs_of_their_own() -> None:
+    message = ("The first is here.\n\nThe second is there.", "Der erste ist hier.\n\nDer zweite ist dort.")
+    assert list(sentences([message])) == [
+        ("The first is here.", "Der erste ist hier."),
+        ("The second is there.", "Der zweite ist dort."),
+    ]
+
+
+def test_catalogues_and_help_are_read_in_both_languages(tmp_path: Path) -> None:
+    catalogue = polib.MOFile()
+    catalogue.metadata = {"Content-Type": "text/plain; charset=UTF-8"}
+    catalogue.append(polib.POEntry(msgid="Öffnen", msgstr="auf", msgctxt="x"))
+    catalogue.append(
+        polib.POEntry(
+            msgid="%d file", msgid_plural="%d files", msgstr_plural={0: "%d Datei", 1: "%d Dateien"}
+        )
+    )
+    catalogue.save(str(tmp_path / "program.mo"))
+    for language, paragraph in (("en-US", "Click there."), ("de", "Klicken Sie dorthin.")):
+        (tmp_path / "help" / language / "text").mkdir(parents=True)
+        (tmp_path / "help" / language / "text" / "page.html").write_text(
+            f'<p id="par_id31" class="x">{paragraph}</p><p id="par_id32"><span hidden="true">A</span>B</p>'
+            f'<p id="par_id_{language.lower().replace("-", "")}">only here</p>'
+        )
+    assert sorted(messages(tmp_path)) == [
+        ("%d file", "%d Datei"),
+        ("%d files", "%d Dateien"),
+        ("Click there.", "Klicken Sie dorthin."),
+        ("Öffnen", "auf"),
+    ]
+
+
+words = st.sampled_from(["one", "One!", "two", "two 2", "three", "drei", "four"])
+
+
+@given(st.lists(st.lists(st.tuples(words, words)), min_size=3, max_size=3))
+def test_no_sentence_is_in_two_splits(pairs: list[list[tuple[str, str]]]) -> None:
+    splits = unseen(dict(zip(SPLITS, pairs, strict=True)))
+    keys = [{half.casefold().rstrip("! 2") for pair in split for half in pair} for split in splits.values()]
+    assert sum(map(len, keys)) == len(set().union(*keys))
+    for split, given_pairs in zip(splits.values(), pairs, strict=True):
+        assert set(split) <= set(given_pairs)
+        assert len({source.casefold().rstrip("! 2") for source, _ in split}) == len(split)
+    assert len(splits["train"]) == len({source.casefold().rstrip("! 2") for source, _ in pairs[0]})

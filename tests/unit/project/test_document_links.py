@@ -1,0 +1,96 @@
+"""The documents' words about the tree: links, anchors and names of files exist, and the README stays short."""
+
+from __future__ import annotations
+
+import ast
+import re
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[3]
+DOCUMENTS = [
+    ROOT / "README.md",
+    ROOT / "CONTRIBUTING.md",
+    *sorted(ROOT.glob("docs/*.md")),
+    *sorted(ROOT.glob("experiments/**/README.md")),
+]
+MAX_README_LINES = 200
+
+
+def prose(document: Path) -> str:
+    """The text without fenced blocks and without inline code, which have no links."""
+    return re.sub(r"`[^`\n]*`", "code", without_blocks(document))
+
+
+def without_blocks(document: Path) -> str:
+    return re.sub(r"^```.*?^```$", "", document.read_text(), flags=re.DOTALL | re.MULTILINE)
+
+
+@cache
+def anchors(document: Path) -> set[str]:
+    """What GitHub makes of the headings: lower case, no punctuation, hyphens for spaces, a number where one repeats."""
+    found: list[str] = []
+    for heading in re.findall(r"^#{1,6} +(.+?) *$", without_blocks(document), flags=re.MULTILINE):
+        heading = re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", heading).lower()
+        found.append(re.sub(r"[^\w\- ]", "", heading).replace(" ", "-"))
+    numbered = [
+        name if (count := found[:index].count(name)) == 0 else f"{name}-{count}"
+        for index, name in enumerate(found)
+    ]
+    return set(numbered)
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+def test_links_and_anchors_exist(document: Path) -> None:
+    missing = []
+    for link in re.findall(r"\]\((?!https?:|mailto:)([^)\s]+)\)", prose(document)):
+        path, _, anchor = link.partition("#")
+        target = (document.parent / path).resolve() if path else document
+        is_there = target.exists() and target.is_relative_to(ROOT)
+        if not is_there or (anchor and anchor not in anchors(target)):
+            missing.append(link)
+    assert not missing, f"{document.relative_to(ROOT)}: no such file or heading"
+
+
+def test_every_experiment_is_in_their_list() -> None:
+    experiments = ROOT / "experiments"
+    listed = re.findall(r"\]\(([\w/]+)\)", (experiments / "README.md").read_text())
+    folders = {str(path.parent.relative_to(experiments)) for path in experiments.glob("*/**/README.md")}
+    assert folders <= set(listed)
+
+
+def test_anchors_are_those_of_github(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("# `a_b.py`: who, when?\n## Start\n```bash\n# no heading\n```\n## [Start](x.md)\n")
+    assert anchors(page) == {"a_bpy-who-when", "start", "start-1"}
+
+
+def test_python_files_named_alone_exist() -> None:
+    """Names in backticks, `algorithm.py` or `algorithms/lasgd/algorithm.py`, in documents and in docstrings of `src/`."""
+    sources = [
+        path for room in ("src", "scripts", "tests", "experiments") for path in ROOT.glob(f"{room}/**/*.py")
+    ]
+    paths = [f"/{path.relative_to(ROOT).as_posix()}" for path in sources]
+    texts = {path: without_blocks(path) for path in DOCUMENTS}
+    texts |= {path: "\n".join(docstrings(path)) for path in sources if path.is_relative_to(ROOT / "src")}
+    missing = [
+        f"{path.relative_to(ROOT)}: {name}"
+        for path, text in texts.items()
+        for name in re.findall(r"`([\w./]+\.py)`", text)
+        if not any(each.endswith(f"/{name.lstrip('./')}") for each in paths)
+    ]
+    assert not missing
+
+
+def docstrings(path: Path) -> list[str]:
+    nodes = ast.walk(ast.parse(path.read_text()))
+    kinds = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
+    return [ast.get_docstring(node) or "" for node in nodes if isinstance(node, kinds)]
+
+
+def test_the_readme_is_short() -> None:
+    assert len((ROOT / "README.md").read_text().splitlines()) <= MAX_README_LINES, (
+        "move what is long to docs/"
+    )

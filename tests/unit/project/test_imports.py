@@ -1,0 +1,163 @@
+"""The import rules that keep the program testable without MPI, and `--help` quick."""
+
+from __future__ import annotations
+
+import ast
+import re
+import subprocess
+import sys
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+import pushreduce
+from pushreduce import algorithms
+
+PACKAGE = Path(pushreduce.__file__).parent
+MODULES = sorted(PACKAGE.rglob("*.py"))
+ROOT = PACKAGE.parents[1]
+MAX_NUM_LINES = 350
+
+
+def relative(path: Path) -> str:
+    return path.relative_to(PACKAGE).as_posix()
+
+
+def test_the_import_rules_are_kept() -> None:
+    """The contracts in `pyproject.toml`: layers, no circles, independent oracles, MPI in one room."""
+    done = subprocess.run(
+        ["lint-imports", "--config", ROOT / "pyproject.toml", "--no-cache"],
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "0 broken" in done.stdout
+
+
+@cache
+def words_of_the_program(path: Path) -> set[str]:
+    """All strings but docstrings, and what is imported, cut into words."""
+    tree = ast.parse(path.read_text())
+    docstrings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
+    texts = [
+        node.value
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings
+    ]
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom):
+            texts += [node.module or "", *(alias.name for alias in node.names)]
+    return {word for text in texts for word in re.split(r"[\s.:/]+", text)}
+
+
+@pytest.mark.parametrize("name", algorithms.specs())
+def test_an_algorithm_is_named_in_its_room_and_the_catalogue_only(name: str) -> None:
+    """Benchmarks measure named figures of named algorithms, as experiments do. `_compat` lists old names."""
+    folder = algorithms.spec(name).section
+    elsewhere = [
+        path
+        for path in MODULES
+        if not relative(path).startswith((f"algorithms/{folder}/", "experiments/benchmark", "_compat/"))
+    ]
+    naming = {relative(path) for path in elsewhere if {name, folder} & words_of_the_program(path)}
+    if name in pushreduce.__all__:  # Horovod's function has the name of an algorithm
+        naming.remove("__init__.py")
+    assert naming == {"algorithms/__init__.py"}
+
+
+@cache
+def names_in(module: str) -> set[str]:
+    """What can be imported from a module of the package: what its top level binds, or the modules in its folder."""
+    path = PACKAGE.parent.joinpath(*module.split("."))
+    tree = ast.parse((path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text())
+    names = {each.stem for each in path.glob("*")}
+    for node in tree.body:
+        if isinstance(node, ast.FunctionDef | ast.ClassDef):
+            names.add(node.name)
+        elif isinstance(node, ast.ImportFrom | ast.Import):
+            names |= {(alias.asname or alias.name).partition(".")[0] for alias in node.names}
+        elif not isinstance(node, ast.Expr):
+            names |= {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
+    return names
+
+
+def test_experiments_import_what_there_is() -> None:
+    """They are run by hand, months apart: a name that was removed from the package would be missed only then."""
+    missing = {
+        f"{path.relative_to(ROOT)}: {node.module}.{alias.name}"
+        for path in (ROOT / "experiments").rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] == "pushreduce"
+        for alias in node.names
+        if alias.name not in names_in(str(node.module))
+    }
+    assert not missing
+
+
+@pytest.mark.parametrize("path", MODULES, ids=relative)
+def test_modules_are_short(path: Path) -> None:
+    assert len(path.read_text().splitlines()) <= MAX_NUM_LINES
+
+
+@pytest.mark.parametrize("path", MODULES, ids=relative)
+def test_modules_say_what_they_own(path: Path) -> None:
+    text = path.read_text()
+    assert not text.strip() or ast.get_docstring(ast.parse(text))
+
+
+def test_the_command_line_needs_neither_torch_nor_mpi() -> None:
+    program = f"""
+import sys
+sys.path.insert(0, {str(PACKAGE.parent)!r})
+from pushreduce.training.settings.command_line import parse
+parse([])
+try:
+    parse(["--help"])
+except SystemExit as ending:
+    assert ending.code == 0
+heavy = {{"torch", "torchvision", "numpy", "mpi4py", "horovod"}} & set(sys.modules)
+assert not heavy, heavy
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+    assert "--tau-max" in done.stdout
+
+
+def test_import_pushreduce_starts_and_loads_nothing() -> None:
+    program = f"""
+import sys
+sys.path.insert(0, {str(PACKAGE.parent)!r})
+import pushreduce
+assert {{"init", "rank", "size", "local_rank", "mean", "DistributedOptimizer"}} <= set(dir(pushreduce))
+heavy = {{"torch", "numpy", "mpi4py", "horovod"}} & set(sys.modules)
+assert not heavy, heavy
+assert isinstance(pushreduce.DistributedOptimizer, type)
+started = {{"mpi4py", "horovod"}} & set(sys.modules)
+assert not started, started
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+
+
+def test_a_run_is_read_and_compared_without_torch_or_mpi() -> None:
+    """`scripts/compare` answers at once, also where a run's directory was copied to and torch is not."""
+    program = f"""
+import runpy, sys
+sys.path.insert(0, {str(PACKAGE.parent)!r})
+import pushreduce.training.reporting.curves
+import pushreduce.training.reporting.summary
+import pushreduce.training.reporting.metrics
+sys.argv = ["compare", "--help"]
+try:
+    runpy.run_path({str(PACKAGE.parents[1] / "scripts" / "compare")!r}, run_name="__main__")
+except SystemExit as ending:
+    assert ending.code == 0
+heavy = {{"torch", "torchvision", "mpi4py", "horovod"}} & set(sys.modules)
+assert not heavy, heavy
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+    assert "--output" in done.stdout

@@ -1,0 +1,61 @@
+"""A training loop on a small model and synthetic images, for simulated clusters."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from pushreduce.training.loop import TrainingLoop
+from pushreduce.training.model import initial_model
+from pushreduce.training.run_directory import RunDirectory
+from pushreduce.training.settings.run import Settings, run_settings
+from pushreduce.training.settings.training import TrainingSettings
+from pushreduce.workloads import build_workload
+from pushreduce.workloads.images.settings import ImageSettings
+from pushreduce.workloads.settings import DataSettings
+
+SETTINGS = run_settings(
+    data=DataSettings(dataset="synthetic", batch_size_per_rank=8, model="mlp"),
+    images=ImageSettings(image_size=8, num_synthetic_samples=400),
+    training=TrainingSettings(epochs=1.0),
+)
+
+
+def build(settings: Settings, communicator, tmp_path: Path, **more) -> TrainingLoop:
+    workload = build_workload(
+        settings.data, settings.of_workload, seed=0, rank=communicator.rank, size=communicator.size
+    )
+    cpu = torch.device("cpu")
+    settings = replace(settings, run_dir=str(tmp_path / "run"))
+    model = initial_model(settings, workload, cpu)
+    directory = RunDirectory.create(settings, communicator)
+    if communicator.rank == 0:
+        directory.save_settings(settings)
+    return TrainingLoop(settings, communicator, workload, model, directory, cpu, **more)
+
+
+def train(
+    cluster, settings, seconds_of_rank=lambda rank: 0.0, stop_after=None, stop_signal=lambda loop, rank: None
+):
+    """Trains on every rank; (reached the end, the loop) of each."""
+
+    def body(communicator):
+        workload = build_workload(
+            settings.data, settings.images, seed=0, rank=communicator.rank, size=communicator.size
+        )
+        cpu = torch.device("cpu")
+        model = initial_model(settings, workload, cpu)
+        run_directory = RunDirectory.create(settings, communicator)
+        if communicator.rank == 0:
+            run_directory.save_settings(settings)
+
+        def after_step():
+            communicator.clock.sleep(seconds_of_rank(communicator.rank))  # as if the step had taken so long
+            return 15 if loop.num_steps == stop_after else stop_signal(loop, communicator.rank)
+
+        loop = TrainingLoop(settings, communicator, workload, model, run_directory, cpu, after_step)
+        return loop.run(), loop
+
+    return cluster.run(body)

@@ -1,0 +1,66 @@
+"""The distance between workers is recorded in updates of their mean model."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from declared import DECLARED
+from small_loop import SETTINGS, build
+
+from pushreduce.algorithms.base.progress import Stats
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.training.reporting.metrics import read_records
+from pushreduce.training.reporting.view import FAR_APART, RunView
+from pushreduce.training.run_directory import RunDirectory
+from pushreduce.training.settings.optimizer import OptimizerSettings
+
+PLAIN_SGD = OptimizerSettings(
+    base_lr=0.1, momentum=0.0, nesterov=False, weight_decay=0.0, schedule="constant"
+)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "worker"), [("allreduce", "process"), ("sgp", "process"), ("lasgd", "host")]
+)
+def test_an_update_is_the_rate_times_the_mean_gradient(tmp_path: Path, algorithm: str, worker: str) -> None:
+    """Of plain SGD, and of all workers' last steps. Hosts have two ranks, of which one has the optimizer's steps."""
+    last_updates: dict[int, torch.Tensor] = {}
+
+    def body(communicator) -> None:
+        settings = replace(SETTINGS, algorithm=algorithm, worker=worker, optimizer=PLAIN_SGD)
+        loop = build(settings, communicator, tmp_path)
+
+        def keep(optimizer: torch.optim.Optimizer, *_: object) -> None:
+            (group,) = optimizer.param_groups
+            gradient = torch.cat([parameter.grad.flatten() for parameter in group["params"]])
+            last_updates[communicator.rank] = group["lr"] * gradient
+
+        loop.optimizer.register_step_post_hook(keep)
+        assert loop.run()
+
+    SimulatedCluster(4, ranks_per_host=2).run(body)
+    assert len(last_updates) == (2 if worker == "host" else 4)
+    update = float(torch.stack([*last_updates.values()]).mean(dim=0).norm())
+    records = read_records(tmp_path / "run" / "metrics.rank0.jsonl")
+    *_, last = (record for record in records if record["kind"] == "evaluation")
+    assert last["consensus_distance_updates"] == pytest.approx(last["consensus_distance"] / update, rel=1e-4)
+    assert (last["consensus_distance"] == 0) == (algorithm == "allreduce")
+
+
+def test_a_run_warns_once_where_accuracy_will_suffer(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "pushreduce")
+    view = RunView(SETTINGS, RunDirectory(tmp_path), DECLARED, num_samples=400, resumed_from_samples=0)
+    warnings = []
+    for step, updates_apart in enumerate((0.0, None, 0.9 * FAR_APART, 1.1 * FAR_APART, 2 * FAR_APART)):
+        record = {"samples": step, "epoch": step / 4, "wall_seconds": 1.0 * step, "validation_loss": 0.4}
+        record |= {"top1_percent": 90.0, "headline_by_rank": [89.0], "consensus_distance": 0.1}
+        shown = Stats().shown(DECLARED.shows)
+        view.evaluation({**record, "consensus_distance_updates": updates_apart, "shown": shown}, None)
+        warnings.append(sum(each.levelname == "WARNING" for each in caplog.records))
+    assert warnings == [0, 0, 0, 1, 1]
+    view.close({})

@@ -1,0 +1,237 @@
+"""What a run loses by a failing disk, a diverging rank or a damaged checkpoint: nothing that was complete before."""
+
+from __future__ import annotations
+
+import logging
+import random
+import re
+import threading
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from full_disk import largest_file
+from small_loop import SETTINGS, build
+
+from pushreduce import algorithms
+from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster
+from pushreduce.training.checkpointing.checkpoint import Checkpoints, fingerprint
+from pushreduce.training.checkpointing.draft import CheckpointError, Draft
+from pushreduce.training.checkpointing.names import complete_checkpoints
+from pushreduce.training.reporting.metrics import read_records
+from pushreduce.training.settings.run import Settings
+from pushreduce.training.settings.training import TrainingSettings
+
+
+def with_checkpoints(epochs: float = 3.0, **training: object) -> Settings:
+    """One an epoch, which two ranks have in 6 steps."""
+    images = replace(SETTINGS.images, num_synthetic_samples=96)
+    return replace(
+        SETTINGS, images=images, training=TrainingSettings(epochs, checkpoint_every_epochs=1.0, **training)
+    )
+
+
+def saved(tmp_path: Path) -> list[str]:
+    return complete_checkpoints(tmp_path / "run" / "checkpoints")
+
+
+@pytest.mark.parametrize("in_background", [True, False])
+@pytest.mark.parametrize("disk_failure", ["stop", "warn"])
+def test_a_full_disk_stops_the_run_or_costs_it_one_checkpoint(
+    disk_failure: str, in_background: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Full from the middle of the second epoch to that of the third, for the record, too."""
+    settings = with_checkpoints(disk_failure=disk_failure, background_checkpoints=in_background)
+    with ExitStack() as disk:
+
+        def body(communicator) -> tuple[bool, int]:
+            def after_step() -> None:
+                if communicator.rank == 0 and loop.num_steps == 9:
+                    loop.checkpoints.await_others(30)  # that of the first epoch
+                    disk.enter_context(largest_file(1000))
+                if communicator.rank == 0 and loop.num_steps == 15:
+                    loop.checkpoints.await_others(30)  # it cannot come
+                    disk.close()
+
+            loop = build(settings, communicator, tmp_path, stop_signal=after_step)
+            return loop.run(), loop.num_steps
+
+        if disk_failure == "stop":
+            with pytest.raises((CheckpointError, Aborted), match="File too large") as caught:
+                SimulatedCluster(2).run(body)
+            assert "\n" not in str(caught.value)
+            assert "--resume" in str(caught.value)
+            assert saved(tmp_path) == ["0001-step-6"]
+            return
+        results = SimulatedCluster(2).run(body)
+    assert results == [(True, 18), (True, 18)]
+    assert saved(tmp_path) == ["0001-step-6", "0002-step-18"]
+    assert re.search(r"training goes on, but rank \d cannot save", caplog.text)
+    for rank in range(2):
+        records = read_records(tmp_path / "run" / f"metrics.rank{rank}.jsonl")
+        assert [record["step"] for record in records if record["kind"] == "step"] == list(range(1, 19))
+
+
+def test_a_disk_that_recovers_stops_nobody(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """The checkpoint that it has not taken in the background is made up for by one that training waits for."""
+    with ExitStack() as disk:
+
+        def body(communicator) -> tuple[bool, int]:
+            def after_step() -> None:
+                if communicator.rank == 0 and loop.num_steps == 9:
+                    loop.checkpoints.await_others(30)
+                    disk.enter_context(largest_file(20_000))  # enough for the record
+                if communicator.rank == 0 and loop.num_steps == 13:
+                    loop.checkpoints.await_others(30)  # it cannot come
+                    disk.close()
+
+            loop = build(with_checkpoints(), communicator, tmp_path, stop_signal=after_step)
+            return loop.run(), loop.num_steps
+
+        results = SimulatedCluster(2).run(body)
+    assert results == [(True, 18), (True, 18)]
+    first, second, last = saved(tmp_path)
+    assert (first, last) == ("0001-step-6", "0003-step-18")
+    assert "0002-step-12" < second < "0002-step-18"
+    assert re.search(r"trying once more, since rank \d cannot save", caplog.text)
+
+
+def test_a_disk_that_stays_full_is_told_at_the_end(tmp_path: Path) -> None:
+    """On all ranks alike, though each has a record that it cannot write either."""
+    with ExitStack() as disk:
+
+        def body(communicator) -> None:
+            def after_step() -> None:
+                if communicator.rank == 0 and loop.num_steps == 3:
+                    disk.enter_context(largest_file(1000))
+
+            loop = build(
+                with_checkpoints(1.0, disk_failure="warn"), communicator, tmp_path, stop_signal=after_step
+            )
+            loop.run()
+
+        with pytest.raises(CheckpointError, match=r"cannot save .*model.pt \(File too large\)"):
+            SimulatedCluster(2).run(body)
+
+
+def test_an_error_of_one_rank_leaves_time_to_the_checkpoint_under_way(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Which is written only when it is waited for."""
+    is_awaited = threading.Event()
+    write, await_others = Draft.write, Checkpoints.await_others
+
+    def write_late(*arguments) -> bool:
+        is_awaited.wait()
+        return write(*arguments)
+
+    def tell_and_await(*arguments) -> None:
+        is_awaited.set()
+        await_others(*arguments)
+
+    monkeypatch.setattr(Draft, "write", write_late)
+    monkeypatch.setattr(Checkpoints, "await_others", tell_and_await)
+
+    def body(communicator) -> None:
+        def after_step() -> None:
+            if communicator.rank == 1 and loop.num_steps == 9:
+                raise RuntimeError("unforeseen")
+
+        loop = build(with_checkpoints(), communicator, tmp_path, stop_signal=after_step)
+        loop.run()
+
+    try:
+        with pytest.raises(RuntimeError, match="unforeseen"):
+            SimulatedCluster(2).run(body)
+        assert saved(tmp_path) == ["0001-step-6"]
+    finally:
+        is_awaited.set()
+
+
+def test_a_run_directory_that_has_vanished_is_not_begun_anew(tmp_path: Path) -> None:
+    """Half a run, without its settings, could neither be resumed nor be told from a whole one."""
+
+    def body(communicator) -> None:
+        def after_step() -> None:
+            if communicator.rank == 0 and loop.num_steps == 8:
+                (tmp_path / "run").rename(tmp_path / "elsewhere")
+
+        loop = build(with_checkpoints(), communicator, tmp_path, stop_signal=after_step)
+        loop.run()
+
+    with pytest.raises(CheckpointError, match=r"cannot save .*No such file or directory"):
+        SimulatedCluster(2).run(body)
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize("name", algorithms.specs())
+def test_a_rank_that_diverges_ends_all_and_spoils_neither_models_nor_checkpoints(
+    name: str, tmp_path: Path
+) -> None:
+    """One gradient is not finite, in the middle of the second epoch; it is found in that very step."""
+    loops = {}
+
+    def body(communicator) -> None:
+        loops[communicator.rank] = loop = build(
+            replace(with_checkpoints(), algorithm=name), communicator, tmp_path
+        )
+
+        def spoil(gradient: torch.Tensor) -> torch.Tensor | None:
+            return gradient * torch.inf if communicator.rank == 1 and loop.num_steps == 9 else None
+
+        next(loop.model.parameters()).register_hook(spoil)
+        loop.run()
+
+    with pytest.raises(Aborted, match=r"the gradient at step \d+ is not finite on rank 1") as caught:
+        SimulatedCluster(2, jitter=2.0).run(body)
+    assert loops[1].num_steps == 9
+    (complete,) = saved(tmp_path)
+    assert complete in str(caught.value)
+    if name != "allreduce":  # whose ranks all know at once, before their updates
+        assert all(value.isfinite().all() for value in loops[0].model.state_dict().values())
+
+    def load(communicator) -> bool:
+        checkpoints = Checkpoints(tmp_path / "run" / "checkpoints", communicator, keep=3)
+        loaded = checkpoints.load_newest(fingerprint(loops[0].model.state_dict()))
+        return all(value.isfinite().all() for value in loaded.own_state["model"].values())
+
+    assert SimulatedCluster(2).run(load) == [True, True]
+
+
+def test_no_cut_and_no_flip_is_taken_for_a_whole_checkpoint(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """240 of them, at random bytes of all files of a run's newest checkpoint."""
+
+    def body(communicator) -> dict[str, str]:
+        loop = build(with_checkpoints(2.0), communicator, tmp_path)
+        loop.run()
+        return fingerprint(loop.model.state_dict())
+
+    model = SimulatedCluster(2).run(body)[0]
+    directory = tmp_path / "run" / "checkpoints"
+    older, newest = saved(tmp_path)
+    contents = {path: path.read_bytes() for path in (directory / newest).iterdir()}
+    assert len(contents) == 7
+
+    def load(communicator) -> str:
+        return Checkpoints(directory, communicator, keep=3).load_newest(model).path.name
+
+    assert SimulatedCluster(2).run(load) == [newest] * 2
+    draw = random.Random(0)
+    for number in range(240):
+        path = draw.choice(list(contents))
+        content, place = bytearray(contents[path]), draw.randrange(len(contents[path]))
+        if number % 2:
+            del content[place:]
+        else:
+            content[place] ^= 1 << draw.randrange(8)
+        path.write_bytes(content)
+        caplog.clear()
+        with caplog.at_level(logging.WARNING):
+            assert SimulatedCluster(2).run(load) == [older] * 2, (path, place, number)
+        (warning,) = caplog.messages
+        assert re.search(f"{re.escape(str(path))}.*not used", warning)
+        path.write_bytes(contents[path])

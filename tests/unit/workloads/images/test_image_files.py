@@ -1,0 +1,281 @@
+"""Forms in which people have ImageNet: the same images and classes, however they lie there."""
+
+from __future__ import annotations
+
+import io
+import json
+import shutil
+import tarfile
+from collections.abc import Callable
+from itertools import islice
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from scipy.io import savemat
+from torchvision.datasets.folder import pil_loader
+
+from pushreduce.training.model import refuse_other_files
+from pushreduce.workloads import build_workload
+from pushreduce.workloads.images.encoded import decode
+from pushreduce.workloads.images.settings import ImageSettings
+from pushreduce.workloads.images.validation_labels import read_validation_labels
+from pushreduce.workloads.interface import Workload
+from pushreduce.workloads.settings import DataSettings
+
+CLASSES = ("n01440764", "n01443537", "n02084071")
+ROTATED = 6  # of EXIF's orientations
+
+
+@pytest.fixture
+def folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Four training and three validation images of each class, the latter named as the official ones."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    rng = np.random.default_rng(0)
+    numbers = iter(rng.permutation(9) + 1)
+    root = tmp_path / "folders"
+    for label in CLASSES:
+        for split, names in (
+            ("train", [f"{label}_{i}" for i in range(4)]),
+            ("val", [f"ILSVRC2012_val_{next(numbers):08}" for _ in range(3)]),
+        ):
+            (root / split / label).mkdir(parents=True)
+            for name in names:
+                pixels = rng.integers(0, 256, size=(20, 24, 3), dtype=np.uint8)
+                Image.fromarray(pixels).save(root / split / label / f"{name}.JPEG", "JPEG")
+    return root
+
+
+def open_data(
+    directory: Path, dataset: str = "imagefolder", *, rank: int = 0, size: int = 1, **options
+) -> Workload:
+    settings = DataSettings(dataset=dataset, data_dir=str(directory), **options)
+    return build_workload(settings, ImageSettings(image_size=16), seed=0, rank=rank, size=size)
+
+
+def validation_set(workload: Workload) -> dict[bytes, int]:
+    return {
+        image.numpy().tobytes(): int(label)
+        for batch in workload.validation_batches()
+        for image, label in zip(batch.inputs, batch.targets, strict=True)
+    }
+
+
+def flatten(root: Path) -> dict[str, str]:
+    """Moves the validation images out of their folders; their classes by name, in order."""
+    of_image = {
+        path.stem: path.parent.name for path in sorted(root.glob("val/*/*"), key=lambda path: path.name)
+    }
+    for path in root.glob("val/*/*"):
+        path.rename(root / "val" / path.name)
+    for label in CLASSES:
+        (root / "val" / label).rmdir()
+    return of_image
+
+
+def write_kit(root: Path, of_image: dict[str, str], *, do_compression: bool = False) -> None:
+    """The development kit numbers classes in an order of its own, from 1, and has more than those with images."""
+    folder = root / "ILSVRC2012_devkit_t12" / "data"
+    folder.mkdir(parents=True)
+    order = [CLASSES[2], CLASSES[0], CLASSES[1], "n00001740"]
+    synsets = np.array(
+        [(i, name, "some words", 0 if i < 4 else 3) for i, name in enumerate(order, start=1)],
+        dtype=[("ILSVRC2012_ID", "O"), ("WNID", "O"), ("words", "O"), ("num_children", "O")],
+    )
+    savemat(folder / "meta.mat", {"synsets": synsets[:, None]}, do_compression=do_compression)
+    lines = [str(order.index(label) + 1) for label in of_image.values()]
+    (folder / "ILSVRC2012_validation_ground_truth.txt").write_text("\n".join(lines) + "\n")
+
+
+def write_compressed_kit(root: Path, of_image: dict[str, str]) -> None:
+    write_kit(root, of_image, do_compression=True)
+
+
+def write_kaggle(root: Path, of_image: dict[str, str]) -> None:
+    lines = [f"{name},{label} 12 3 40 50 {label} 1 2 3 4 " for name, label in reversed(of_image.items())]
+    (root / "LOC_val_solution.csv").write_text("\n".join(["ImageId,PredictionString", *lines]) + "\n")
+
+
+def write_caffe(root: Path, of_image: dict[str, str]) -> None:
+    lines = [f"{name}.JPEG {CLASSES.index(label)}" for name, label in of_image.items()]
+    (root / "val.txt").write_text("\n".join(lines) + "\n")
+
+
+@pytest.mark.parametrize("write", [write_kit, write_compressed_kit, write_kaggle, write_caffe])
+def test_a_flat_validation_folder_has_the_classes_of_its_labels(
+    folders: Path, write: Callable[[Path, dict[str, str]], None]
+) -> None:
+    (folders / "val" / "stray.JPEG").touch()
+    expected = validation_set(open_data(folders))
+    (folders / "val" / "stray.JPEG").unlink()
+    assert sorted(expected.values()) == [0, 0, 0, 1, 1, 1, 2, 2, 2]
+    of_image = flatten(folders)
+    with pytest.raises(ValueError, match=r"\A[^\n]*no labels[^\n]*LOC_val_solution.csv[^\n]*\Z"):
+        open_data(folders)
+    write(folders, of_image)
+    assert validation_set(open_data(folders)) == expected
+    (folders / "val" / "ILSVRC2012_val_00000009.JPEG").rename(
+        folders / "val" / "ILSVRC2012_val_00000010.JPEG"
+    )
+    with pytest.raises(ValueError, match=r"\A[^\n]*no class for [^\n]*_00000010.JPEG[^\n]*\Z"):
+        open_data(folders)
+
+
+@pytest.mark.parametrize("write", [write_kit, write_compressed_kit, write_kaggle, write_caffe])
+def test_labels_damaged_anywhere_are_refused_in_one_line(
+    folders: Path, write: Callable[[Path, dict[str, str]], None]
+) -> None:
+    write(folders, flatten(folders))
+    images = sorted((folders / "val").iterdir())
+
+    def read() -> list[int] | str:
+        try:
+            return read_validation_labels([folders], images, CLASSES).tolist()
+        except ValueError as error:
+            return str(error)
+
+    expected = read()
+    for path in [*folders.glob("*.*"), *folders.glob("*/data/*")]:
+        content = path.read_bytes()
+        for length in range(0, len(content), 7):
+            path.write_bytes(content[:length])
+            found = read()
+            if found != expected:
+                assert isinstance(found, str)
+                assert "\n" not in found
+                assert path.name in found or "has no folder in train" in found  # a name that is cut off
+        for place in range(0, len(content), 3):
+            path.write_bytes(
+                content[:place] + bytes([content[place] ^ 1 << place % 8]) + content[place + 1 :]
+            )
+            found = read()  # a number may have become another
+            assert isinstance(found, list) or "\n" not in found
+        path.write_bytes(content)
+
+
+def test_kaggles_archive_is_read_as_it_is_unpacked(folders: Path, tmp_path: Path) -> None:
+    expected = validation_set(open_data(folders))
+    write_kaggle(folders, flatten(folders))
+    archive = tmp_path / "kaggle"
+    (archive / "ILSVRC" / "Data").mkdir(parents=True)
+    (folders / "LOC_val_solution.csv").rename(archive / "LOC_val_solution.csv")
+    folders.rename(archive / "ILSVRC" / "Data" / "CLS-LOC")
+    assert validation_set(open_data(archive)) == expected
+
+
+def test_labels_that_do_not_fit_the_classes_are_refused(folders: Path) -> None:
+    of_image = flatten(folders)
+    write_caffe(folders, of_image)
+    shutil.rmtree(folders / "train" / CLASSES[1])
+    with pytest.raises(ValueError, match="numbers 3 classes and train has 2 folders"):
+        open_data(folders)
+    (folders / "val.txt").unlink()
+    write_kit(folders, of_image)
+    with pytest.raises(ValueError, match=f"is of class {CLASSES[1]}, which has no folder in train"):
+        open_data(folders)
+    (folders / "ILSVRC2012_devkit_t12" / "data" / "meta.mat").unlink()
+    with pytest.raises(ValueError, match=r"meta\.mat of the same folder"):
+        open_data(folders)
+
+
+def test_a_model_is_not_given_folders_of_other_classes(folders: Path, tmp_path: Path) -> None:
+    """As many as before, which its weights would not tell."""
+    for name, content in open_data(folders).files_of_model().items():
+        (tmp_path / name).write_bytes(content)
+    refuse_other_files(open_data(folders), tmp_path)
+    for split in ("train", "val"):
+        (folders / split / CLASSES[0]).rename(folders / split / "zebra")
+    with pytest.raises(ValueError, match=r"classes\.txt is not that of imagefolder as it is now"):
+        refuse_other_files(open_data(folders), tmp_path)
+
+
+def write_shards(folders: Path, directory: Path, form: str = "cls", name: str = "imagenet") -> None:
+    """Two shards of each split, in an order that mixes classes."""
+    directory.mkdir()
+    for split in ("train", "val"):
+        paths = sorted(folders.glob(f"{split}/*/*"), key=lambda path: path.name[::-1])
+        for number in range(2):
+            with tarfile.open(directory / f"{name}-{split}-{number:06}.tar", "w") as shard:
+                for path in paths[number::2]:
+                    label = CLASSES.index(path.parent.name)
+                    label_file = {"cls": str(label), "json": json.dumps({"label": label, "width": 24})}[form]
+                    for extension, content in (("jpg", path.read_bytes()), (form, label_file.encode())):
+                        member = tarfile.TarInfo(f"{path.stem}.{extension}")
+                        member.size, member.mtime = len(content), 1.5  # a fraction takes a header of its own
+                        shard.addfile(member, io.BytesIO(content))
+
+
+@pytest.mark.parametrize(("form", "name"), [("cls", "imagenet"), ("json", "retrieval")])
+def test_shards_hold_what_the_folders_do(folders: Path, tmp_path: Path, form: str, name: str) -> None:
+    write_shards(folders, tmp_path / "shards", form, name)
+    expected = validation_set(open_data(folders))
+    assert validation_set(open_data(tmp_path / "shards", "webdataset")) == expected
+    assert len(list((tmp_path / "cache").rglob("*.npz"))) == 2
+    parts = [
+        validation_set(open_data(tmp_path / "shards", "webdataset", rank=rank, size=2)) for rank in (0, 1)
+    ]
+    assert parts[0].keys().isdisjoint(parts[1])
+    assert parts[0] | parts[1] == expected
+
+
+def test_a_pass_over_shards_has_every_image_once_and_goes_on_where_it_was(
+    folders: Path, tmp_path: Path
+) -> None:
+    write_shards(folders, tmp_path / "shards")
+    workloads = [
+        open_data(tmp_path / "shards", "webdataset", rank=rank, size=2, batch_size_per_rank=3)
+        for rank in (0, 1)
+    ]
+    own = [w._train._files for w in workloads]  # type: ignore[attr-defined]
+    names = [files.name(row) for files in own for row in range(6)]
+    assert len(set(names)) == 12
+    assert names[0].startswith(f"{tmp_path}/shards/imagenet-train-000000.tar: n0")
+    batches = workloads[1].train_batches()
+    whole = list(islice(batches, 4))
+    again = workloads[1].train_batches()
+    again.load_state_dict({"position": 6})
+    for batch, expected in zip(islice(again, 2), whole[2:], strict=True):
+        assert torch.equal(batch.inputs, expected.inputs)
+        assert torch.equal(batch.targets, expected.targets)
+
+
+def test_shards_that_are_damaged_or_without_classes_are_named(folders: Path, tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match=r"\A[^\n]*no shards \*train\*\.tar[^\n]*\Z"):
+        open_data(folders, "webdataset")
+    corrupt = sorted(folders.glob("train/*/*"))[5]
+    corrupt.write_bytes(corrupt.read_bytes()[:300])
+    write_shards(folders, tmp_path / "shards")
+    match = rf"\A[^\n]*tar: {corrupt.stem}\.jpg is not a readable image[^\n]*--skip-corrupt\Z"
+    with pytest.raises(ValueError, match=match):
+        next(open_data(tmp_path / "shards", "webdataset").train_batches())
+    workload = open_data(tmp_path / "shards", "webdataset", skip_corrupt=True)
+    assert next(workload.train_batches()).num_samples == 12
+    assert workload.num_skipped == 1
+
+    shard = tmp_path / "shards" / "imagenet-val-000001.tar"
+    shard.write_bytes(shard.read_bytes()[:3000])
+    with pytest.raises(ValueError, match=r"\A[^\n]*val-000001.tar is no whole tar file[^\n]*\Z"):
+        open_data(tmp_path / "shards", "webdataset")
+    with tarfile.open(shard, "w") as archive:
+        archive.add(corrupt, "n0.jpg")
+    with pytest.raises(ValueError, match=r"\A[^\n]*val-000001.tar: n0 has no \.cls[^\n]*\Z"):
+        open_data(tmp_path / "shards", "webdataset")
+
+
+@pytest.mark.parametrize("kind", ["grey", "cmyk", "rotated", "png named JPEG"])
+def test_odd_files_are_decoded_as_torchvision_does(tmp_path: Path, kind: str) -> None:
+    colours = np.random.default_rng(0).integers(0, 256, size=(20, 24, 3), dtype=np.uint8)
+    image, path = Image.fromarray(colours), tmp_path / "n01440764_1.JPEG"
+    if kind == "rotated":
+        exif = Image.Exif()
+        exif[0x0112] = ROTATED
+        image.save(path, "JPEG", exif=exif)
+    elif kind == "png named JPEG":
+        image.save(path, "PNG")
+    else:
+        image.convert({"grey": "L", "cmyk": "CMYK"}[kind]).save(path, "JPEG")
+    decoded = decode(path.read_bytes())
+    assert decoded.size == (24, 20)
+    np.testing.assert_array_equal(np.asarray(decoded), np.asarray(pil_loader(str(path))))
