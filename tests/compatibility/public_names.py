@@ -10,7 +10,7 @@ import ast
 import inspect
 import textwrap
 from collections.abc import Iterator
-from functools import cache, reduce
+from functools import cache, partial, reduce
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -134,7 +134,11 @@ def _signatures(owner: Any, name: str) -> Iterator[inspect.Signature]:
 
     function = getattr(owner, name)
     if isinstance(inspect.getattr_static(owner, name, None), property):  # It is a restored method.
-        function = function.fget(object())
+        if isinstance(function.fget, partial):
+            name = function.fget.keywords["name"]
+            function = getattr(owner, name)
+        else:
+            function = function.fget(object())
     if inspect.ismodule(function):  # An old module hides a function of the same name.
         function = function.__wrapped__
     skip = int(inspect.isclass(owner) and inspect.isfunction(inspect.getattr_static(owner, name)))

@@ -6,7 +6,6 @@ as "module:name" relative to the package `adapters`, and it is imported on first
 
 OLD_ATTRIBUTES: dict[str, str] = {
     "algorithms.base.algorithm:Algorithm._leave_out": "_skip_step",
-    "algorithms.components.weight_averaging:WeightAveraging._under_way": "_in_flight",
     "algorithms.base.algorithm:Algorithm.leave_out": "skip_step",
     "algorithms.base.progress:Stats.messages_kept_back": "algorithms:messages_kept_back",
     "algorithms.base.progress:Stats.staleness": "algorithms:staleness",
@@ -15,6 +14,7 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "algorithms.base.spec:AlgorithmSpec.timing": "cost_model",
     "algorithms.base.spec:AlgorithmSpec.travels": "payload_description",
     "algorithms.components.weight_averaging:WeightAveraging._go_on": "_after_local_step",
+    "algorithms.components.weight_averaging:WeightAveraging._under_way": "_in_flight",
     "communication.interface.host_copy:HostCopy.is_under_way": "is_in_flight",
     "communication.simulated.cluster.timeline:Timeline.steps_per_allreduce": "simulation:steps_per_allreduce",
     "integrations.optimizer:DistributedOptimizer.begin_anew": "reset",
