@@ -1,14 +1,15 @@
-"""Trains a model with decentralised SGD.
+"""Trains a model with decentralised SGD. It is the same as `pushreduce train`.
 
-horovodrun -np 4 python src/train.py              four workers on this machine, LASGD on digits
-mpirun -np 4 python src/train.py --tau-max 5      the same by MPI's own launcher
-python src/train.py --help                        one worker needs no launcher; all options
+horovodrun -np 4 python src/train.py                 four workers on this machine train on digits with LASGD
+mpirun -np 4 python src/train.py --algorithm sgp     the same with SGP and with MPI's own launcher
+python src/train.py --help                           lists all options
 """
 
 from pushreduce.communication.mpi.health import shutdown
 
 if __name__ == "__main__":
-    shutdown.install_exception_hook()  # a rank that fails in the imports below must not leave the others waiting for it
+    # If an import fails on one rank, the other ranks must not be left waiting for it.
+    shutdown.install_exception_hook()
     from pushreduce.cli.entry import run
     from pushreduce.cli.train import main
 

@@ -1,7 +1,8 @@
-"""Finds the flags that the scripts of a source tree document."""
+"""Finds the flags that the scripts of a source tree offer."""
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import io
 import re
@@ -28,22 +29,34 @@ def list_scripts(root: Path) -> list[str]:
 
 
 def flags_of(root: Path, command: str) -> list[str]:
-    """Returns the flags in the `--help` of a Python command, or in the usage lines of any other script."""
+    """Returns the flags in the `--help` of a Python command, or in the usage lines of any other script.
+
+    Flags that argparse accepts but hides from the help count too.
+    """
     name, *subcommand = command.split()
     path = root / name
     if path.suffix and name != "src/train.py":
         usage = re.findall(rf"^#? +(?:python )?{re.escape(name)} (.*)", path.read_text(), flags=re.MULTILINE)
         return sorted(set(re.findall(r"--[a-z][\w-]*", " ".join(each.split("  ")[0] for each in usage))))
-    output = io.TextIOWrapper(io.BytesIO(), encoding="utf-8")  # tyro separates its columns only in UTF-8.
+    hidden: list[str] = []
+    format_help = argparse.ArgumentParser.format_help
+
+    def note_hidden_flags(parser: argparse.ArgumentParser) -> str:
+        hidden.extend(flag for each in parser._actions if each.help == argparse.SUPPRESS for flag in each.option_strings)
+        return format_help(parser)
+
+    # Earlier releases print their help with tyro, which separates its columns only in UTF-8.
+    output = io.TextIOWrapper(io.BytesIO(), encoding="utf-8")
     with (
         contextlib.redirect_stdout(output),
         mock.patch.object(sys, "argv", [str(path), *subcommand, "--help"]),
         mock.patch.object(sys, "path", [str(path.parent), *sys.path]),
         mock.patch.dict("os.environ", COLUMNS="1000"),
+        mock.patch.object(argparse.ArgumentParser, "format_help", note_hidden_flags),
         contextlib.suppress(SystemExit),
     ):
         runpy.run_path(str(path), run_name="__main__")
     output.seek(0)
     # Flags that a description only mentions do not start a line or a column.
     definitions = re.findall(r"(?:^  |│ )(-.*?)(?=  | │|$)", output.read(), flags=re.MULTILINE)
-    return sorted(set(re.findall(r"--[a-z][\w-]*", " ".join(definitions))))
+    return sorted(set(re.findall(r"--[a-z][\w-]*", " ".join(definitions + hidden))))

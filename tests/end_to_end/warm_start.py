@@ -36,7 +36,7 @@ from typing import Any
 
 IMPORTED = (
     "torch._dynamo torch.utils.tensorboard torch.utils.data torchvision sklearn.datasets scipy.stats matplotlib.pyplot "
-    "tyro tqdm yaml PIL.Image psutil"
+    "tqdm yaml PIL.Image psutil"
 ).split()
 """None of them loads MPI or starts a thread."""
 COLD = "PUSHREDUCE_TEST_COLD"

@@ -69,7 +69,20 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "communication.simulated.cluster.weight_averages": "TALLY_BYTES=CONTROL_COUNTER_BYTES"
     },
     "integrations.optimizer": {"integrations.optimizer": "apart_from_gradients=without_autograd"},
+    "main": {"training.rank_setup": "choose_device run_rank"},
+    "programs.calibrate": {"simulation.calibration_run": "Progress build_step"},
+    "programs.check_cluster.main": {"cluster.check.report": "say"},
+    "programs.compare": {
+        "training.reporting.comparison": "IGNORED_SETTINGS RESULTS declared_results definitions differing_settings "
+        "print_table show"
+    },
+    "programs.emulated_cluster.main": {"settings.command_line": "OneLineParser=Parser"},
     "programs.entry": {"cli.entry": "ending_cleanly=clean_exit"},
+    "programs.launch": {"cli.launch": "fail main"},
+    "programs.simulate": {"simulation.simulated_run": "MAX_RECORDED_RANKS recorded_ranks"},
+    "programs.supervise": {"cli.supervise": "main"},
+    "programs.train": {"training.rank_setup": "choose_device loader_workers run_rank"},
+    "programs.translate": {"training.translator": "Translator cut"},
     "settings": {
         "communication.simulated.cluster.timeline": "FORWARD_SHARE",
         "settings.section": "SettingsError leaves option",
@@ -78,7 +91,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "_compat.adapters.settings": "AlgorithmName DataSettings INTERVALS LASGDSettings OptimizerSettings "
         "SGPSettings Settings TrainingSettings USED_ONLY_WITH",
     },
+    "settings.command_line": {"_compat.adapters.parse_options": "parse_options"},
     "settings_file": {"_compat.adapters.settings": "from_yaml load"},
+    "simulate": {"simulation.simulated_run": "MAX_RECORDED_RANKS recorded_ranks"},
     "simulation.global_view": {
         "algorithms.allreduce.oracle": "replay_allreduce",
         "algorithms.lasgd.oracle": "replay_lasgd",

@@ -1,4 +1,4 @@
-"""What `scripts/` and `src/train.py` start, one module or folder a command: arguments, order of work, exit code.
+"""The commands of `pushreduce`, one module each, and the dispatcher in `main.py`.
 
-A command's own work may be here; what two commands need belongs to a room below. Nothing below imports this.
+These modules parse arguments and choose exit codes. The work is done by the other packages, which never import them.
 """

@@ -1,5 +1,8 @@
-"""How a program ends: without delay, quietly where its reader has gone (`scripts/plan ... | head`), and leaving nothing
-half made where a signal or a mistake ends it."""
+"""Exit handling for all commands.
+
+A command exits without delay, stays quiet if its output pipe is closed (`pushreduce plan ... | head`), and leaves no
+partial files after a signal or a mistake.
+"""
 
 from __future__ import annotations
 
@@ -12,36 +15,41 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import NoReturn
 
-from pushreduce.settings.error_text import in_one_line
+from pushreduce.settings.error_text import BAD_INPUT, in_one_line
 
-BAD_INPUT = 2
-"""Exit code: what is wrong can be put right by who has started the program."""
 CLOSED_PIPE = 128 + signal.SIGPIPE
-"""Exit code: that of a shell for a program that the signal ended."""
+"""The exit code after the output pipe was closed. A shell reports the same for a program that SIGPIPE ended."""
 
 
 def run(main: Callable[[], object]) -> None:
-    """Runs `main`, and ends the process with what it returns (None: 0), or quietly where nobody reads any more."""
+    """Runs `main` and exits with the code that it returns, or with 0. A closed output pipe causes no traceback."""
     code: object = 0
     try:
         try:
             code = main()
         finally:
-            sys.stdout.flush()  # here, since at the interpreter's end nothing could be done about it
-            gc.freeze()  # else it looks there for garbage in all that torch has imported: a second of every rank
+            sys.stdout.flush()  # At interpreter exit, a failed flush could not be handled.
+            # At exit, the garbage collector would spend a second on the objects that torch has imported.
+            gc.freeze()
     except BrokenPipeError:
-        # What is still buffered would be written at the end, and fail again.
+        # Output that is still buffered would be written at exit, and would fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(CLOSED_PIPE)
     sys.exit(code if isinstance(code, int) else 0)
 
 
+def fail(message: str, exit_code: int = BAD_INPUT) -> NoReturn:
+    """Prints an error message and exits."""
+    sys.stderr.write(f"error: {message}\n")
+    sys.exit(exit_code)
+
+
 @contextmanager
 def clean_exit(program: str) -> Iterator[None]:
-    """Around all that a program of one process does, in its main thread.
+    """Wraps the work of a single-process command. It must be used in the main thread.
 
-    A mistake in what it was given (ValueError, OSError) becomes one line, and exit code 2. SIGINT, SIGTERM and SIGHUP
-    end it without a word, after whatever is open inside has removed its unfinished files.
+    A ValueError or OSError becomes one line that starts with `program`, and exit code 2. SIGINT, SIGTERM and SIGHUP
+    end the process silently, after the context managers inside the block have removed their unfinished files.
     """
     received: list[int] = []
 
@@ -50,7 +58,7 @@ def clean_exit(program: str) -> Iterator[None]:
         raise KeyboardInterrupt
 
     stopping = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    # What is ignored stays so: `nohup`, and jobs in the background of a script.
+    # Ignored signals stay ignored, as `nohup` and the background jobs of a script require.
     before = {
         each: signal.signal(each, stop) for each in stopping if signal.getsignal(each) != signal.SIG_IGN
     }
@@ -62,7 +70,7 @@ def clean_exit(program: str) -> Iterator[None]:
         print(f"{program}: {in_one_line(error)}", file=sys.stderr)
         sys.exit(BAD_INPUT)
     except KeyboardInterrupt:
-        # As a shell wants it: a script that has started the program ends, too.
+        # Dying from the signal makes a shell script that started this program stop too.
         signal.signal(received[0], signal.SIG_DFL)
         signal.raise_signal(received[0])
     finally:

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
-from pushreduce.cli.entry import BAD_INPUT, run
+from pushreduce.cli.entry import fail, run
 
 
 class Command(NamedTuple):
@@ -66,8 +66,7 @@ def _dispatch() -> object:
     if name not in COMMANDS:
         similar = difflib.get_close_matches(name, COMMANDS, n=1)
         remedy = f"did you mean {similar[0]}?" if similar else "see `pushreduce --help`"
-        print(f"error: unknown command {name!r}: {remedy}", file=sys.stderr)
-        return BAD_INPUT
+        fail(f"unknown command {name!r}: {remedy}")
     if name == "train":
         from pushreduce.communication.mpi.health import shutdown
 

@@ -1,80 +1,102 @@
-"""Predicts which algorithm has a good model first on a cluster, and by how much, before it is paid for.
+"""Predicts which algorithm reaches a good model first on a cluster, and by how much, before you pay for the cluster.
 
-    scripts/plan --cluster hostfiles/ten_gigabit.yaml --model resnet50
-    scripts/plan --cluster cluster.yaml --model-bytes 102e6 --step-seconds 0.18 --max-workers 64 --output plan.png
+    pushreduce plan --cluster hostfiles/ten_gigabit.yaml --model resnet50
+    pushreduce plan --cluster cluster.yaml --model-bytes 102e6 --step-seconds 0.18 --max-workers 64
 
-The cluster file holds what messages, averages and computation take: measured by scripts/calibrate on a cluster that you
-have, or written by hand from what is known of one that you have not (see hostfiles/ten_gigabit.yaml). The prediction
-covers 2, 4, 8, ... ranks and every algorithm; uncertainties in the file become 95 % intervals. Printed are tables of
-iteration time, exposed communication, accuracy and speed-up over SGD-AR, and a recommendation with its reason; the
-tables are written as .md and .csv beside the picture. Exit code 2: a mistake in the options or the file.
+The cluster file gives the times of messages, all-reduces and computation. `pushreduce calibrate` measures them, or you
+can write the file by hand (see hostfiles/ten_gigabit.yaml in the repository). The prediction covers every algorithm on
+2, 4, 8, ... ranks, and uncertainties in the file become 95 % intervals. The command prints tables of iteration time,
+exposed communication, accuracy and speed-up over all-reduce SGD (SGD-AR), and a recommendation with its reason. It
+writes the tables as .md and .csv files next to the plot. The exit code is 2 after a mistake in the options or the file.
 
-Accuracy is not predicted: it is what this package's experiments have measured with as many workers, on small images.
-Of those that kept SGD-AR's there, recommended is who has it first: what it lost counts as more epochs.
+Accuracy is not predicted. It is taken from this project's experiments on small images with the same number of workers.
+Among the algorithms that kept the accuracy of SGD-AR there, the one that reaches it first is recommended. Any accuracy
+that an algorithm lost counts as extra epochs.
 """
 
 from __future__ import annotations
 
 import argparse
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
-from typing import NoReturn
-
-from tqdm import tqdm
 
 from pushreduce.cli.entry import clean_exit
 from pushreduce.communication.simulated.cluster.model import ClusterModel, load_cluster_model
-from pushreduce.settings.atomic_file import write_atomically
+from pushreduce.settings.command_line import Parser
 from pushreduce.simulation.accuracy import TOLERANCE, Accuracies
-from pushreduce.simulation.planning import num_draws_of, predict, rank_counts
-from pushreduce.simulation.recommendation import recommend
+from pushreduce.simulation.plan_report import BYTES_PER_ELEMENT, parameter_bytes_of, report_plan
+from pushreduce.simulation.planning import rank_counts
 
 MAX_RANKS = 1024
-NUM_EQUAL_PARAMETERS = 160  # where the parameters' sizes are not known; as many as ResNet-50 has, nearly
-BYTES_PER_ELEMENT = 4
+NUM_EQUAL_PARAMETERS = 160
+"""The number of parameter tensors that --model-bytes assumes. ResNet-50 has about as many."""
 
 
-class Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        self.exit(2, f"plan: {message}\n")
-
-
-def main() -> None:
-    parser = Parser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def build_parser() -> Parser:
+    """Returns the argument parser of the command."""
+    parser = Parser("pushreduce plan", description=__doc__)
     parser.add_argument(
-        "--cluster", type=Path, required=True, metavar="FILE", help="YAML file of the cluster"
+        "--cluster",
+        type=Path,
+        required=True,
+        metavar="FILE",
+        help="The YAML file that describes the cluster.",
     )
     size = parser.add_mutually_exclusive_group(required=True)
-    size.add_argument("--model", metavar="NAME", help="a torchvision classifier, such as resnet50")
-    size.add_argument("--model-bytes", type=float, metavar="BYTES", help="of all weights together")
+    size.add_argument("--model", metavar="NAME", help="A torchvision classifier, such as resnet50.")
+    size.add_argument("--model-bytes", type=float, metavar="BYTES", help="The total size of the weights.")
     parser.add_argument(
-        "--step-seconds", type=float, help="computation of a step, in place of the cluster file's"
+        "--step-seconds",
+        type=float,
+        metavar="X",
+        help="The compute time of a step. It overrides the cluster file.",
     )
-    parser.add_argument("--max-workers", type=int, default=MAX_RANKS, help="ranks; default: %(default)s")
+    parser.add_argument(
+        "--max-workers",
+        type=int,
+        default=MAX_RANKS,
+        metavar="N",
+        help="The largest number of ranks to predict. (default: %(default)s)",
+    )
     parser.add_argument(
         "--shards",
         choices=("iid", "dirichlet"),
         default="iid",
-        help="the workers' data: alike, or of few classes each (dirichlet); default: %(default)s",
+        help="Whether the workers' data are IID, or non-IID with few classes each. (default: %(default)s)",
     )
     parser.add_argument(
         "--tolerance",
         type=float,
         default=TOLERANCE,
         metavar="POINTS",
-        help="who lost more top-1 against SGD-AR is out; less is charged as epochs; default: %(default)s",
+        help="Rule out algorithms that lost more top-1 accuracy than this against all-reduce SGD. A smaller loss "
+        "counts as extra epochs. (default: %(default)s)",
     )
     parser.add_argument(
-        "--seed", type=int, default=0, help="of compute times and draws; default: %(default)s"
+        "--seed",
+        type=int,
+        default=0,
+        metavar="N",
+        help="The seed of compute times and other random draws. (default: %(default)s)",
     )
-    parser.add_argument("--output", type=Path, default=Path("plan.png"), help="default: %(default)s")
+    parser.add_argument(
+        "--output",
+        type=Path,
+        default=Path("plan.png"),
+        metavar="FILE",
+        help="The plot to write. (default: %(default)s)",
+    )
+    return parser
+
+
+def main() -> None:
+    """Runs the command with the arguments of the process."""
     with clean_exit("plan"):
-        plan(parser.parse_args())
+        plan(build_parser().parse_or_raise())
 
 
 def plan(arguments: argparse.Namespace) -> None:
-    """Prints and writes the prediction. ValueError: a mistake in the options or the file."""
+    """Checks the arguments, and prints and writes the prediction. A mistake raises ValueError."""
     model = cluster_model(arguments)
     counts = rank_counts(model, arguments.max_workers)
     if not counts or arguments.max_workers > MAX_RANKS:
@@ -89,66 +111,37 @@ def plan(arguments: argparse.Namespace) -> None:
     if arguments.seed < 0:
         raise ValueError(f"--seed {arguments.seed}: give 0 or more")
     if not 0 <= arguments.tolerance <= 100:
-        raise ValueError(f"--tolerance {arguments.tolerance:g}: give points of top-1, from 0 to 100")
+        raise ValueError(f"--tolerance {arguments.tolerance:g}: give points of top-1 accuracy from 0 to 100")
     if not arguments.output.parent.is_dir():
-        raise ValueError(f"{arguments.output.parent} is no directory: make it or choose another --output")
+        raise ValueError(
+            f"{arguments.output.parent} is not a directory: create it or choose another --output"
+        )
     if arguments.output.suffix != ".png":
         raise ValueError(f"--output {arguments.output}: give a name that ends in .png")
     parameter_bytes = sizes_of_parameters(arguments)
 
-    predictions = []
-    work = sum(num_ranks * num_draws_of(num_ranks) for num_ranks in counts)
-    with tqdm(total=work, unit="rank", disable=None, leave=False) as bar:
-        for num_ranks in counts:
-            bar.set_description(f"{num_ranks} ranks")
-            tick = partial(bar.update, num_ranks)
-            predictions += predict(model, parameter_bytes, num_ranks, seed=arguments.seed, tick=tick)
-
-    from pushreduce.simulation.plan_view import draw, to_csv, to_markdown  # takes a second for matplotlib
-
-    num_megabytes = sum(parameter_bytes) / 1e6
-    ranks = f"{model.ranks_per_host} rank{'s'[: model.ranks_per_host > 1]} a host"
-    title = (
-        f"{num_megabytes:.3g} MB of weights, {1e3 * model.step_seconds:.3g} ms of computation a step, "
-        f"{model.link_bits_per_second / 1e9:.3g} Gbit/s, {ranks}"
-    )
     accuracies = Accuracies(is_skewed=arguments.shards == "dirichlet", tolerance=arguments.tolerance)
-    recommendation = "".join(f"- {advice}\n" for advice in recommend(predictions, accuracies))
-    text = f"{title}\n\n{to_markdown(predictions, accuracies)}\nRecommendation\n\n{recommendation}"
-    print(text)
-    write_atomically(arguments.output.with_suffix(".md"), text.encode())
-    write_atomically(arguments.output.with_suffix(".csv"), to_csv(predictions, accuracies).encode())
-    draw(predictions, accuracies, arguments.output, title)
-    print(arguments.output)
+    report_plan(model, parameter_bytes, counts, accuracies, seed=arguments.seed, output=arguments.output)
 
 
 def cluster_model(arguments: argparse.Namespace) -> ClusterModel:
+    """Returns the model in the cluster file, with the step time of the arguments if they give one."""
     model = load_cluster_model(arguments.cluster)
     if arguments.step_seconds is not None:
         exact = replace(model.relative_uncertainty, step_seconds=0.0)
         model = replace(model, step_seconds=arguments.step_seconds, relative_uncertainty=exact)
-    # Without computation there is nothing to hide messages behind, and no ratio to the rest of a step.
+    # Without computation, communication has nothing to overlap with and nothing to be compared to.
     if model.step_seconds == 0:
-        raise ValueError("step_seconds is 0: give --step-seconds, the computation of a step")
+        raise ValueError("step_seconds is 0: give --step-seconds, the compute time of a step")
     return model
 
 
 def sizes_of_parameters(arguments: argparse.Namespace) -> list[int]:
-    """In bytes, in forward order; equal ones where only their sum is given."""
+    """Returns the size of each parameter tensor in bytes. If only the total is given, the sizes are equal."""
     if arguments.model is None:
         if not NUM_EQUAL_PARAMETERS * BYTES_PER_ELEMENT <= arguments.model_bytes <= 1e13:
             raise ValueError(f"--model-bytes {arguments.model_bytes:g}: give a number from 1e3 to 1e13")
         num_elements = round(arguments.model_bytes) // BYTES_PER_ELEMENT
-        quotient, rest = divmod(num_elements, NUM_EQUAL_PARAMETERS)
-        return [BYTES_PER_ELEMENT * (quotient + (index < rest)) for index in range(NUM_EQUAL_PARAMETERS)]
-    import torch  # both take seconds
-    from torchvision import models
-
-    from pushreduce.workloads.images.models import check_model_name
-
-    check_model_name(arguments.model)  # of what is no classifier get_model would download a part
-    if arguments.model not in models.list_models(module=models):
-        raise ValueError(f"the size of --model {arguments.model} depends on the images: give --model-bytes")
-    with torch.device("meta"):  # shapes only
-        model = models.get_model(arguments.model, weights=None)
-    return [BYTES_PER_ELEMENT * parameter.numel() for parameter in model.parameters()]
+        quotient, remainder = divmod(num_elements, NUM_EQUAL_PARAMETERS)
+        return [BYTES_PER_ELEMENT * (quotient + (index < remainder)) for index in range(NUM_EQUAL_PARAMETERS)]
+    return parameter_bytes_of(arguments.model)

@@ -1,10 +1,10 @@
-"""Makes plain text ready for `--dataset text`: a vocabulary, and tokens in files that training maps into memory.
+"""Prepares plain text for `--dataset text`. It learns a vocabulary and writes token files that training memory-maps.
 
-    scripts/prepare_text TEXT... --vocabulary-size 8192
+    pushreduce prepare-text TEXT... --vocabulary-size 8192
 
-TEXT is a file, or a directory whose *.txt are taken. A file is a document, unless --separator says which line stands
-between documents; some documents are held out for validation. What is made appears when it is complete. Exit code 2: a
-mistake in the options or the text.
+Each file is one document, unless --separator names the line between documents. Some documents are held out for
+validation. The output directory appears only when it is complete. The exit code is 2 after a mistake in the options or
+the text.
 """
 
 from __future__ import annotations
@@ -13,52 +13,53 @@ import shlex
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, ClassVar
-
-import tyro
+from typing import ClassVar
 
 from pushreduce.cli.entry import clean_exit
-from pushreduce.settings.command_line import parse_options
+from pushreduce.settings.command_line import Parser, add_settings
 from pushreduce.settings.section import Section, SettingsError, check
 
 
 @dataclass(frozen=True)
 class Options(Section):
-    """What is made of which text."""
+    """The text and its tokenisation."""
 
-    text: Annotated[tuple[Path, ...], tyro.conf.Positional] = ()
-    """Files, or directories of *.txt."""
+    text: tuple[Path, ...] = ()
+    """Text files, or directories whose *.txt files are read."""
     output: Path = Path("data/text")
-    """The directory to make."""
+    """The directory to create."""
     vocabulary_size: int = 8192
-    """Pieces of words that are learnt from the text."""
+    """The number of subword pieces to learn from the text."""
     vocabulary: Path | None = None
-    """Take this vocabulary.model, of another text, instead."""
+    """Use this existing vocabulary.model instead of learning one."""
     separator: str | None = None
-    """The line between the documents of a file, as '<|endoftext|>', or a blank one: ' '."""
+    """The line between the documents of a file, such as '<|endoftext|>'. Give ' ' for a blank line."""
     validation_share: float = 0.01
-    """Of the text that is held out."""
+    """The fraction of the text that is held out for validation."""
 
     INTERVALS: ClassVar = {"vocabulary_size": "[300, 1000000]", "validation_share": "(0, 1)"}
 
     def check(self) -> None:
         if not self.text:
-            raise SettingsError("there is no text: name files, or the directory they are in")
+            raise SettingsError("there is no text: name the files or their directory")
         if self.vocabulary is not None and self.vocabulary_size != Options.vocabulary_size:
             raise SettingsError("--vocabulary has its own size: leave --vocabulary-size out")
 
 
+def build_parser() -> Parser:
+    """Returns the argument parser of the command."""
+    parser = Parser("pushreduce prepare-text", description=__doc__)
+    add_settings(parser, Options(), positional="text")
+    return parser
+
+
 def main(argv: list[str] | None = None) -> None:
-    with clean_exit("prepare_text"):
-        options = parse_options(
-            Options,
-            sys.argv[1:] if argv is None else argv,
-            Options(text=tyro.MISSING),
-            prog="prepare_text",
-            description=__doc__,
-        )
+    """Runs the command with the arguments `argv`, which default to those of the process."""
+    with clean_exit("prepare-text"):
+        options = Options(**build_parser().parse_given(sys.argv[1:] if argv is None else argv))
         check(options)
-        from pushreduce.workloads.language.preparation import Documents, prepare  # takes a second for torch
+        # This imports torch, which takes a second.
+        from pushreduce.workloads.language.preparation import Documents, prepare
 
         record = prepare(
             Documents(options.text, options.separator),
@@ -71,5 +72,5 @@ def main(argv: list[str] | None = None) -> None:
         print(
             f"{name}: {split.documents:,} documents, {split.characters:,} characters, {split.tokens:,} tokens"
         )
-    recipe = "--settings experiments/language_model/own_text.yaml"
-    print(f"to train on it:\n  python src/train.py {recipe} --data-dir {shlex.quote(str(options.output))}")
+    recipe = "--recipe language-model"
+    print(f"to train on it:\n  pushreduce train {recipe} --data-dir {shlex.quote(str(options.output))}")

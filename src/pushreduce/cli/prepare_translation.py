@@ -1,10 +1,10 @@
-"""Makes parallel text ready for `--dataset translation`: a vocabulary of both languages, and the tokens.
+"""Prepares parallel text for `--dataset translation`. It learns a joint vocabulary and writes the tokens.
 
-    scripts/prepare_translation data/wmt16_en_de --source-language en --target-language de
+    pushreduce prepare-translation data/wmt16_en_de --source-language en --target-language de
 
-The directory holds train.en and train.de, line i of one the translation of line i of the other, and as many such pairs
-of files for validation as wanted, all plain or .gz. What is made lies beside them, in tokens.en-de. Exit code 2: a
-mistake in the options or the text.
+The directory must hold train.en and train.de, where line i of one file is the translation of line i of the other. It
+may hold any number of such pairs of files for validation. Files may be plain or compressed (.gz). The output is written
+next to them, in tokens.en-de. The exit code is 2 after a mistake in the options or the text.
 """
 
 from __future__ import annotations
@@ -13,33 +13,32 @@ import shlex
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, ClassVar
-
-import tyro
+from typing import ClassVar
 
 from pushreduce.cli.entry import clean_exit
-from pushreduce.settings.command_line import parse_options
+from pushreduce.settings.command_line import Parser, add_settings
 from pushreduce.settings.section import Section, check
 from pushreduce.workloads.translation.settings import TranslationSettings
 
 
 @dataclass(frozen=True)
 class Options(Section):
-    """What is made of which text."""
+    """The text and its tokenisation."""
 
-    directory: Annotated[Path, tyro.conf.Positional] = Path()
-    """Where the text is."""
+    directory: Path = Path()
+    """The directory that holds the text."""
     source_language: str = "en"
-    """The end of the names of the files that are translated."""
+    """The suffix of the files in the source language."""
     target_language: str = "de"
-    """The end of the names of the files with their translations."""
+    """The suffix of the files in the target language."""
     vocabulary_size: int = 32_000
-    """Pieces of words, of both languages together."""
+    """The number of subword pieces, for both languages together."""
     max_tokens: int = 250
-    """Pairs with a longer sentence are left out."""
+    """Leave out pairs in which a sentence has more tokens than this."""
     max_length_ratio: float = 9.0
-    """So are pairs of which one sentence has more times the tokens of the other. Of text from the web, which is badly
-    aligned in part, 1.5 leaves the better pairs."""
+    """Leave out pairs in which one sentence has more than this many times the tokens of the other. For text from the
+    web, some of which is badly aligned, 1.5 keeps the better pairs.
+    """
 
     INTERVALS: ClassVar = {
         "vocabulary_size": "[300, 65536]",
@@ -51,17 +50,19 @@ class Options(Section):
         TranslationSettings(self.source_language, self.target_language).check()
 
 
+def build_parser() -> Parser:
+    """Returns the argument parser of the command."""
+    parser = Parser("pushreduce prepare-translation", description=__doc__)
+    add_settings(parser, Options(), positional="directory")
+    return parser
+
+
 def main(argv: list[str] | None = None) -> None:
-    with clean_exit("prepare_translation"):
-        options = parse_options(
-            Options,
-            sys.argv[1:] if argv is None else argv,
-            Options(directory=tyro.MISSING),
-            prog="prepare_translation",
-            description=__doc__,
-        )
+    """Runs the command with the arguments `argv`, which default to those of the process."""
+    with clean_exit("prepare-translation"):
+        options = Options(**build_parser().parse_given(sys.argv[1:] if argv is None else argv))
         check(options)
-        # Here, since it takes a second for NumPy and torch.
+        # This imports NumPy and torch, which takes a second.
         from pushreduce.workloads.translation.preparation import prepare_corpus
 
         prepared = prepare_corpus(**vars(options))
@@ -71,7 +72,7 @@ def main(argv: list[str] | None = None) -> None:
     )
     for reason, count in prepared.skipped.items():
         print(f"{count:,} pairs left out: {reason}")
-    recipe = "--settings experiments/translation/settings.yaml"
+    recipe = "--recipe translation"
     languages = f"--source-language {options.source_language} --target-language {options.target_language}"
     directory = shlex.quote(str(options.directory))
-    print(f"to train on it:\n  python src/train.py {recipe} --data-dir {directory} {languages}")
+    print(f"to train on it:\n  pushreduce train {recipe} --data-dir {directory} {languages}")

@@ -1,10 +1,11 @@
-"""Training in virtual time: the program of `train.py` with all ranks in this process, on a cluster that does not exist.
+"""Trains with real gradients on a simulated cluster, in one process and in virtual time.
 
-Owns the options before `--`, which cluster is meant, and what ranks of one process share: the data set, the log, the
-signal flag. The order of set-up is `train.py`'s, the loop and the algorithms are those of every run, and gradients are
-real: only time is not. Needs neither MPI nor Horovod.
+    pushreduce simulate --num-workers 32 -- --algorithm sgp --tau 1 --emulated-step-seconds 0.18
+    pushreduce simulate --cluster cluster.yaml -- --epochs 5
+    pushreduce simulate -- --run-dir RUN --resume
 
-    python scripts/simulate --num-workers 32 -- --algorithm sgp --tau 1 --emulated-step-seconds 0.18
+The options of `pushreduce train` come after `--`. The run directory is like that of any other run, but its times are
+virtual. Neither MPI nor Horovod is needed.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ import argparse
 import json
 import os
 import sys
-import time
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
-from pushreduce.communication.mpi.health import shutdown, stop_signals
+from pushreduce.cli.entry import fail
+from pushreduce.settings.command_line import Parser, from_word
 from pushreduce.settings.section import SettingsError
 from pushreduce.training.settings import command_line
 from pushreduce.training.settings.emulation import EmulationSettings
@@ -26,79 +27,83 @@ from pushreduce.training.settings.run import Settings
 
 if TYPE_CHECKING:
     from pushreduce.communication.simulated.cluster.model import ClusterModel
-    from pushreduce.communication.simulated.communicator import SimulatedCommunicator
 
-MAX_RECORDED_RANKS = 16
-"""Of more ranks, at most so many are recorded, rank 0 and others at equal distances: more files would tell no more."""
 _DEFAULT_LINK_BITS_PER_SECOND = 10e9
 _DEFAULT_LATENCY_SECONDS = 50e-6
 
 
-def main(argv: list[str] | None = None) -> None:
-    """Runs what `argv` (default: the process's arguments) asks for; ends in SystemExit."""
-    arguments = sys.argv[1:] if argv is None else argv
-    try:
-        settings, model = _parse(arguments)
-    except SettingsError as error:
-        _exit_with_bad_input(str(error))
-    os.environ.setdefault("OMP_NUM_THREADS", "1")  # as on a real cluster; before torch is imported
-    from pushreduce.communication.interface.agreement import AgreedError
-    from pushreduce.communication.simulated.communicator import Aborted
-
-    try:
-        exit_code = _run(settings, model)
-    except AgreedError as error:
-        _exit_with_bad_input(str(error))
-    except Aborted as aborted:  # it has said why
-        exit_code = aborted.exit_code
-    sys.exit(exit_code)
-
-
-class _Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        raise SettingsError(f"{message}: see --help")
-
-
-def _parse(arguments: list[str]) -> tuple[Settings, ClusterModel]:
-    split = arguments.index("--") if "--" in arguments else len(arguments)
-    parser = _Parser(
-        prog="scripts/simulate",
-        usage="%(prog)s [--num-workers N] [--ranks-per-host R] [--cluster FILE] -- OPTIONS OF src/train.py",
-        description="Trains with real gradients on a simulated cluster, in virtual time and in one process. The run "
-        "directory is that of any run; its seconds are virtual. `-- --help` shows the options of src/train.py.",
-        allow_abbrev=False,
+def build_parser() -> Parser:
+    """Returns the parser of the options before `--`."""
+    parser = Parser(
+        "pushreduce simulate",
+        usage="%(prog)s [--num-workers N] [--ranks-per-host R] [--cluster FILE] -- [TRAINING OPTIONS]",
+        description=__doc__,
     )
     parser.add_argument(
-        "--num-workers", type=_positive, metavar="N", help="ranks; default: those of the cluster file"
+        "--num-workers",
+        type=_positive,
+        metavar="N",
+        help="The number of ranks. The default is that of the cluster file.",
     )
     parser.add_argument(
         "--ranks-per-host",
         type=_positive,
         metavar="R",
-        help="ranks that share a host's link; default: the cluster file's, or 1",
+        help="The number of ranks that share a host's link. The default is that of the cluster file, or 1.",
     )
     parser.add_argument(
         "--cluster",
         type=Path,
         metavar="FILE",
-        help="YAML of scripts/calibrate: link, latency, costs, and the seconds of a step unless "
-        "--emulated-step-seconds gives them; default: with --resume the run's own, else links of 10 Gbit/s, 50 us "
-        "and no other costs",
+        help="A cluster file from `pushreduce calibrate`. It gives the bandwidth, latency and overheads, and the "
+        "step time unless --emulated-step-seconds does. With --resume, the default is the run's own cluster. "
+        "Otherwise it has links of 10 Gbit/s, a latency of 50 us and no overheads.",
     )
-    own, others = parser.parse_known_args(arguments[:split])
+    return parser
+
+
+def main(argv: list[str] | None = None) -> None:
+    """Runs the command with the arguments `argv`, which default to those of the process, and raises SystemExit."""
+    arguments = sys.argv[1:] if argv is None else argv
+    try:
+        settings, model = _parse(arguments)
+    except SettingsError as error:
+        fail(str(error))
+    # A real cluster has the same default. It must be set before torch is imported.
+    os.environ.setdefault("OMP_NUM_THREADS", "1")
+    from pushreduce.communication.interface.agreement import AgreedError
+    from pushreduce.communication.simulated.communicator import Aborted
+    from pushreduce.simulation.simulated_run import train_simulated
+
+    try:
+        exit_code = train_simulated(settings, model)
+    except AgreedError as error:
+        fail(str(error))
+    except Aborted as aborted:  # The reason has been printed.
+        exit_code = aborted.exit_code
+    sys.exit(exit_code)
+
+
+def _parse(arguments: list[str]) -> tuple[Settings, ClusterModel]:
+    split = arguments.index("--") if "--" in arguments else len(arguments)
+    own, others = build_parser().parse_known_args(arguments[:split])
     if others:
         raise SettingsError(
-            f"unknown option {others[0]}: options of src/train.py come after `--`; for the others see --help"
+            f"unknown option {others[0]}: training options come after `--`; see `pushreduce simulate --help`"
         )
     settings = command_line.parse(arguments[split + 1 :])
     if settings.evaluate is not None:
-        raise SettingsError("--evaluate needs no cluster: give it to src/train.py")
+        raise SettingsError("--evaluate needs no cluster: use it with `pushreduce train`")
     if settings.training.device == "cuda":
-        raise SettingsError("--device cuda: the ranks share one process and compute on the CPU: leave it out")
+        raise SettingsError(
+            "--device cuda: simulated ranks share one process and compute on the CPU: leave it out"
+        )
     if settings.data.num_loader_workers:
-        raise SettingsError("--num-loader-workers: the ranks share one process and read in it: leave it out")
+        raise SettingsError(
+            "--num-loader-workers: simulated ranks share one process and load their data in it: leave it out"
+        )
     model = _cluster_model(own, settings)
-    # All ranks share the memory that copies of their states would take, and none computes while another one writes.
+    # Copies of all ranks' states would fill one process, and no rank can compute while another one writes.
     settings = replace(settings, training=replace(settings.training, background_checkpoints=False))
     if settings.emulation == EmulationSettings() and model.step_seconds > 0:
         emulation = EmulationSettings(model.step_seconds, model.step_jitter, model.rank_slowness)
@@ -107,13 +112,10 @@ def _parse(arguments: list[str]) -> tuple[Settings, ClusterModel]:
 
 
 def _positive(text: str) -> int:
-    number = int(text)
+    number: int = from_word(int, text)
     if number < 1:
         raise argparse.ArgumentTypeError(f"{number} is less than 1")
     return number
-
-
-_positive.__name__ = "whole number"  # argparse: invalid whole number value: 'many'
 
 
 def _cluster_model(own: argparse.Namespace, settings: Settings) -> ClusterModel:
@@ -133,12 +135,12 @@ def _cluster_model(own: argparse.Namespace, settings: Settings) -> ClusterModel:
             step_seconds=0.0,
         )
     else:
-        raise SettingsError("of how many ranks? give --num-workers N, or --cluster FILE")
+        raise SettingsError("the number of ranks is missing: give --num-workers N or --cluster FILE")
     num_ranks = own.num_workers or model.num_ranks
     ranks_per_host = own.ranks_per_host or model.ranks_per_host
     if num_ranks % ranks_per_host:
         raise SettingsError(
-            f"{num_ranks} ranks cannot be dealt to hosts of {ranks_per_host}: give --num-workers a multiple of "
+            f"{num_ranks} ranks cannot be divided into hosts of {ranks_per_host}: make --num-workers a multiple of "
             "--ranks-per-host"
         )
     try:
@@ -148,16 +150,16 @@ def _cluster_model(own: argparse.Namespace, settings: Settings) -> ClusterModel:
 
 
 def _refuse_other_cluster(model: ClusterModel, run: Path) -> None:
-    """The seconds of a run are those of one cluster; only the number of its hosts may change."""
+    """Refuses to mix the times of two clusters in one run. Only the number of ranks may change."""
     before = _cluster_of(run)
     if replace(model, num_hosts=before.num_hosts, ranks_per_host=before.ranks_per_host) != before:
         raise SettingsError(
-            f"{run} was simulated on another cluster, and has its seconds: leave --cluster out, or start a new run"
+            f"{run} was simulated on another cluster, whose times it holds: remove --cluster, or start a new run"
         )
 
 
 def _cluster_of(run: Path) -> ClusterModel:
-    """The cluster that a run was simulated on."""
+    """Returns the cluster that a run was simulated on."""
     from pushreduce.communication.simulated.cluster.model import ClusterModel
     from pushreduce.settings.file import dataclass_from_yaml
 
@@ -167,62 +169,5 @@ def _cluster_of(run: Path) -> ClusterModel:
     except (OSError, ValueError) as error:
         raise SettingsError(f"{path} cannot be read ({error}): give --cluster FILE") from error
     if simulated is None:
-        raise SettingsError(f"{run} was not simulated: go on with it by src/train.py")
-    return dataclass_from_yaml(ClusterModel, json.dumps(simulated), source=str(path))  # JSON is YAML, too
-
-
-def _run(settings: Settings, model: ClusterModel) -> int:
-    import torch
-
-    from pushreduce.cli.train import run_rank
-    from pushreduce.communication.interface.agreement import AgreedError
-    from pushreduce.communication.mpi.startup.environment import describe_process
-    from pushreduce.communication.simulated.cluster.transport import simulated_cluster
-    from pushreduce.workloads import workload_of_rank
-
-    if "OMP_NUM_THREADS" in os.environ:
-        torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
-    num_ranks = model.num_ranks
-    start_seconds = time.monotonic()
-    try:
-        make_workload = workload_of_rank(
-            settings.data, settings.of_workload, seed=settings.seed, size=num_ranks
-        )
-    except (ValueError, OSError) as error:
-        raise AgreedError(str(error)) from error
-    workloads = [make_workload(rank) for rank in range(num_ranks)]
-    del make_workload  # and with it the data set, of which every rank now has its share
-    stop_signal = stop_signals.install_signal_flag(settings.training.grace_seconds, _abort)
-    environment = {**describe_process(num_ranks), "simulated": asdict(model)}
-
-    def train(communicator: SimulatedCommunicator) -> int:
-        return run_rank(
-            settings,
-            communicator,
-            workloads[communicator.rank],
-            torch.device("cpu"),
-            stop_signal=stop_signal,
-            environment=environment,
-            start_command=f"python {sys.argv[0]} --",
-            in_own_process=False,
-            recorded_ranks=recorded_ranks(num_ranks),
-            facts=lambda: {"time": "virtual", "simulation_seconds": time.monotonic() - start_seconds},
-        )
-
-    return simulated_cluster(model, seed=settings.seed).run(train)[0]
-
-
-def recorded_ranks(num_ranks: int) -> range:
-    """The ranks whose metrics are kept."""
-    return range(0, num_ranks, -(-num_ranks // MAX_RECORDED_RANKS))
-
-
-def _abort(message: str, exit_code: int) -> NoReturn:
-    sys.stderr.write(f"{message}\n")
-    sys.stderr.flush()
-    os._exit(exit_code)
-
-
-def _exit_with_bad_input(message: str) -> NoReturn:
-    sys.stderr.write(f"error: {message}\n")
-    sys.exit(shutdown.BAD_INPUT)
+        raise SettingsError(f"{run} was not simulated: resume it with `pushreduce train`")
+    return dataclass_from_yaml(ClusterModel, json.dumps(simulated), source=str(path))  # JSON is valid YAML.

@@ -1,47 +1,67 @@
-"""Prints how fast a graph of SGP averages among a number of ranks.
+"""Shows how fast a communication graph of SGP reaches consensus among a number of ranks.
 
-    scripts/topology exponential 12 --num-peers 2
+    pushreduce topology exponential 12 --num-peers 2
 
-First the consensus error by round, the root mean square over random starts, relative to the start; then the
-second-largest singular value of the product of the mixing matrices over a period (random: over log2 of the number of
-ranks, rounded up), which is the worst start's factor. Nothing is delayed or lost. Exit code 2: no such graph.
+The table gives the consensus error after each round, relative to the start, as the root mean square over random starts.
+The last line gives the factor for the worst start, which is the second-largest singular value of the product of the
+mixing matrices over one period. The random graph has no period, so it uses log2(SIZE) rounds, rounded up. No message is
+delayed or lost. The exit code is 2 if there is no such graph.
 """
 
 from __future__ import annotations
 
-import argparse
-from typing import NoReturn
-
+from pushreduce.cli.entry import clean_exit
 from pushreduce.communication.interface.topology import GRAPHS, build_topology
+from pushreduce.settings.command_line import Parser
 from pushreduce.simulation.mixing import consensus_errors, second_singular_value
 
-MAX_SIZE = 4096  # beyond, a matrix takes gigabytes and a product minutes
+MAX_SIZE = 4096  # For more ranks, a matrix takes gigabytes and a product takes minutes.
 
 
-class Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        self.exit(2, f"topology: {message}\n")
+def build_parser() -> Parser:
+    """Returns the argument parser of the command."""
+    parser = Parser("pushreduce topology", description=__doc__)
+    parser.add_argument("graph", metavar="GRAPH", help=f"One of {', '.join(GRAPHS)}.")
+    parser.add_argument("size", type=int, metavar="SIZE", help="The number of ranks.")
+    parser.add_argument(
+        "--num-peers",
+        type=int,
+        default=1,
+        metavar="N",
+        help="The number of peers per round of the exponential graph, 1 or 2. (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--two-peer-rounds",
+        type=int,
+        default=0,
+        metavar="N",
+        help="The number of initial rounds with 2 peers. (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--seed",
+        type=int,
+        default=0,
+        metavar="N",
+        help="The seed of the random graph. (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--rounds",
+        type=int,
+        metavar="N",
+        help="The number of rounds to show. The default is 2 log2(SIZE) plus --two-peer-rounds.",
+    )
+    return parser
 
 
 def main() -> None:
-    parser = Parser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("graph", metavar="GRAPH", help=", ".join(GRAPHS))
-    parser.add_argument("size", type=int, metavar="SIZE", help="number of ranks")
-    parser.add_argument("--num-peers", type=int, default=1, help="1 or 2 (exponential); default: %(default)s")
-    parser.add_argument(
-        "--two-peer-rounds", type=int, default=0, help="first rounds with 2 peers; default: %(default)s"
-    )
-    parser.add_argument("--seed", type=int, default=0, help="of random; default: %(default)s")
-    parser.add_argument(
-        "--rounds", type=int, help="in the table; default: twice log2 of SIZE and --two-peer-rounds"
-    )
-    arguments = parser.parse_args()
-    size = arguments.size
-    if size > MAX_SIZE:
-        parser.error(f"{size} ranks are too many for matrices over all of them: give at most {MAX_SIZE}")
-    if arguments.rounds is not None and arguments.rounds < 0:
-        parser.error(f"--rounds {arguments.rounds}: give 0 or more")
-    try:
+    """Runs the command with the arguments of the process."""
+    with clean_exit("topology"):
+        arguments = build_parser().parse_or_raise()
+        size = arguments.size
+        if size > MAX_SIZE:
+            raise ValueError(f"{size} ranks are too many for dense mixing matrices: give at most {MAX_SIZE}")
+        if arguments.rounds is not None and arguments.rounds < 0:
+            raise ValueError(f"--rounds {arguments.rounds}: give 0 or more")
         topology = build_topology(
             arguments.graph,
             size,
@@ -49,8 +69,6 @@ def main() -> None:
             two_peer_rounds=arguments.two_peer_rounds,
             seed=arguments.seed,
         )
-    except ValueError as error:
-        parser.error(str(error))
 
     log2_size = (size - 1).bit_length()
     num_rounds = arguments.rounds

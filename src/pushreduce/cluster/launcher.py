@@ -1,7 +1,4 @@
-"""Runs a launcher such as mpirun, and hands signals on to it so that the ranks can save a checkpoint.
-
-Owns the launcher's process and this process's handlers of signals. What is launched is its callers' affair.
-"""
+"""Runs a launcher such as mpirun, and forwards signals to it so that the ranks can save a checkpoint."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from types import FrameType
 
 
 def environment_of_launcher() -> dict[str, str]:
-    """This shell's, and Open MPI's mpirun serves root."""
+    """Returns this process's environment, with the variables that allow Open MPI to run as root if needed."""
     environment = dict(os.environ)
     if os.getuid() == 0:
         for prefix in ("OMPI", "PRTE"):
@@ -21,28 +18,31 @@ def environment_of_launcher() -> dict[str, str]:
 
 
 class Launcher:
-    """Runs one job after another. From its making on, a signal to this process is one to the job under way.
+    """Runs one job after another. Once it is created, signals to this process are forwarded to the running job.
 
-    Open MPI's mpirun kills the ranks at once on SIGTERM and SIGINT. So the first signal goes to it as SIGUSR1, which it
-    only passes on; a second one ends the job. MPICH's passes on all but SIGHUP.
+    Open MPI's mpirun kills the ranks at once on SIGTERM and SIGINT. The first signal is therefore sent to it as
+    SIGUSR1, which it only forwards, and a second signal ends the job. MPICH's mpirun forwards all signals but SIGHUP.
     """
 
     def __init__(self, *, is_open_mpi: bool) -> None:
         self.received: list[int] = []
-        """Signals so far, the first of which asked for an end."""
+        """The signals received so far. The first one asked the job to stop."""
         self._is_open_mpi = is_open_mpi
         self._process: subprocess.Popen[bytes] | None = None
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1):
-            if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+            if signal.getsignal(number) != signal.SIG_IGN:  # nohup, for example, ignores one.
                 signal.signal(number, self._pass_on)
 
     def run(self, command: list[str]) -> int:
-        """The exit code of `command`, 128 + the number of the signal that ended it; not started after a signal."""
+        """Runs `command` and returns its exit code, or 128 plus the number of the signal that ended it.
+
+        If a signal has already been received, the command is not started.
+        """
         if self.received:
             return 128 + self.received[0]
-        # In a session of its own: Ctrl-C on a terminal would otherwise reach it past this process.
+        # Without a session of its own, the job would get Ctrl-C directly from the terminal.
         self._process = subprocess.Popen(command, env=environment_of_launcher(), start_new_session=True)
-        if self.received:  # before there was anybody to pass it on to, who has no state to save yet
+        if self.received:  # The signal came while the job was starting, so it has no state to save.
             self._process.terminate()
         code = self._process.wait()
         self._process = None

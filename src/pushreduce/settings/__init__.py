@@ -1,5 +1,5 @@
-"""Settings: reading, checking and saving them, strictly. Knows sections, not what is in them; no torch, no MPI.
+"""Reads, checks and saves settings. This package imports neither torch nor MPI.
 
-A component (algorithm, workload, optimizer, ...) has its section in its own room; a run's are put together in
-`training/settings/`.
+It defines what a section of settings is, but no sections. Each component (an algorithm, a workload, the optimizer)
+defines its own, and `training/settings/` combines them into the settings of a run.
 """

@@ -1,7 +1,6 @@
-"""Files that are whole or absent, whatever ends the process or the machine while they are written.
+"""Writes files and directories that are either complete or absent, even if the process or the machine crashes.
 
-Owns the writing of one file, or of one directory. Imports nothing heavy, so that whatever reads or repairs a run
-starts at once.
+This module imports nothing heavy, so that commands which read or repair a run start at once.
 """
 
 from __future__ import annotations
@@ -18,14 +17,14 @@ from pathlib import Path
 from typing import IO, Any, BinaryIO
 
 _FORMER = "old"
-"""In a workspace: the directory that is being replaced."""
+"""The name, within a workspace, of the directory that is being replaced."""
 
 
 @contextmanager
 def atomic_file(path: Path) -> Iterator[BinaryIO]:
-    """A file to write to that appears at `path` on leaving the block: whole, on disk, in place of any other.
+    """Yields a file to write to. When the block ends, the file is synced to disk and replaces `path`.
 
-    Where the block raises, `path` stays as it was. OSError as from any writing.
+    If the block raises, `path` is unchanged. A failed write raises OSError.
     """
     temporary = path.with_name(f".tmp-{path.name}-{os.getpid()}")
     try:
@@ -41,13 +40,13 @@ def atomic_file(path: Path) -> Iterator[BinaryIO]:
 
 
 def write_atomically(path: Path, content: bytes) -> None:
-    """`content` at `path`, as `atomic_file` does it."""
+    """Writes `content` to `path` with `atomic_file`."""
     with atomic_file(path) as file:
         file.write(content)
 
 
 def sync_directory(path: Path) -> None:
-    """Returns when the names in the directory `path` are on disk: without it, a crash may undo a rename."""
+    """Syncs the entries of a directory to disk. Without this, a crash may undo a rename."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -57,16 +56,18 @@ def sync_directory(path: Path) -> None:
 
 @contextmanager
 def atomic_directory(path: Path, *, replace: bool = False) -> Iterator[Path]:
-    """A directory to fill that appears at `path` on leaving the block, whole.
+    """Yields a directory to fill, which appears at `path` when the block ends.
 
-    Where the block raises, `path` stays as it was; what a killed process has left, the next one removes. What must
-    survive the machine's end is to be written by `atomic_file`. OSError as from any writing, and where `path` is there
-    already, not empty and not to be replaced.
+    If the block raises, `path` is unchanged. The next call removes the leftovers of a killed process. Files that must
+    survive a crash of the machine have to be written with `atomic_file`.
+
+    Raises:
+        OSError: if a write fails, or if `path` exists, is not empty and `replace` is False.
     """
     exists = FileExistsError(f"{path} exists: remove it, or choose another name")
     if not replace and path.exists() and (not path.is_dir() or any(path.iterdir())):
         raise exists
-    path = path.resolve()  # a link stays one
+    path = path.resolve()  # A symbolic link must remain a link.
     path.parent.mkdir(parents=True, exist_ok=True)
     with _workspace(path) as workspace:
         unfinished = workspace / "new"
@@ -78,7 +79,7 @@ def atomic_directory(path: Path, *, replace: bool = False) -> Iterator[Path]:
         try:
             os.replace(unfinished, path)
         except OSError as error:
-            if error.errno in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR):  # another has made it meanwhile
+            if error.errno in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR):  # Another process was faster.
                 raise exists from error
             raise
         sync_directory(path.parent)
@@ -86,21 +87,19 @@ def atomic_directory(path: Path, *, replace: bool = False) -> Iterator[Path]:
 
 @contextmanager
 def _workspace(path: Path) -> Iterator[Path]:
-    """A new hidden directory beside `path`, for the time of the block.
+    """Yields a new hidden directory next to `path`, and removes it when the block ends.
 
-    A lock beside it says that it is in use: the system takes that from a process that ends, in whatever way.
+    A lock file marks it as in use. The system releases that lock however the process ends.
     """
     prefix = f".tmp-{path.name}-"
-    for left in path.parent.glob(f"{glob.escape(prefix)}{'?' * 8}.lock"):  # as `tempfile` names them
-        with (
-            suppress(OSError),
-            open(left, "r+") as lock,
-        ):  # another user's, or another process has just removed it
+    for left in path.parent.glob(f"{glob.escape(prefix)}{'?' * 8}.lock"):  # `tempfile` adds 8 characters.
+        # The lock file may belong to another user, or another process may just have removed it.
+        with suppress(OSError), open(left, "r+") as lock:
             if _take(lock):
                 _clear(left.with_suffix(""), path)
                 left.unlink()
     with tempfile.NamedTemporaryFile(prefix=prefix, suffix=".new", dir=path.parent, delete=False) as lock:
-        _take(lock)  # before it has the name by which others find it
+        _take(lock)  # Lock the file before it gets the name that other processes look for.
         locked = Path(lock.name).rename(Path(lock.name).with_suffix(".lock"))
         workspace = locked.with_suffix("")
         try:
@@ -112,7 +111,7 @@ def _workspace(path: Path) -> Iterator[Path]:
 
 
 def _take(lock: IO[Any]) -> bool:
-    """False where another process has it, and on a file system without locks: there nothing is known to be left."""
+    """Tries to take a lock. It fails on a file system without locks too, so nothing is taken for a leftover there."""
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
@@ -121,7 +120,7 @@ def _take(lock: IO[Any]) -> bool:
 
 
 def _clear(workspace: Path, path: Path) -> None:
-    """Removes it; what it was to replace goes back where nothing has taken its place."""
+    """Removes a workspace. If it holds the former directory and `path` is missing, that directory is restored."""
     former = workspace / _FORMER
     if former.exists() and not path.exists():
         os.replace(former, path)

@@ -1,58 +1,215 @@
-"""A command line from a dataclass of settings: every field an option without its section, every mistake one line.
+"""The argument parser that all commands use, and command-line options generated from a dataclass of settings.
 
-Owns tyro and its messages. Does not own which file is read when (`training/settings/command_line.py`), names, types,
-defaults or ranges; imports neither torch nor MPI.
+Every field becomes an option that is named after the field alone, without its section. The field's docstring is the
+option's help text. This module needs only the standard library.
 """
 
 from __future__ import annotations
 
-import contextlib
-import io
+import argparse
+import difflib
 import re
-from typing import TypeVar
+import shlex
+import sys
+import textwrap
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import fields, is_dataclass, replace
+from functools import partial
+from pathlib import Path
+from types import NoneType, UnionType
+from typing import Any, Literal, NoReturn, TypeVar, Union, get_args, get_origin, get_type_hints
 
-import tyro
-
-from pushreduce.settings.section import SettingsError
+from pushreduce.settings.error_text import BAD_INPUT
+from pushreduce.settings.help_text import help_of, title_of
+from pushreduce.settings.section import SettingsError, is_hidden, option
 
 T = TypeVar("T")
 
+_METAVARS = {int: "N", float: "X", str: "TEXT", Path: "PATH"}
 
-def parse_options(options: type[T], argv: list[str], default: T, *, prog: str, description: str) -> T:
-    """What `argv` (without the program's name) says, `default` for the rest. `--help` raises SystemExit(0).
+
+class Parser(argparse.ArgumentParser):
+    """An argument parser that accepts no abbreviations and reports every mistake in one line."""
+
+    def __init__(self, prog: str | None = None, **options: Any) -> None:
+        super().__init__(prog, **{"allow_abbrev": False, "formatter_class": _Formatter, **options})
+        # By default argparse takes values such as -1e-3, -inf and ---- for unknown options.
+        self._negative_number_matcher = re.compile(
+            r"-+$|-+[^A-Za-z-]|---|-(inf|infinity|nan)$", re.IGNORECASE
+        )
+
+    def error(self, message: str) -> NoReturn:
+        """Raises a SettingsError instead of exiting, so that the ranks of a job can report it once."""
+        raise SettingsError(f"{message}; see `{self.prog} --help`")
+
+    def parse_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
+        """Returns the parsed arguments. After a mistake, it prints one line and exits with code 2."""
+        try:
+            return self.parse_or_raise(args, namespace)
+        except SettingsError as error:
+            self.exit(BAD_INPUT, f"error: {error}\n")
+
+    def parse_or_raise(self, args: Iterable[str] | None = None, namespace: Any = None) -> argparse.Namespace:
+        """Returns the parsed arguments, which default to those of the process.
+
+        Raises:
+            SettingsError: if the arguments contain a mistake.
+        """
+        arguments: argparse.Namespace
+        arguments, unknown = self.parse_known_args(None if args is None else list(args), namespace)
+        word = next((word for word in unknown if word != "--"), None)
+        if word is None:
+            return arguments
+        if not word.startswith("-") or "--" in unknown:
+            self.error(f"unexpected argument {word!r}")
+        word = word.partition("=")[0]
+        shown = [
+            flag for each in self._actions if each.help != argparse.SUPPRESS for flag in each.option_strings
+        ]
+        similar = difflib.get_close_matches(word, shown, n=1, cutoff=0.7)
+        remedy = f": did you mean {similar[0]}?" if similar else f"; see `{self.prog} --help`"
+        raise SettingsError(f"unknown option {word}{remedy}")
+
+    def parse_given(self, argv: Sequence[str]) -> dict[str, Any]:
+        """Returns the values that `argv` gives for the options of `add_settings`, by name.
+
+        Options may be written with underscores, and the first of several values may follow an equals sign.
+
+        Raises:
+            SettingsError: if the arguments contain a mistake.
+        """
+        actions = {flag: action for action in self._actions for flag in action.option_strings}
+        words = []
+        for word in argv:
+            flag, equals, value = word.partition("=")
+            flag = flag.replace("_", "-")
+            if not word.startswith("--") or flag not in actions:
+                words.append(word)
+            elif equals and isinstance(actions[flag], _StoreTuple):
+                words += [flag, value]
+            else:
+                words.append(flag + equals + value)
+        return vars(self.parse_or_raise(words))
+
+
+class _Formatter(argparse.RawDescriptionHelpFormatter):
+    """Keeps the line breaks of a help text, and never breaks an option's name at a hyphen."""
+
+    def _split_lines(self, text: str, width: int) -> list[str]:
+        wrap = partial(textwrap.wrap, width=width, break_on_hyphens=False, break_long_words=False)
+        return [
+            part
+            for line in text.splitlines()
+            for part in wrap(line, subsequent_indent="  " if line.startswith("- ") else "")
+        ]
+
+
+class _StoreTuple(argparse.Action):
+    """Stores the values of an option as a tuple. `const` holds the tuple's type annotation."""
+
+    def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
+        annotation, is_optional = _without_none(self.const)
+        try:
+            is_none = is_optional and values == ["None"]
+            value = None if is_none else tuple(from_word(get_args(annotation)[0], word) for word in values)
+        except argparse.ArgumentTypeError as error:
+            raise argparse.ArgumentError(self, str(error)) from error
+        setattr(namespace, self.dest, value)
+
+
+def add_settings(parser: Parser, settings: Any, *, title: str = "", positional: str = "") -> None:
+    """Adds a group with an option for each field of a dataclass, and a further group for each nested dataclass.
+
+    An option that is not given is absent from the parsed arguments, so a caller can tell it from a default.
 
     Args:
-        options: a dataclass, with others inside as sections.
+        settings: an instance, whose values the help shows as the defaults.
+        title: the heading of the group. The default is the first paragraph of the class's docstring.
+        positional: the name of a field that becomes a required positional argument.
+    """
+    group = parser.add_argument_group(title or title_of(type(settings)))
+    annotations = get_type_hints(type(settings))
+    for item in fields(settings):
+        name, value = item.name, getattr(settings, item.name)
+        if is_dataclass(value):
+            add_settings(parser, value)
+            continue
+        how = _how_to_read(annotations[name])
+        if name == positional:
+            how |= {"metavar": name.upper(), **({"nargs": "+"} if "nargs" in how else {})}
+            group.add_argument(name, help=help_of(settings, name, with_default=False), **how)
+        else:
+            text = argparse.SUPPRESS if is_hidden(type(settings), name) else help_of(settings, name)
+            group.add_argument(option(name), default=argparse.SUPPRESS, help=text, **how)
+
+
+def _how_to_read(annotation: Any) -> dict[str, Any]:
+    """Returns the arguments of `add_argument` for a field of this type."""
+    inner, _ = _without_none(annotation)
+    if inner is bool:
+        return {"action": argparse.BooleanOptionalAction}
+    if get_origin(inner) is tuple:
+        elements = get_args(inner)
+        nargs = "*" if ... in elements else len(elements)
+        return {
+            "action": _StoreTuple,
+            "const": annotation,
+            "nargs": nargs,
+            "metavar": metavar_of(elements[0]),
+        }
+    return {"type": partial(from_word, annotation), "metavar": metavar_of(inner)}
+
+
+def metavar_of(annotation: Any) -> str:
+    """Returns the placeholder that the help shows for a value of this type."""
+    inner, _ = _without_none(annotation)
+    if get_origin(inner) is Literal:
+        choices = ",".join(map(str, get_args(inner)))
+        return f"{{{choices}}}" if len(choices) < 60 else "NAME"
+    return _METAVARS.get(inner, "VALUE")
+
+
+def from_word(annotation: Any, word: str) -> Any:
+    """Converts a word of the command line to a scalar or Literal type. An optional type accepts the word None.
 
     Raises:
-        SettingsError: a mistake, in one line.
+        argparse.ArgumentTypeError: if the word is not a value of that type.
     """
-    messages = io.StringIO()
+    inner, is_optional = _without_none(annotation)
+    if is_optional and word == "None":
+        return None
+    if get_origin(inner) is Literal:
+        choices = {str(choice): choice for choice in get_args(inner)}
+        if word not in choices:
+            raise argparse.ArgumentTypeError(f"{word!r} is not one of {', '.join(choices)}")
+        return choices[word]
     try:
-        with contextlib.redirect_stderr(messages):
-            return tyro.cli(
-                options,
-                args=argv,
-                default=default,
-                prog=prog,
-                description=description,
-                # Help is in docstrings: looking for comments, too, takes more time than all the rest.
-                config=(tyro.conf.OmitArgPrefixes, tyro.conf.HelptextFromCommentsOff),
-            )
-    except SystemExit as ending:
-        if not ending.code:
-            raise
-        raise SettingsError(_one_line(messages.getvalue())) from None
+        return inner(word)
+    except ValueError as error:
+        expected = {int: "a whole number", float: "a number"}.get(inner, "a valid value")
+        raise argparse.ArgumentTypeError(f"{word!r} is not {expected}") from error
 
 
-def _one_line(box: str) -> str:
-    """tyro's message out of its box: the text above the first rule, and the options it holds to be
-    similar."""
-    lines = [line.strip("│╭╮╰╯").rstrip() for line in box.splitlines()[1:-1]]
-    rules = [index for index, line in enumerate(lines) if set(line.strip()) == {"─"}]
-    message_end = rules[0] if rules else len(lines)
-    message = " ".join(line.strip() for line in lines[:message_end]).rstrip(". ")
-    rest = "\n".join(lines[message_end:])
-    similar = re.findall(r"^ +(--[\w-]+)", rest, flags=re.MULTILINE) if "Perhaps you meant" in rest else []
-    hint = f"did you mean {' or '.join(dict.fromkeys(similar))}?" if similar else "see --help"
-    return f"{message}: {hint}"
+def _without_none(annotation: Any) -> tuple[Any, bool]:
+    """Returns (T, True) for `T | None`, and (T, False) for any other T."""
+    if get_origin(annotation) in (Union, UnionType):
+        return next(each for each in get_args(annotation) if each is not NoneType), True
+    return annotation, False
+
+
+def with_values(settings: T, values: Mapping[str, Any]) -> T:
+    """Returns a copy of a dataclass in which the named fields, in any section, have the given values."""
+    changes = {}
+    for item in fields(settings):  # type: ignore[arg-type]  # It is a dataclass.
+        if is_dataclass(section := getattr(settings, item.name)):
+            changes[item.name] = with_values(section, values)
+        elif item.name in values:
+            changes[item.name] = values[item.name]
+    return replace(settings, **changes)  # type: ignore[type-var]
+
+
+def program_command() -> str:
+    """Returns the words that start this program, without a launcher and without options."""
+    if sys.argv[0].startswith(("pushreduce ", "python -m pushreduce ")):  # The dispatcher has put them there.
+        return sys.argv[0]
+    return f"python {shlex.quote(sys.argv[0])}"

@@ -1,17 +1,20 @@
-"""What is told to who can put something right: one line, whatever has raised the error and however files are called."""
+"""Formats an error for the user as one line, whatever raised it and whatever the file names contain."""
 
 from __future__ import annotations
 
+BAD_INPUT = 2
+"""The exit code after a mistake that the user can correct."""
+
 
 def in_one_line(error: ValueError | OSError) -> str:
-    """The error's own words, or the file and what the system says of it, with the remedy."""
+    """Returns the error's message. For an error of the system, it returns the file, the reason and a remedy."""
     message = str(error)
     if isinstance(error, OSError) and error.strerror:
         where = f"{error.filename}: " if error.filename else ""
-        message = f"{where}{error.strerror}; put that right and start again"
+        message = f"{where}{error.strerror}; correct that and try again"
     return without_breaks(message)
 
 
 def without_breaks(message: str) -> str:
-    """`message` with its line breaks written out: names of files and of settings may have some."""
+    """Returns `message` with its line breaks escaped, because names of files and settings may contain some."""
     return message.replace("\r", "\\r").replace("\n", "\\n")

@@ -1,10 +1,7 @@
-"""Settings as YAML: `to_yaml` writes them, `from_yaml` reads them strictly; other frozen dataclasses likewise.
+"""Writes settings and other frozen dataclasses as YAML, and reads them back with strict type checks.
 
-Owns the file's form and the types of its values. Does not own the settings' names (each section's) or which
-file is read when (`command_line.py`).
-
-The scalars are those of YAML 1.2's core schema, which is what people expect: `1e-3` is a number, `no` and
-`2024-01-01` are strings, and a quoted number is no number.
+Scalars follow the core schema of YAML 1.2, which is what users expect. For example, `1e-3` is a number, while `no`,
+`2024-01-01` and a quoted number are strings.
 """
 
 from __future__ import annotations
@@ -21,18 +18,18 @@ from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 import yaml
 
 from pushreduce._compat.formats.version import FormatError, with_format
-from pushreduce.settings.section import SettingsError
+from pushreduce.settings.section import Alias, SettingsError
 
 T = TypeVar("T")
 Migration = Callable[[Any], Any]
 """Converts the parsed content of a file to the current format."""
 
 _MAX_LISTED = 30
-"""Names that a message lists; of more it points to --help."""
+"""The largest number of names that a message lists. If there are more, it refers to --help."""
 _shortened = reprlib.Repr()
 _shortened.maxlevel, _shortened.maxstring = 2, 200
 _brief = _shortened.repr
-"""As `repr`, but not all of a value that is long, or endless: YAML's aliases may stand for each other."""
+"""Like `repr`, but shortens long values. YAML aliases that refer to each other can make a value endless."""
 
 
 def to_yaml(settings: Any, *, versioned: bool = False) -> str:
@@ -42,30 +39,29 @@ def to_yaml(settings: Any, *, versioned: bool = False) -> str:
 
 
 def load_dataclass(dataclass: type[T], path: Path, *, kind: str, migrate: Migration | None = None) -> T:
-    """What the file at `path` holds; `kind` names the sort of file in error messages.
+    """Returns the dataclass that the file at `path` holds. Error messages call the file a `kind`.
 
     Raises:
-        SettingsError: the file cannot be read, or as in `dataclass_from_yaml`.
+        SettingsError: if the file cannot be read, or for the reasons of `dataclass_from_yaml`.
     """
     try:
         text = path.read_text(encoding="utf-8")
     except OSError as error:
         raise SettingsError(f"{kind} {path} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise SettingsError(f"{kind} {path} is not UTF-8 text: write it as UTF-8") from error
+        raise SettingsError(f"{kind} {path} is not UTF-8 text: save it as UTF-8") from error
     return dataclass_from_yaml(dataclass, text, source=str(path), migrate=migrate)
 
 
 def dataclass_from_yaml(dataclass: type[T], text: str, *, source: str, migrate: Migration | None = None) -> T:
-    """The values that `text` gives, defaults for the rest; dataclasses may be nested.
+    """Returns a dataclass, which may be nested, with the values in `text` and defaults for the other fields.
 
     Raises:
-        SettingsError: no valid YAML, a key twice, an unknown key (the nearest is named), a missing one that has no
-            default, a wrong type, or a value that the dataclass itself refuses by a ValueError; or a format that
-            `migrate` refuses.
+        SettingsError: if the text is not valid YAML, if a key is repeated, unknown or required but missing, if a value
+            has the wrong type or the dataclass refuses it with a ValueError, or if `migrate` refuses the format.
     """
     try:
-        # Safe: _Loader is yaml's SafeLoader with another table of scalars.
+        # This is safe, because _Loader is yaml's SafeLoader with a different table of scalars.
         content = yaml.load(text, Loader=_Loader)
         if migrate is not None:
             content = migrate(content)
@@ -82,17 +78,17 @@ def dataclass_from_yaml(dataclass: type[T], text: str, *, source: str, migrate: 
         LookupError,
         AttributeError,
         RecursionError,
-    ) as error:  # yaml's own, on values like `!!int abc`
+    ) as error:  # The yaml package raises these for values such as `!!int abc`.
         raise SettingsError(
             f"{source}: a value cannot be read ({type(error).__name__}): correct it"
         ) from error
 
 
 def dataclass_from_values(dataclass: type[T], values: dict[str, Any]) -> T:
-    """As `dataclass_from_yaml`, of what a file would hold; a tuple may stand for a list.
+    """Like `dataclass_from_yaml`, but takes the parsed content. A tuple may stand for a list.
 
     Raises:
-        SettingsError: as there.
+        SettingsError: for the reasons of `dataclass_from_yaml`.
     """
     plain = {name: list(value) if type(value) is tuple else value for name, value in values.items()}
     return _build(dataclass, plain, dataclass, place="")
@@ -102,7 +98,7 @@ _Resolvers = dict[str, list[tuple[str, re.Pattern[str]]]]
 
 
 class _Loader(yaml.SafeLoader):
-    """Refuses a key that is given twice; yaml's own keeps the last one silently."""
+    """Refuses a repeated key, of which yaml's own loader would silently keep the last value."""
 
     yaml_implicit_resolvers: _Resolvers = {}  # noqa: RUF012
 
@@ -117,8 +113,7 @@ class _Loader(yaml.SafeLoader):
 
 
 class _Dumper(yaml.SafeDumper):
-    """Quotes exactly those strings that `_Loader` would not read as strings, and writes sections as
-    blocks."""
+    """Quotes exactly those strings that `_Loader` would not read as strings, and writes sections as blocks."""
 
     yaml_implicit_resolvers: _Resolvers = {}  # noqa: RUF012
 
@@ -135,7 +130,7 @@ for _tag, _pattern, _first in (
 ):
     for _class in (_Loader, _Dumper):
         _class.add_implicit_resolver(f"tag:yaml.org,2002:{_tag}", re.compile(f"(?:{_pattern})$"), _first)
-# In double quotes every line break that YAML knows (as U+0085) is escaped, in single quotes it is folded.
+# Double quotes escape every line break that YAML knows, such as U+0085. Single quotes would fold it.
 _Dumper.add_representer(
     str,
     lambda dumper, data: dumper.represent_scalar(
@@ -148,15 +143,17 @@ _Dumper.add_representer(
 
 
 def _build(section: type[T], content: Any, root: type, place: str) -> T:
-    """`section`, which stands at `place` in the file of `root`."""
+    """Builds `section` from `content`, which is found at `place` in the file of the dataclass `root`."""
     if not isinstance(content, dict):
         where = f"section {place.rstrip('.')}" if place else "the file"
         raise SettingsError(f"{where} must be a mapping of names to values (name: value)")
     types_by_name = _types_by_name(section)
     given = {}
-    for name, value in content.items():
+    aliases = _aliases(section)
+    for key, value in content.items():
+        name = aliases[key].setting if key in aliases else key
         if name not in types_by_name:
-            raise SettingsError(f"unknown setting {place}{name}{_suggestion(str(name), root)}")
+            raise SettingsError(f"unknown setting {place}{key}{_suggestion(str(key), root)}")
         annotation = types_by_name[name]
         if isinstance(annotation, type) and is_dataclass(annotation):
             given[name] = _build(annotation, value, root, place=f"{place}{name}.")
@@ -165,8 +162,15 @@ def _build(section: type[T], content: Any, root: type, place: str) -> T:
             given[name] = _convert(value, annotation)
         except (TypeError, OverflowError) as error:
             raise SettingsError(
-                f"{place}{name} must be {_words(annotation)}, but is {_brief(value)}"
+                f"{place}{key} must be {_words(annotation)}, but is {_brief(value)}"
             ) from error
+        if key in aliases:
+            section.check_alias(aliases[key].shared, given[name])  # type: ignore[attr-defined]  # It is a Section.
+            if content.get(name, value) != value:
+                raise SettingsError(
+                    f"{place}{key} and {place}{name} are the same setting, but are given as {_brief(value)} and "
+                    f"{_brief(content[name])}: remove one"
+                )
     for item in fields(section):  # type: ignore[arg-type]
         if item.name not in given and item.default is MISSING and item.default_factory is MISSING:
             raise SettingsError(f"{place}{item.name} is missing: add it")
@@ -176,31 +180,37 @@ def _build(section: type[T], content: Any, root: type, place: str) -> T:
         raise SettingsError(str(error)) from error
 
 
+def _aliases(dataclass: Any) -> dict[str, Alias]:
+    return {alias.shared.name: alias for alias in getattr(dataclass, "ALIASES", ())}
+
+
 def _types_by_name(dataclass: type) -> dict[str, Any]:
     hints = get_type_hints(dataclass)
     return {item.name: hints[item.name] for item in fields(dataclass)}
 
 
 def _suggestion(name: str, root: type) -> str:
-    """The full name (section.name) of the setting most like `name`, which may be in another section."""
+    """Returns the end of the message about an unknown name. It suggests the most similar setting of any section."""
     types_by_name = _types_by_name(root)
     full_names = {
         inner.name: f"{own_name}.{inner.name}"
         for own_name, annotation in types_by_name.items()
         if isinstance(annotation, type) and is_dataclass(annotation)
-        for inner in fields(annotation)
+        for inner in (*fields(annotation), *(alias.shared for alias in _aliases(annotation).values()))
     } | {own_name: own_name for own_name in types_by_name}
+    users = [own_name for own_name, annotation in types_by_name.items() if name in _aliases(annotation)]
+    if users:
+        return f": it belongs in the section {' or '.join(users)}"
     matches = difflib.get_close_matches(name, full_names, n=1)
     if not matches and len(full_names) > _MAX_LISTED:
         return ": see --help for the names"
     if not matches:
-        return f": known are {', '.join(types_by_name)}"
+        return f": the settings are {', '.join(types_by_name)}"
     return f": did you mean {full_names[matches[0]]}?"
 
 
 def _convert(value: Any, annotation: Any) -> Any:
-    """`value` as `annotation` (a scalar type, Literal, tuple[T, ...], T | None); TypeError where it is not
-    one."""
+    """Converts `value` to a scalar type, a Literal, `tuple[T, ...]` or `T | None`, or raises TypeError."""
     origin = get_origin(annotation)
     if origin is types.UnionType:
         inner, none = get_args(annotation)
@@ -212,7 +222,7 @@ def _convert(value: Any, annotation: Any) -> Any:
         return value
     if annotation is float and type(value) is int:
         return float(value)
-    # Not isinstance: True would pass for an int.
+    # isinstance would accept True as an int.
     if type(value) is not annotation:
         raise TypeError
     return value

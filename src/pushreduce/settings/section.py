@@ -1,9 +1,8 @@
-"""What a section of settings is: a frozen dataclass that knows where its numbers lie and what contradicts what.
+"""Sections of settings: frozen dataclasses that declare the ranges of their values and which values conflict.
 
-Every field is a command-line option of the same name without its section (`--tau-max 5`) and a key of its section in
-a YAML file (`lasgd: {tau_max: 5}`). So names are unique over all sections; what several components have is a section of
-its own, from which theirs derive (`SharedSection`). Owns the checks that need nothing but the
-settings themselves; not the file's form (`file.py`) nor the command line (`command_line.py`).
+Every field is a command-line option that is named without its section (`--tau-max 5`), and a key of its section in a
+YAML file (`lasgd: {tau_max: 5}`). Field names are therefore unique across all sections. Components can share a setting
+by inheriting it (`SharedSection`), or give their own fields a common name (`Alias`).
 """
 
 from __future__ import annotations
@@ -16,16 +15,16 @@ from pushreduce.settings.error_text import without_breaks
 
 
 class SettingsError(ValueError):
-    """A mistake in the settings, in one line that says what is wrong and what to do."""
+    """A mistake in the settings. The message is one line with the cause and the remedy."""
 
     def __init__(self, message: str) -> None:
         super().__init__(without_breaks(message))
 
 
 class OnlyWith(NamedTuple):
-    """Settings that have an effect only with certain values of another one, whatever section that is in.
+    """A rule that some settings have an effect only with certain values of another one, which may be in any section.
 
-    With any other value they must keep their defaults: so saved settings, which name every field, load again.
+    With any other value, these settings must keep their defaults. Saved settings name every field, and still load.
     """
 
     names: tuple[str, ...]
@@ -33,44 +32,73 @@ class OnlyWith(NamedTuple):
     allowed: tuple[str, ...]
 
 
+class SharedName(NamedTuple):
+    """The one name under which users give a setting that several sections have, each under its own field name."""
+
+    name: str
+    help: str
+    """The meaning that is common to all those sections."""
+
+
+class Alias(NamedTuple):
+    """Makes a field available under a shared name: as an option, as a keyword and in the section of a file."""
+
+    shared: SharedName
+    setting: str
+    """The name of the field, under which the value is saved. It is always accepted too."""
+    hides_setting: bool = True
+    """Whether help and messages use only the shared name. It is False if the field has the name that a paper uses."""
+    note: str = ""
+    """A sentence that the help of the shared name adds about a field that is not hidden."""
+
+
 class Section:
-    """Base of all sections; a section is a frozen dataclass, every field with a default and a docstring."""
+    """The base class of all sections. A section is a frozen dataclass whose fields have defaults and docstrings."""
 
     INTERVALS: ClassVar[Mapping[str, str]] = {}
-    """Where each of its numbers has to lie, as "[0, inf)"; of a tuple, each of its numbers."""
+    """The allowed range of each number, such as "[0, inf)". For a tuple, it applies to every element."""
     ONLY_WITH: ClassVar[tuple[OnlyWith, ...]] = ()
+    ALIASES: ClassVar[tuple[Alias, ...]] = ()
     FORMER_DEFAULTS: ClassVar[Mapping[str, Any]] = {}
-    """What earlier versions saved of a setting that had no effect: it passes for the default in `OnlyWith`."""
+    """Values that earlier versions saved for settings without an effect. `OnlyWith` treats them as defaults."""
 
     def check(self) -> None:
-        """Refuses what contradicts itself inside the section, all intervals being kept.
+        """Refuses values that contradict each other within the section. The ranges have already been checked.
 
         Raises:
-            SettingsError: the first thing found.
+            SettingsError: for the first mistake that is found.
+        """
+
+    @classmethod
+    def check_alias(cls, shared: SharedName, value: Any) -> None:
+        """Refuses a value that the field accepts, but that would mean something else under the shared name.
+
+        Raises:
+            SettingsError: if the value is refused.
         """
 
 
 class SharedSection(Section):
-    """Settings that several components have: their sections derive from it.
+    """Settings that several components have, and from which their sections derive.
 
-    In a run it is a section by itself, and theirs are without what they inherit.
+    In the settings of a run it is a section of its own, and the components' sections omit the inherited fields.
     """
 
     SECTION: ClassVar[str]
-    """Its name in a run."""
+    """The name of this section in the settings of a run."""
 
 
 def sections(settings: Section) -> Iterator[Section]:
-    """`settings` and all sections inside it."""
+    """Yields `settings` and all sections inside it."""
     yield settings
-    for item in fields(settings):  # type: ignore[arg-type]  # a dataclass
+    for item in fields(settings):  # type: ignore[arg-type]  # It is a dataclass.
         value = getattr(settings, item.name)
         if isinstance(value, Section):
             yield from sections(value)
 
 
 def leaves(settings: Any) -> Iterator[tuple[str, Any]]:
-    """Name and value of every setting in `settings` and the sections inside it, in order."""
+    """Yields the name and value of every field of `settings` and of the sections inside it, in order."""
     for item in fields(settings):
         value = getattr(settings, item.name)
         if is_dataclass(value):
@@ -80,46 +108,67 @@ def leaves(settings: Any) -> Iterator[tuple[str, Any]]:
 
 
 def option(name: str) -> str:
-    """The command-line option of the setting `name`."""
+    """Returns the command-line option that is named after a field. Messages should use `documented_option`."""
     return "--" + name.replace("_", "-")
+
+
+def is_hidden(section: type, name: str) -> bool:
+    """Returns whether help and messages replace the name of a field by a shared name."""
+    return any(alias.setting == name and alias.hides_setting for alias in getattr(section, "ALIASES", ()))
+
+
+def documented_option(settings: Section, name: str) -> str:
+    """Returns the option that help and messages use for a field of `settings` or of a section inside it."""
+    for section in sections(settings):
+        for alias in section.ALIASES:
+            if alias.setting == name and alias.hides_setting:
+                return option(alias.shared.name)
+    return option(name)
 
 
 def check(settings: Section, only_with: Iterable[OnlyWith] = ()) -> None:
     """Refuses values out of range, settings that contradict each other and settings that would be ignored.
 
     Args:
-        settings: of a run, or a section alone, whose rules about other sections' settings then do not apply.
-        only_with: rules beside those of the sections.
+        settings: the settings of a run, or one section. For one section, rules about other sections do not apply.
+        only_with: rules in addition to those of the sections.
 
     Raises:
-        SettingsError: the first thing found.
+        SettingsError: for the first mistake that is found.
     """
     values, defaults = dict(leaves(settings)), dict(leaves(type(settings)()))
     every = list(sections(settings))
     for section in every:
         for name, value in leaves(section):
-            _check_value(name, value, section.INTERVALS.get(name))
+            _check_value(section, name, value)
             if (name, value) in section.FORMER_DEFAULTS.items():
                 defaults[name] = value
     for rule in (*only_with, *(rule for section in every for rule in section.ONLY_WITH)):
-        _check_only_with(rule, values, defaults)
+        _check_only_with(settings, rule, values, defaults)
     for section in reversed(every):
         section.check()
 
 
-def _check_only_with(rule: OnlyWith, values: Mapping[str, Any], defaults: Mapping[str, Any]) -> None:
+def _check_only_with(
+    settings: Section, rule: OnlyWith, values: Mapping[str, Any], defaults: Mapping[str, Any]
+) -> None:
     if rule.condition not in values or values[rule.condition] in rule.allowed:
         return
     for name in rule.names:
         if values[name] != defaults[name]:
             remedy = "out" if defaults[name] is None else f"at {defaults[name]}"
+            # A shared name may be valid here for another field, so the message names the field itself.
+            subject = (
+                option(name) if documented_option(settings, name) == option(name) else f"the setting {name}"
+            )
             raise SettingsError(
-                f"{option(name)} has an effect only with {option(rule.condition)} {' or '.join(rule.allowed)}, "
+                f"{subject} has an effect only with {option(rule.condition)} {' or '.join(rule.allowed)}, "
                 f"not with {values[rule.condition]}: leave it {remedy}"
             )
 
 
-def _check_value(name: str, value: Any, interval: str | None) -> None:
+def _check_value(section: Section, name: str, value: Any) -> None:
+    interval = section.INTERVALS.get(name)
     if value == "":
         raise SettingsError(f"{option(name)} is empty: give a value or remove it")
     if interval is None or value is None:
@@ -129,4 +178,4 @@ def _check_value(name: str, value: Any, interval: str | None) -> None:
         above = number >= low if interval[0] == "[" else number > low
         below = number <= high if interval[-1] == "]" else number < high
         if not (above and below):
-            raise SettingsError(f"{option(name)} is {number}: it must lie in {interval}")
+            raise SettingsError(f"{documented_option(section, name)} is {number}: it must lie in {interval}")

@@ -5,14 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from pushreduce.settings.section import Section
+from pushreduce.algorithms.base.shared_settings import STALENESS
+from pushreduce.settings.section import Alias, Section
 
 
 @dataclass(frozen=True)
 class ADPSGDSettings(Section):
-    """AD-PSGD (used by `--algorithm adpsgd` only)."""
+    """AD-PSGD (`--algorithm adpsgd`)."""
 
     exchange_steps: int = 1
-    """Steps after which an exchange with a partner is waited for; 0: in the step that began it."""
+    """A worker waits for the exchange with its partner after this many steps."""
 
+    ALIASES = (Alias(STALENESS, "exchange_steps"),)
     INTERVALS: ClassVar = {"exchange_steps": "[0, inf)"}

@@ -1,4 +1,4 @@
-"""The settings of SGD-AR."""
+"""The settings of synchronous all-reduce SGD (SGD-AR)."""
 
 from __future__ import annotations
 
@@ -9,4 +9,4 @@ from pushreduce.algorithms.base.shared_settings import WireSettings
 
 @dataclass(frozen=True)
 class AllReduceSettings(WireSettings):
-    """Synchronous all-reduce SGD (used by `--algorithm allreduce` only)."""
+    """Synchronous all-reduce SGD (`--algorithm allreduce`)."""

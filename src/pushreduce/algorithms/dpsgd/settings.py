@@ -10,14 +10,16 @@ from pushreduce.settings.section import OnlyWith, Section
 
 @dataclass(frozen=True)
 class DPSGDSettings(Section):
-    """D-PSGD (used by `--algorithm dpsgd` only)."""
+    """D-PSGD (`--algorithm dpsgd`)."""
 
     neighbours: Literal["ring", "bipartite-exponential", "complete"] = "ring"
-    """Who averages with whom: both neighbours on a ring, changing pairs, or all."""
+    """The peers that a worker averages with: both neighbours on a ring, one changing partner, or all workers."""
     mixing: Literal["beside", "after"] = "beside"
-    """Average the weights where the gradient is taken, while it is computed; or those after the local step."""
+    """"beside" averages the weights at which the gradient is taken, overlapped with its computation. "after" averages
+    the weights after the local step.
+    """
     correction: Literal["none", "d2"] = "none"
-    """D2, for workers whose data are unlike: each remembers what averaging has taken from it."""
+    """d2 is the D2 correction for non-IID data. Each worker remembers how averaging has moved its weights."""
 
     INTERVALS: ClassVar[dict[str, str]] = {}
     ONLY_WITH = (
@@ -27,5 +29,9 @@ class DPSGDSettings(Section):
 
     @property
     def num_slot_rounds(self) -> int:
-        """Of the mailbox. Messages `beside` the gradient leave before neighbours have taken the last; as SGP's else."""
+        """The number of rounds that the mailbox holds.
+
+        With "beside", a message is sent before the neighbours have read the previous one. Otherwise one round is
+        enough, as in SGP.
+        """
         return 2 if self.mixing == "beside" else 1

@@ -10,16 +10,18 @@ from pushreduce.settings.section import OnlyWith, Section
 
 @dataclass(frozen=True)
 class EASGDSettings(Section):
-    """Elastic Averaging SGD, with a momentum EAMSGD (used by `--algorithm easgd` only)."""
+    """Elastic Averaging SGD, called EAMSGD if it has momentum (`--algorithm easgd`)."""
 
     centre_update: Literal["asynchronous", "synchronous"] = "asynchronous"
-    """Workers pull at the centre one by one, at their own pace, or all together by an all-reduce."""
+    """Whether the workers update the centre one by one at their own pace, or all together with an all-reduce."""
     communication_period: int = 4
-    """Steps between two pulls of a worker."""
+    """The number of steps between two elastic updates of a worker."""
     moving_rate: float = 0.9
-    """beta, n times the elastic alpha: how far the centre goes to the workers' mean where all pull at once."""
+    """The paper's beta, which is n times the elastic alpha. It is the fraction of the way to the workers' mean that
+    the centre moves if all workers update it at once.
+    """
     centre_shards: int | None = None
-    """Ranks that hold a part of the centre each; default: all."""
+    """The number of ranks that each hold a shard of the centre. By default all ranks do."""
 
     INTERVALS: ClassVar = {
         "communication_period": "[1, inf)",

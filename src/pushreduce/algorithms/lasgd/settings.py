@@ -3,30 +3,36 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import Any, ClassVar
 
-from pushreduce.algorithms.base.shared_settings import WireSettings
-from pushreduce.settings.section import SettingsError
+from pushreduce.algorithms.base.shared_settings import STALENESS, WireSettings
+from pushreduce.settings.section import Alias, SettingsError, SharedName
 
 MANY_WORKERS, POINT_OF_MANY, MAX_MOMENTUM = 16, 0.65, 0.9
-"""From so many workers on that point was more accurate than the paper's (experiments/screening), with that much
-Nesterov momentum. Plain momentum and Adam, which do not look ahead, lose by it."""
+"""With at least MANY_WORKERS workers and Nesterov momentum up to MAX_MOMENTUM, the gradient point POINT_OF_MANY was
+more accurate than the paper's (experiments/screening). Plain momentum and Adam do not look ahead, and do worse with it.
+"""
 
 
 @dataclass(frozen=True)
 class LASGDSettings(WireSettings):
-    """Locally Asynchronous SGD (used by `--algorithm lasgd` only)."""
+    """LASGD, Locally Asynchronous SGD (`--algorithm lasgd`)."""
 
     tau_max: int = 1
-    """Local steps after which a worker waits for the all-reduce under way; 0: never wait (unbounded)."""
+    """The paper's name for --staleness: the number of local steps after which a worker waits for the all-reduce in
+    flight. With --tau-max 0, a worker never waits and the staleness is unbounded.
+    """
     elastic_alpha: float = 1.0
-    """Share of the distance to the centre z that a worker moves at a synchronisation (equation 6)."""
+    """The fraction of its distance to the centre z that a worker moves when it synchronises (equation 6)."""
     elastic_beta: float = 1.0
-    """Share of the new mean in the centre z (equation 4); below 1 the centre remembers."""
+    """The weight of the new mean in the centre z (equation 4). Below 1, the centre is a moving average."""
     gradient_point: float | None = None
-    """Where gradients are taken, between the newest mean (0) and the worker's own weights (1, as in the paper);
-    default: 0.65 for 16 workers or more with Nesterov momentum up to 0.9, tau_max 1 and no elastic form, else 1."""
+    """The point at which gradients are taken, between the newest mean (0) and the worker's own weights (1, as in the
+    paper). The default is 0.65 for 16 or more workers with Nesterov momentum up to 0.9, --tau-max 1 and no elastic
+    form. Otherwise it is 1.
+    """
 
+    ALIASES = (Alias(STALENESS, "tau_max", hides_setting=False, note="It must be at least 1."),)
     INTERVALS: ClassVar = {
         "tau_max": "[0, inf)",
         "elastic_alpha": "(0, 1]",
@@ -40,20 +46,28 @@ class LASGDSettings(WireSettings):
         return (self.elastic_alpha, self.elastic_beta) != (1.0, 1.0)
 
     def point_for(self, num_workers: int, nesterov_momentum: float) -> float:
-        """`gradient_point`, or its default in such a run; the momentum is 0 where it is of another kind."""
+        """Returns `gradient_point`, or its default for such a run. Pass 0 unless the momentum is Nesterov's."""
         if self.gradient_point is not None:
             return self.gradient_point
         is_as_measured = 0.0 < nesterov_momentum <= MAX_MOMENTUM and self.tau_max == 1 and not self.is_elastic
         return POINT_OF_MANY if is_as_measured and num_workers >= MANY_WORKERS else 1.0
 
+    @classmethod
+    def check_alias(cls, shared: SharedName, value: Any) -> None:
+        if value < 1:  # A staleness of 0 means synchronous, but a tau_max of 0 means unbounded.
+            raise SettingsError(
+                f"--staleness is {value}, but LASGD always overlaps its all-reduce with a step: give 1 or more, "
+                "choose a synchronous algorithm, or use --tau-max 0 for unbounded staleness"
+            )
+
     def check(self) -> None:
         if self.gradient_point not in (None, 1.0) and self.is_elastic:
             raise SettingsError(
-                f"--gradient-point {self.gradient_point} is measured from the mean, to which the elastic form returns "
-                "in part only: leave --elastic-alpha and --elastic-beta at 1"
+                f"--gradient-point {self.gradient_point} is measured from the mean, but the elastic form moves only "
+                "part of the way to the mean: leave --elastic-alpha and --elastic-beta at 1"
             )
         if self.wire_dtype != "full" and self.is_elastic:
             raise SettingsError(
-                f"--wire-dtype {self.wire_dtype} rounds the distance to the last mean, which the elastic form does not "
-                "return to: leave --elastic-alpha and --elastic-beta at 1"
+                f"--wire-dtype {self.wire_dtype} rounds the distance to the last mean, but the elastic form does not "
+                "return to that mean: leave --elastic-alpha and --elastic-beta at 1"
             )

@@ -5,29 +5,32 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from pushreduce.algorithms.base.shared_settings import WireSettings
-from pushreduce.settings.section import OnlyWith, SettingsError
+from pushreduce.algorithms.base.shared_settings import ALLREDUCE_WARMUP_STEPS, STALENESS, WireSettings
+from pushreduce.settings.section import Alias, OnlyWith, SettingsError
 
 
 @dataclass(frozen=True)
 class LocalSGDSettings(WireSettings):
-    """Local SGD, SlowMo, DiLoCo, CO2 (used by `--algorithm localsgd` only)."""
+    """Local SGD, SlowMo, DiLoCo and CO2 (`--algorithm localsgd`)."""
 
     local_steps: int = 8
-    """H, a block: local steps between two averages of the same weights."""
+    """H, the number of local steps between two averages of the same weights."""
     averaged_steps: int = 0
-    """First steps with averaged gradients instead, as SGD-AR's (post-local SGD)."""
+    """These steps average gradients instead of weights (post-local SGD)."""
     outer: Literal["none", "slowmo", "nesterov"] = "none"
-    """What is done with the mean: taken as it is; SlowMo's step with momentum; DiLoCo's with Nesterov momentum."""
+    """The outer optimizer. "none" adopts the mean, "slowmo" takes a step with momentum (SlowMo), and "nesterov" takes
+    one with Nesterov momentum (DiLoCo).
+    """
     outer_lr: float = 1.0
-    """Of the outer step (SlowMo's alpha; DiLoCo takes 0.7)."""
+    """The learning rate of the outer step. It is SlowMo's alpha, and DiLoCo uses 0.7."""
     outer_momentum: float = 0.5
-    """Of the outer step (SlowMo's beta; DiLoCo takes 0.9)."""
+    """The momentum of the outer step. It is SlowMo's beta, and DiLoCo uses 0.9."""
     delay_steps: int = 0
-    """Local steps while an average is under way, before it is waited for; 0: wait at once; H: a block (CO2)."""
+    """A worker waits for an average after this many local steps. The maximum, --local-steps, gives CO2."""
     num_fragments: int = 1
-    """Parts of the model that are averaged one after another within a block, so that the network is evenly used."""
+    """Split the model into this many fragments, which are averaged at different steps to spread the network load."""
 
+    ALIASES = (Alias(STALENESS, "delay_steps"), Alias(ALLREDUCE_WARMUP_STEPS, "averaged_steps"))
     INTERVALS: ClassVar = {
         "local_steps": "[1, inf)",
         "averaged_steps": "[0, inf)",
@@ -41,11 +44,11 @@ class LocalSGDSettings(WireSettings):
     def check(self) -> None:
         if self.delay_steps > self.local_steps:
             raise SettingsError(
-                f"--delay-steps is {self.delay_steps}: an average is waited for before the next one of the same "
-                f"weights is sent, so take at most --local-steps, {self.local_steps}"
+                f"--staleness is {self.delay_steps}, but an average must finish before the next average of the same "
+                f"weights starts: give at most --local-steps, {self.local_steps}"
             )
         if self.num_fragments > self.local_steps:
             raise SettingsError(
-                f"--num-fragments is {self.num_fragments}: every fragment is sent at another step of a block, so "
-                f"take at most --local-steps, {self.local_steps}"
+                f"--num-fragments is {self.num_fragments}, but each fragment is sent at a different local step: "
+                f"give at most --local-steps, {self.local_steps}"
             )

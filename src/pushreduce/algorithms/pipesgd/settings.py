@@ -5,24 +5,28 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from pushreduce.settings.section import Section, SettingsError
+from pushreduce.algorithms.base.shared_settings import COMPRESSION_RANK, STALENESS
+from pushreduce.settings.section import Alias, Section, SettingsError
 
 
 @dataclass(frozen=True)
 class PipeSGDSettings(Section):
-    """Pipe-SGD (used by `--algorithm pipesgd` only)."""
+    """Pipe-SGD (`--algorithm pipesgd`)."""
 
     pipeline_steps: int = 1
-    """K: a mean gradient is applied so many steps after it was taken, and waited for then."""
+    """A mean gradient is waited for and applied this many steps (K, at least 1) after it was computed."""
     damped_rank: int = 4
-    """In so many of the largest directions of each matrix an update is shortened, where late gradients would overshoot;
-    0: in none, as in the paper."""
+    """Damp the update of each matrix in this many of its largest directions, in which stale gradients would overshoot.
+    With 0 there is no damping, as in the paper.
+    """
     damped_share: float = 0.1
-    """What is left of an update in those directions."""
+    """The fraction of an update that remains in the damped directions."""
     sent_rank: int | None = None
-    """Send of each gradient two factors of this rank, and keep the rest for the next step: for networks on which an
-    all-reduce takes longer than a step; default: send all."""
+    """Gradients are compressed with error feedback. This suits networks on which an all-reduce takes longer than a
+    step. By default they are not compressed.
+    """
 
+    ALIASES = (Alias(STALENESS, "pipeline_steps"), Alias(COMPRESSION_RANK, "sent_rank"))
     INTERVALS: ClassVar = {
         "pipeline_steps": "[1, inf)",
         "damped_rank": "[0, inf)",

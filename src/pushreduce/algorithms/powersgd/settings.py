@@ -5,18 +5,22 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from pushreduce.settings.section import Section
+from pushreduce.algorithms.base.shared_settings import COMPRESSION_RANK, RESIDUAL
+from pushreduce.settings.section import Alias, Section
 
 
 @dataclass(frozen=True)
 class PowerSGDSettings(Section):
-    """PowerSGD (used by `--algorithm powersgd` only)."""
+    """PowerSGD (`--algorithm powersgd`)."""
 
     matrix_rank: int = 4
-    """r, of the part of the mean gradient that is applied at once: the larger, the nearer to SGD-AR, and the more is
-    waited for."""
+    """The approximation of the mean gradient, of rank r, is applied at once. A larger rank is closer to all-reduce SGD
+    and waits longer.
+    """
     gradient_rest: Literal["late", "feedback"] = "late"
-    """What becomes of the rest: averaged in full while the next step computes, and applied then; or, as in the paper,
-    kept by each worker and added to its next gradient, so that little is sent."""
+    """"late" averages the whole residual during the next step and applies it then. "feedback" is the paper's error
+    feedback, in which each worker adds its residual to its next gradient, so that little is sent.
+    """
 
+    ALIASES = (Alias(COMPRESSION_RANK, "matrix_rank"), Alias(RESIDUAL, "gradient_rest"))
     INTERVALS: ClassVar = {"matrix_rank": "[1, inf)"}

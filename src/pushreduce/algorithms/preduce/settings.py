@@ -5,16 +5,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from pushreduce.settings.section import Section
+from pushreduce.algorithms.base.shared_settings import STALENESS
+from pushreduce.settings.section import Alias, Section
 
 
 @dataclass(frozen=True)
 class PReduceSettings(Section):
-    """Partial all-reduce (used by `--algorithm preduce` only)."""
+    """Partial all-reduce (`--algorithm preduce`)."""
 
     group_size: int = 2
-    """P: so many workers that are ready average with each other, whoever they are."""
+    """P, the size of a group. Any P workers that are ready average with each other."""
     group_steps: int = 1
-    """Steps after which a worker waits for its group; 0: in the step in which it is ready."""
+    """A worker waits for its group after this many steps."""
 
+    ALIASES = (Alias(STALENESS, "group_steps"),)
     INTERVALS: ClassVar = {"group_size": "[2, inf)", "group_steps": "[0, inf)"}

@@ -5,31 +5,38 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from pushreduce.algorithms.base.shared_settings import WireSettings
-from pushreduce.settings.section import OnlyWith, SettingsError
+from pushreduce.algorithms.base.shared_settings import ALLREDUCE_WARMUP_STEPS, STALENESS, WireSettings
+from pushreduce.settings.section import Alias, OnlyWith, SettingsError
 
 
 @dataclass(frozen=True)
 class SGPSettings(WireSettings):
-    """Stochastic Gradient Push (used by `--algorithm sgp` only)."""
+    """SGP, Stochastic Gradient Push (`--algorithm sgp`)."""
 
     tau: int = 0
-    """Rounds that a message may be late; 0: synchronous SGP, 1 or more: OSGP, sending every tau rounds."""
+    """The paper's name for --staleness: the number of rounds by which a message may be delayed. 0 is synchronous SGP.
+    1 or more is Overlap SGP (OSGP), which sends every tau rounds.
+    """
     graph: Literal["exponential", "bipartite-exponential", "ring", "complete", "random"] = "exponential"
-    """Who sends to whom; all but ring and complete change from round to round."""
+    """The communication graph. All but ring and complete change from round to round."""
     num_peers: int = 1
-    """Receivers of a rank in a round of the exponential graph, 1 or 2."""
+    """The number of peers that a rank sends to in a round of the exponential graph, 1 or 2."""
     two_peer_rounds: int = 0
-    """The first so many sending rounds of the exponential graph have 2 peers, the others 1."""
+    """The number of initial sending rounds of the exponential graph that have 2 peers. Later rounds have 1."""
     average_rounds: int = 0
-    """In the first so many rounds gradients are averaged over all ranks, as in allreduce, and nothing is sent."""
+    """These steps average gradients over all ranks and send no PushSum messages."""
     momentum_correction: float = 0.0
-    """Share of what receiving takes from a worker's way that its momentum loses, too, over the rate; 0: the paper."""
+    """Receiving messages undoes part of a worker's progress. This fraction of that part, divided by the learning rate,
+    is removed from its momentum too. The paper uses 0.
+    """
     biased: bool = False
-    """Take the gradient at x instead of x / w, an ablation: with overlap that is the wrong point."""
+    """Take the gradient at x instead of x / w. This is an ablation, because with overlap x is the wrong point."""
     slot_patience_seconds: float | None = None
-    """How long to wait for a slow receiver before the mass is kept (0: not at all), unless w > 1; default: for ever."""
+    """The time to wait for a slow receiver before the sender keeps the message's mass, which it does only if w <= 1.
+    With 0 it does not wait. By default it waits indefinitely.
+    """
 
+    ALIASES = (Alias(STALENESS, "tau", hides_setting=False), Alias(ALLREDUCE_WARMUP_STEPS, "average_rounds"))
     INTERVALS: ClassVar = {
         "tau": "[0, inf)",
         "num_peers": "[1, 2]",
@@ -42,10 +49,11 @@ class SGPSettings(WireSettings):
 
     @property
     def num_slot_rounds(self) -> int:
-        """Of the mailbox: no more than workers need who are as far, though one that is ahead then waits to send.
+        """The number of rounds that the mailbox holds, which is just enough for workers in the same round.
 
-        Its message would share the links with those that others are waiting for, and workers drift apart: SGP takes
-        1.25 to 1.5 times as long where links are the bottleneck (experiments/simulated_cluster).
+        A worker that is ahead has to wait before it sends. With more slots, its message would compete for the links
+        with messages that other workers are waiting for, and the workers would drift apart. SGP then takes 1.25 to 1.5
+        times as long if the links are the bottleneck (experiments/simulated_cluster).
         """
         return 2 if self.tau > 0 else 1
 

@@ -1,1 +1,1 @@
-"""scripts/check_cluster: whether the hosts of a hostfile can train together, and what is to be repaired where."""
+"""The work of `pushreduce check-cluster`, which checks that the hosts of a hostfile can train together."""

@@ -1,4 +1,4 @@
-"""Asks every host of a hostfile, by ssh, what it has (`communication/mpi/startup/host_facts.py`) and what time it is."""
+"""Queries every host over ssh for its facts (`communication/mpi/startup/host_facts.py`) and its time."""
 
 from __future__ import annotations
 
@@ -21,34 +21,35 @@ from pushreduce.communication.mpi.startup import host_facts
 from pushreduce.communication.mpi.startup.hostfile import Host
 
 _SECONDS = 25.0
-"""For all answers of a host."""
-_NUM_LOOKS_AT_THE_CLOCK = 5
+"""The time limit for all answers of one host."""
+_NUM_CLOCK_SAMPLES = 5
 _VARIABLES = ("PATH", "PYTHONPATH", "LD_LIBRARY_PATH")
-"""What MPI's launchers hand on, and what decides which Python, which packages and which MPI are found."""
+"""The variables that decide which Python, packages and MPI are found. MPI launchers forward them too."""
 
 
 @dataclass(frozen=True)
 class Answer:
-    """Of one host."""
+    """The answer of one host."""
 
     host: Host
     problem: str = ""
-    """Why there is none, and what to do."""
+    """The reason why the host gave no answer, with a remedy. It is empty if the host answered."""
     facts: dict[str, Any] = field(default_factory=dict)
-    """What `host_facts.py` says."""
+    """The output of `host_facts.py`."""
     seconds_ahead: float = 0.0
-    """Its clock, of this machine's."""
+    """The offset of the host's clock from this machine's clock."""
 
 
 def ask(hosts: Sequence[Host]) -> list[Answer]:
-    """Of all hosts, in their order."""
+    """Returns the answers of all hosts, in order."""
     with ThreadPoolExecutor(32) as pool:
         return list(pool.map(_ask, hosts))
 
 
 def _ask(host: Host) -> Answer:
     program = Path(host_facts.__file__).read_text()
-    command = [sys.executable, "-c", f"exec({program!r})"]  # one line: csh takes no more between quotes
+    # The program is passed as one line, because csh accepts no line breaks between quotes.
+    command = [sys.executable, "-c", f"exec({program!r})"]
     if host.name not in launch.own_names():
         if problem := launch.why_unreachable(host):
             return Answer(host, problem)
@@ -66,29 +67,30 @@ def _ask(host: Host) -> Answer:
         limit = threading.Timer(_SECONDS, process.kill)
         limit.start()
         try:
-            # A shell's start-up files may say something first.
+            # A shell's start-up files may print something first.
             line = next((line for line in process.stdout if line.startswith('{"machine"')), "")
             return Answer(host, "", json.loads(line), _seconds_ahead(process.stdin, process.stdout))
-        except (OSError, ValueError):  # it has ended, or was ended
+        except (OSError, ValueError):  # The process has exited or was killed.
             process.kill()
             errors.seek(0)
             said = (errors.read().strip().splitlines() or [f"nothing for {_SECONDS:g} s"])[-1]
             return Answer(
                 host,
-                f"host {host.name} (line {host.line}): its Python does not answer ({said}); run scripts/setup.sh there",
+                f"host {host.name} (line {host.line}): its Python does not answer ({said}): "
+                "install the same environment there",
             )
         finally:
             limit.cancel()
 
 
 def _seconds_ahead(questions: IO[str], times: IO[str]) -> float:
-    """By the quickest answer, in whose middle it was given."""
-    looks = []
-    for _ in range(_NUM_LOOKS_AT_THE_CLOCK):
+    """Estimates the clock offset from the fastest round trip, assuming that the host answered in its middle."""
+    samples = []
+    for _ in range(_NUM_CLOCK_SAMPLES):
         asked = time.time()
         questions.write("\n")
         questions.flush()
         there = float(times.readline())
         answered = time.time()
-        looks.append((answered - asked, there - (asked + answered) / 2))
-    return min(looks)[1]
+        samples.append((answered - asked, there - (asked + answered) / 2))
+    return min(samples)[1]

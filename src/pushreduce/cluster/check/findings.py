@@ -1,4 +1,4 @@
-"""What is wrong with a cluster, a line each with its remedy, and the table of its hosts. Asks nobody (`answers.py`)."""
+"""Derives a cluster's problems, each one line with a remedy, and the table of its hosts from the collected results."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from pushreduce.cluster.check.trial import PARTS, Outcome
 from pushreduce.communication.mpi.startup import consistency
 
 _MAX_CLOCK_DIFFERENCE_SECONDS = 1.0
-"""With NTP it is milliseconds; what hosts have logged is then no longer in order."""
+"""With a larger offset, the logs of the hosts are out of order. NTP keeps it within milliseconds."""
 _LEAST_FREE = {
     ".": (1 << 30, "checkpoints need more; remove old runs, or start from another directory"),
-    "/tmp": (100 << 20, "MPI needs more; remove what is old"),
+    "/tmp": (100 << 20, "MPI needs more; remove old files"),
     "/dev/shm": (256 << 20, "ranks exchange their messages there; enlarge it (docker run --shm-size 8g)"),
 }
 _SLOW_LINK = 0.5
-"""Of what the others' links carry."""
+"""A link counts as slow below this fraction of the median bandwidth."""
 
 
 @dataclass(frozen=True)
 class Problem:
-    """One line for who has to repair it."""
+    """A problem that the user has to fix."""
 
     column: str
-    """Of the table."""
+    """The column of the table in which it is marked."""
     hosts: frozenset[int]
-    """Where, as numbers of the table's rows."""
+    """The affected hosts, as indices of the table's rows."""
     text: str
 
 
 def about_hosts(answers: Sequence[Answer]) -> list[Problem]:
-    """From what every host says of itself."""
+    """Returns the problems that the hosts' own answers show."""
     problems = [
         Problem("ssh", frozenset([index]), answer.problem)
         for index, answer in enumerate(answers)
@@ -72,15 +72,15 @@ def about_hosts(answers: Sequence[Answer]) -> list[Problem]:
                 problems.append(Problem(place, frozenset([index]), text))
         if bool(each["gpus"]) != bool(usual_gpus):
             text = (
-                f"{name} has {len(each['gpus'])} GPUs, most have {usual_gpus}, and all ranks compute on the same kind: "
-                "see nvidia-smi there, or leave it out"
+                f"{name} has {len(each['gpus'])} GPUs, most have {usual_gpus}, and all ranks need the same kind of "
+                "device: check nvidia-smi there, or leave it out"
             )
             problems.append(Problem("GPUs", frozenset([index]), text))
     return problems
 
 
 def about_trial(outcome: Outcome, tried: Sequence[int], answers: Sequence[Answer]) -> list[Problem]:
-    """From the job on the hosts `tried`, in their order."""
+    """Returns the problems that the trial job shows. `tried` holds the indices of its hosts, in rank order."""
     problems, names = [], [answers[index].host.name for index in tried]
     has_rank_each = len(tried) > 1
     if outcome.error:
@@ -92,10 +92,10 @@ def about_trial(outcome: Outcome, tried: Sequence[int], answers: Sequence[Answer
     if has_rank_each:
         for index, name, seen in zip(tried, names, outcome.results.get("MPI", []), strict=False):
             if seen < (listed := len(answers[index].facts["gpus"])):
-                text = f"torch sees {seen} of {listed} GPUs of {name}: install a torch that fits the driver there"
+                text = f"torch sees {seen} of {listed} GPUs of {name}: install a torch that matches the driver there"
                 problems.append(Problem("GPUs", frozenset([index]), text))
     rates = {index: rate for index, (_, rate) in links_of(outcome, tried).items()}
-    if len(rates) > 2:  # of two, neither is the slow one
+    if len(rates) > 2:  # Two hosts share one link, so neither can be blamed.
         usual = median(rates.values())
         for index, rate in rates.items():
             if rate < _SLOW_LINK * usual:
@@ -108,14 +108,14 @@ def about_trial(outcome: Outcome, tried: Sequence[int], answers: Sequence[Answer
 
 
 def versions_of(answers: Sequence[Answer]) -> str:
-    """Those of the first host that has answered; where another's are others, `about_hosts` says so."""
+    """Returns the versions of the first host that answered. `about_hosts` reports hosts that differ."""
     versions: dict[str, str] = next((each.facts["versions"] for each in answers if not each.problem), {})
     named = [f"{name} {version}" for name, version in versions.items() if name not in ("MPI", "pushreduce")]
     return ", ".join([*named, versions["MPI"]] if versions else [])
 
 
 def links_of(outcome: Outcome, tried: Sequence[int]) -> dict[int, tuple[float, float]]:
-    """Of each host the best (seconds, bits per second) of its links: a host that is slow has no better one."""
+    """Returns each host's best latency (seconds) and bandwidth (bit/s). Only a slow host has no fast link at all."""
     found: dict[int, tuple[float, float]] = {}
     if len(tried) > 1:
         for first, second, latency, rate in outcome.results.get("links", []):
@@ -128,7 +128,7 @@ def links_of(outcome: Outcome, tried: Sequence[int]) -> dict[int, tuple[float, f
 def table(
     answers: Sequence[Answer], outcome: Outcome, tried: Sequence[int], problems: Iterable[Problem]
 ) -> str:
-    """A row for each host; what is wrong has a mark, what could not be tried a dash."""
+    """Returns a table with one row per host. Problems are marked, and a check that could not run shows a dash."""
     wrong = {(problem.column, index) for problem in problems for index in problem.hosts}
     links = links_of(outcome, tried)
     ahead = median([answer.seconds_ahead for answer in answers if not answer.problem] or [0.0])

@@ -1,7 +1,7 @@
-"""A short job with a rank on every host: MPI, Horovod, the links and windows, one after the other.
+"""A short trial job with one rank on every host, which tests MPI, Horovod, the links and one-sided windows in turn.
 
-`run` starts it and returns what came of it; `main` is a rank. Rank 0 tells each part as soon as it is done, since the
-next may end the job, or wait for ever.
+`run` starts the job, and `main` is the program of a rank. Rank 0 reports each part as soon as it is done, because the
+next part may crash or hang.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ _MARK = "check_cluster: "
 _LIMIT_SECONDS = 40.0
 _SECONDS_TO_END = 5.0
 _LINKS_SECONDS = 10.0
-"""For all links together."""
+"""The time budget for all links together."""
 _NUM_SMALL_MESSAGES = 20
 _MESSAGE_BYTES = (1 << 20, 1 << 26)
-"""Not less: a shaper lets a short burst pass."""
+"""The smallest and largest message for measuring bandwidth. A traffic shaper would let a smaller burst pass."""
 _PAYLOAD_BYTES = 1 << 20
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """Of the job."""
+    """The outcome of the trial job."""
 
     results: dict[str, Any]
-    """By part, of those that were done."""
+    """The results of the completed parts, by name."""
     error: str
-    """What ended it before the last part; "": nothing did."""
+    """The reason why the job ended before its last part, or an empty string."""
 
 
 def run(hosts: Sequence[Host]) -> Outcome:
-    """Starts the job with the mpirun of this environment. One host alone gets two ranks, if it has the slots."""
+    """Runs the job with this environment's mpirun. A single host gets two ranks if it has the slots."""
     of_each = [replace(host, slots=1 if len(hosts) > 1 else min(host.slots, 2)) for host in hosts]
     num_ranks = sum(host.slots for host in of_each)
     program = [sys.executable, "-m", __name__]
@@ -64,7 +64,7 @@ def run(hosts: Sequence[Host]) -> Outcome:
         output, _ = job.communicate(timeout=_LIMIT_SECONDS)
     except subprocess.TimeoutExpired:
         hangs = True
-        job.terminate()  # mpirun then ends the ranks
+        job.terminate()  # mpirun then terminates the ranks.
         try:
             output, _ = job.communicate(timeout=_SECONDS_TO_END)
         except subprocess.TimeoutExpired:
@@ -77,10 +77,10 @@ def run(hosts: Sequence[Host]) -> Outcome:
 
 
 def read(output: str, hangs: bool) -> Outcome:
-    """What the job's output says.
+    """Parses the job's output.
 
     Args:
-        hangs: it had to be ended.
+        hangs: whether the job had to be terminated.
     """
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     results: dict[str, Any] = {}
@@ -93,16 +93,17 @@ def read(output: str, hangs: bool) -> Outcome:
     if hangs and not errors:
         return Outcome(
             results,
-            f"nothing came for {_LIMIT_SECONDS:g} s; open all TCP ports between the hosts, or name their network "
-            "interface: HYDRA_IFACE and UCX_NET_DEVICES (MPICH), OMPI_MCA_btl_tcp_if_include (Open MPI)",
+            f"the job hung for {_LIMIT_SECONDS:g} s: open all TCP ports between the hosts, or name their network "
+            "interface in HYDRA_IFACE and UCX_NET_DEVICES (MPICH), OMPI_MCA_btl_tcp_if_include (Open MPI)",
         )
     return Outcome(
-        results, (errors or [line for line in lines if _MARK not in line] or ["it ended without a word"])[0]
+        results,
+        (errors or [line for line in lines if _MARK not in line] or ["the job ended without output"])[0],
     )
 
 
 def main() -> None:
-    """One rank."""
+    """Runs one rank of the job."""
     communicator = connection.connect()
     import torch
 
@@ -119,7 +120,7 @@ def main() -> None:
     mean = communicator.average(torch.full((_PAYLOAD_BYTES // 4,), float(rank)), "check_cluster")
     if not all(communicator.allgather(bool((mean == (size - 1) / 2).all()))):
         shutdown.exit_with_bad_input(
-            "Horovod's averages are wrong; build it again: scripts/install_horovod.sh"
+            "Horovod's averages are wrong: build it again with `pushreduce install-horovod`"
         )
     tell("Horovod", True)
     tell("links", measure_links(communicator, PlainMPI(communicator)))
@@ -128,14 +129,17 @@ def main() -> None:
             communicator.open_mailbox(
                 build_topology("exponential", size), num_payload_bytes=_PAYLOAD_BYTES, num_slot_rounds=2
             )
-    except ValueError as error:  # on all ranks alike
+    except ValueError as error:  # All ranks raise it.
         shutdown.exit_with_bad_input(str(error))
     tell("windows", True)
     shutdown.shut_down()
 
 
 def measure_links(communicator: Communicator, plain: PlainMPI) -> list[tuple[int, int, float, float]]:
-    """From each rank to the next, one after the other: (from, to, seconds of a small message, bits per second)."""
+    """Measures the link from each rank to the next, one at a time.
+
+    Each entry has the sender, the receiver, the latency in seconds and the bandwidth in bit/s.
+    """
     size = communicator.size
     pairs = [(rank, (rank + 1) % size) for rank in range(size if size > 2 else size - 1)]
 
@@ -147,7 +151,7 @@ def measure_links(communicator: Communicator, plain: PlainMPI) -> list[tuple[int
     for pair in pairs:
         latency = min(seconds(pair, 8) for _ in range(_NUM_SMALL_MESSAGES))
         num_bytes, most_bytes = _MESSAGE_BYTES
-        # There and back, and what comes after it takes four times as long.
+        # A measurement is a round trip, and the next one takes four times as long, hence the 8.
         while (took := seconds(pair, num_bytes)) < _LINKS_SECONDS / len(pairs) / 8 and num_bytes < most_bytes:
             num_bytes *= 4
         links.append((*pair, latency, 8 * num_bytes / took))

@@ -1,4 +1,4 @@
-"""Hosts for trying a program out, made of this machine's network namespaces: the parts of scripts/emulated_cluster.
+"""The work of `pushreduce emulate`, which builds hosts out of this machine's network namespaces.
 
-Python's standard library only, so that they run under any interpreter that root has.
+These modules use only the standard library, so that they run under any interpreter that root has.
 """

@@ -1,9 +1,9 @@
-"""The commands that make links as the simulated cluster has them: shared evenly, and with next to no backlog.
+"""The commands that make links behave like those of the simulated cluster: shared evenly, and with almost no backlog.
 
-A plain link has one queue, and a socket takes 4 MB. So a small model that stands in for a large one lies there whole,
-before TCP's acknowledgements and MPI's answers. What that costs: experiments/simulated_cluster.
+A plain link has one queue, and a socket buffers 4 MB. A small model that stands in for a large one therefore fits into
+the queue whole, ahead of TCP's acknowledgements and MPI's replies. experiments/simulated_cluster measures the cost.
 
-Not by fq_codel, which many kernels lack, but by classes of htb that limit nothing, and so only take turns.
+Many kernels lack fq_codel, so the queues are htb classes that limit nothing and only take turns.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ from pushreduce.cluster.emulated import plan
 from pushreduce.cluster.emulated.plan import Cluster
 
 _NUM_QUEUES = 16
-"""Of a link, by the other host's address: of more hosts some share one. A power of two."""
+"""The number of queues per link, a power of two. The peer's address selects one, so further hosts share queues."""
 _ACKNOWLEDGEMENT_BYTES = 52
-"""The headers of IP and TCP, with time stamps."""
+"""The size of the IP and TCP headers, with time stamps."""
 _LENGTH, _END_OF_SOURCE, _END_OF_DESTINATION = 2, 15, 19
-"""Places in IP's header, in bytes."""
+"""Byte offsets in the IP header."""
 _SOCKET_SECONDS = 0.0034
-"""Of the link's rate, what a socket takes: as Linux's 4 MiB at 10 Gbit/s."""
+"""The size of a socket's buffer as time at the link's rate. It corresponds to Linux's 4 MiB at 10 Gbit/s."""
 _MIN_SOCKET_BYTES = 16384
 
 
 def commands(cluster: Cluster) -> list[list[str]]:
-    """To follow `plan.build_commands`. Queues outlast a change of rate, and sockets stay as large as they were."""
+    """Returns the commands to run after `plan.build_commands`. A later change of rate keeps queues and socket sizes."""
     socket_bytes = max(_MIN_SOCKET_BYTES, round(plan.bits_per_second(cluster.rate) / 8 * _SOCKET_SECONDS))
     limit_sockets = f"echo 4096 {_MIN_SOCKET_BYTES} {socket_bytes} > /proc/sys/net/ipv4/tcp_wmem"
     found = []
     for host in cluster.hosts:
         namespace = cluster.namespace(host)
-        # Linux's usual congestion control, whatever this machine's is: BBR is slow to take a share that comes free.
+        # Use Linux's usual congestion control whatever this machine has, as BBR is slow to take up freed bandwidth.
         route = f"route change {cluster.subnet} dev {plan.INTERFACE} congctl cubic"
         found += [
             ["ip", "-n", namespace, *route.split()],
@@ -41,7 +41,7 @@ def commands(cluster: Cluster) -> list[list[str]]:
 
 
 def _queues(namespace: str, device: str, place_of_other_host: int) -> list[list[str]]:
-    """Under the shaper of what `device` sends. What is in no class, 2:0, goes first."""
+    """Returns the commands that add queues below the shaper of `device`. Unclassified packets (2:0) are sent first."""
     match = f"filter add dev {device} parent 2: protocol ip prio 1 u32 match"
     lines = [
         f"qdisc add dev {device} parent 1: handle 2: htb",

@@ -1,8 +1,8 @@
-"""Changes the links of a cluster that stands, also while programs use them: rates, lost packets, outages.
+"""Changes the links of a running cluster, even while programs use them: rates, packet loss and outages.
 
-Owns what is asked of the kernel and read back from it; which commands those are is `plan.py`'s and
-`packet_loss.py`'s. A change takes the lock that `up` and `down` take, so a cluster does not go away under it; an outage
-lasts without the lock.
+This module runs the commands of `plan.py` and `packet_loss.py`, and reads the state back from the kernel. A change
+takes the same lock as `up` and `down`, so the cluster cannot be removed meanwhile. The lock is not held while an outage
+lasts.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from pushreduce.cluster.emulated.plan import Cluster, UserError
 
 @dataclass(frozen=True)
 class Link:
-    """The link of one host as it is now."""
+    """The current state of one host's link."""
 
     rate: str
-    """Each way, as it would be if time were not stretched."""
+    """The rate in each direction, as it would be if time were not stretched."""
     is_cut: bool
-    """An outage."""
+    """Whether the link has an outage."""
     is_lossy: bool
-    """Some packets are lost."""
+    """Whether the link drops some packets."""
 
 
 def present(cluster: Cluster) -> dict[str, Link]:
-    """Every host's link, as the kernel has it."""
+    """Returns the link of every host, as the kernel reports it."""
     queues = json.loads(namespaces.call(["tc", "-j", "-n", cluster.switch, "qdisc", "show"]))
     bytes_per_second = {queue["dev"]: queue["options"]["rate"] for queue in queues if queue["kind"] == "tbf"}
     lossy = {queue["dev"] for queue in queues if queue["kind"] == "clsact"}
@@ -48,13 +48,13 @@ def present(cluster: Cluster) -> dict[str, Link]:
 
 
 def cut_off(cluster: Cluster) -> set[str]:
-    """The hosts that have an outage."""
+    """Returns the hosts that have an outage."""
     ports = json.loads(namespaces.call(["ip", "-j", "-n", cluster.switch, "link", "show"]))
     return set(cluster.hosts) - {port["ifname"] for port in ports if port.get("master") == plan.BRIDGE}
 
 
 def change_rate(name: str, numbers: Sequence[int] | None, rate: str) -> Cluster:
-    """Gives the links of some hosts (None: all) another rate. What they hold queued is sent at the new one."""
+    """Sets the rate of some hosts' links, or of all if `numbers` is None. Queued packets are sent at the new rate."""
     with namespaces.lock():
         cluster = namespaces.find(name)
         cluster.check_rate(rate)
@@ -66,7 +66,7 @@ def change_rate(name: str, numbers: Sequence[int] | None, rate: str) -> Cluster:
 
 
 def change_loss(name: str, numbers: Sequence[int] | None, percent: float) -> None:
-    """Has the links of some hosts (None: all) lose so many of their packets, each way; 0: none."""
+    """Sets the packet loss in each direction of some hosts' links, or of all if `numbers` is None."""
     with namespaces.lock():
         cluster = namespaces.find(name)
         links = present(cluster)
@@ -76,25 +76,26 @@ def change_loss(name: str, numbers: Sequence[int] | None, percent: float) -> Non
 
 
 def cut_for(name: str, numbers: Sequence[int] | None, seconds: float) -> None:
-    """Nothing reaches or leaves some hosts (None: all) for a time. Returns when it is over.
+    """Cuts off some hosts, or all if `numbers` is None, and returns when the outage is over.
 
-    Where it is left early, by an exception or a signal, the outage ends then; where this process is killed, on time.
+    An exception or a signal ends the outage early. If this process is killed, the outage still ends on time.
 
     Args:
-        seconds: as it would be if time were not stretched.
+        seconds: the duration, as it would be if time were not stretched.
 
     Raises:
-        UserError: there is an outage of such a host already, or the cluster went down meanwhile.
+        UserError: if one of the hosts is already cut off, or the cluster is taken down meanwhile.
     """
     with namespaces.lock():
         cluster = namespaces.find(name)
         hosts = _chosen(cluster, numbers)
         links = present(cluster)
         if already := [host for host in hosts if links[host].is_cut]:
-            raise UserError(f"{already[0]} of cluster {name} is cut off already: wait for the end of that")
+            raise UserError(f"{already[0]} of cluster {name} is cut off already: wait until that outage ends")
         joins = [plan.join_command(cluster, host) for host in hosts]
-        # A process of its own, so that no outage outlives a killed command. Its time begins when its input ends, once
-        # all are cut: else a short one could be over before the last is, which would then stay so.
+        # The timer is a separate process, so that the outage ends even if this one is killed. It starts when its input
+        # is closed, after all hosts are cut off. Otherwise a short outage could end before the last host is cut off,
+        # and that host would never be reconnected.
         timer = subprocess.Popen(
             plan.later_command(seconds * cluster.time_stretch, joins, cluster),
             stdin=subprocess.PIPE,
@@ -114,11 +115,11 @@ def cut_for(name: str, numbers: Sequence[int] | None, seconds: float) -> None:
         code = timer.wait()
     except BaseException:
         with namespaces.lock():
-            if _stands(cluster):
+            if _is_up(cluster):
                 _end_now(timer, joins)
         raise
     with namespaces.lock():
-        if not _stands(cluster):
+        if not _is_up(cluster):
             raise UserError(f"cluster {name} was taken down during the outage")
     if code != 0:
         raise SystemRefusalError(f"the end of the outage failed (exit code {code}): take cluster {name} down")
@@ -131,7 +132,7 @@ def _chosen(cluster: Cluster, numbers: Sequence[int] | None) -> list[str]:
     return [host for index, host in enumerate(cluster.hosts) if numbers is None or index in numbers]
 
 
-def _stands(cluster: Cluster) -> bool:
+def _is_up(cluster: Cluster) -> bool:
     with suppress(UserError):
         return namespaces.find(cluster.name) == cluster
     return False

@@ -1,8 +1,7 @@
-"""Builds and removes emulated clusters, and finds what is left of those whose builder was killed.
+"""Builds and removes emulated clusters, and finds the remains of those whose builder was killed.
 
-Owns the cluster's directory, its network namespaces and the process a host that holds the other namespaces. What they
-are called and made of is `plan.py`'s, ssh `secure_shell.py`'s. Everything of a cluster is found again by names made
-from its own, so that nothing has to have been written down in time.
+A cluster has a directory, network namespaces, and one process per host that holds the host's other namespaces. All
+their names derive from the cluster's name, so they can be found even if the builder died before recording them.
 """
 
 from __future__ import annotations
@@ -22,18 +21,18 @@ from pushreduce.cluster.emulated import fair_links, plan
 from pushreduce.cluster.emulated.plan import Cluster, UserError
 
 GRACE_SECONDS = 3.0
-"""From SIGTERM to SIGKILL for what still runs in the hosts."""
+"""The time between SIGTERM and SIGKILL for processes that still run in the hosts."""
 _DEATH_SECONDS = 10.0
 _NETWORK_NAMESPACES = Path("/run/netns")
 
 
 class SystemRefusalError(RuntimeError):
-    """The kernel or a tool of the system would not do what was asked; one line."""
+    """The kernel or a system tool refused a request. The message is one line."""
 
 
 @contextmanager
 def lock() -> Iterator[None]:
-    """One `up` or `down` at a time on this machine. Ends with the process, so a killed one leaves no lock."""
+    """Allows only one `up` or `down` at a time on this machine. The lock is released even if the process is killed."""
     descriptor = os.open(plan.ROOT_DIRECTORY.parent, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
@@ -43,10 +42,10 @@ def lock() -> Iterator[None]:
 
 
 def build(cluster: Cluster, start_ssh: Callable[[Cluster], None]) -> None:
-    """Makes the cluster, or nothing: what a failure or a signal leaves half made is removed.
+    """Builds the cluster. After a failure or a signal, it removes the parts that it has built.
 
     Args:
-        start_ssh: makes `ssh HOST` work inside the hosts, which then stand.
+        start_ssh: makes `ssh HOST` work inside the hosts. It is called once they exist.
     """
     try:
         cluster.programs.mkdir(parents=True)
@@ -72,7 +71,7 @@ def build(cluster: Cluster, start_ssh: Callable[[Cluster], None]) -> None:
 
 
 def _write_attributes(cluster: Cluster) -> None:
-    plan.HOST_FILE.touch()  # for the hosts to mount their own over
+    plan.HOST_FILE.touch()  # Each host mounts its own file over this one.
     for host in cluster.hosts:
         cluster.host_file(host).parent.mkdir(exist_ok=True)
         cluster.host_file(host).write_text(plan.attributes(cluster, host))
@@ -100,10 +99,10 @@ def _start_holders(cluster: Cluster) -> None:
 
 
 def holder_pid(cluster: Cluster, host: str) -> int:
-    """The process that holds a host's namespaces.
+    """Returns the id of the process that holds a host's namespaces.
 
     Raises:
-        UserError: it has ended.
+        UserError: if that process has exited.
     """
     try:
         pid = int((cluster.directory / "holders" / host).read_text())
@@ -118,22 +117,20 @@ def holder_pid(cluster: Cluster, host: str) -> int:
 
 
 def find(name: str) -> Cluster:
-    """The standing cluster of that name.
+    """Returns the running cluster of that name.
 
     Raises:
-        UserError: there is none, or it was never completed.
+        UserError: if there is none, or it was never completed.
     """
     plan.check_name(name)
     directory = plan.ROOT_DIRECTORY / name
     if not (directory / "ready").exists():
-        raise UserError(
-            f"no cluster {name} is up: start one with `scripts/emulated_cluster up --name {name}`"
-        )
+        raise UserError(f"no cluster {name} is up: start one with `pushreduce emulate up --name {name}`")
     return Cluster.from_json((directory / "cluster.json").read_text())
 
 
 def is_whole(name: str) -> bool:
-    """Whether the cluster was completed and all its hosts still stand."""
+    """Returns whether the cluster was completed and all its hosts still exist."""
     try:
         cluster = find(name)
         for host in cluster.hosts:
@@ -144,7 +141,7 @@ def is_whole(name: str) -> bool:
 
 
 def known_names() -> list[str]:
-    """Clusters of which there is anything at all, whole or not."""
+    """Returns the names of all clusters of which anything exists, complete or not."""
     names = set()
     if plan.ROOT_DIRECTORY.is_dir():
         names = {path.name for path in plan.ROOT_DIRECTORY.iterdir() if path.is_dir()}
@@ -156,10 +153,10 @@ def known_names() -> list[str]:
 
 
 def free_network() -> int:
-    """Number of a network that no cluster has."""
+    """Returns the number of a network that no cluster uses."""
     taken = set()
     for name in known_names():
-        # One whose builder was killed may have no such file yet.
+        # A cluster whose builder was killed may lack this file.
         with suppress(OSError, ValueError, TypeError):
             text = (plan.ROOT_DIRECTORY / name / "cluster.json").read_text()
             taken.add(Cluster.from_json(text).network)
@@ -170,7 +167,7 @@ def free_network() -> int:
 
 
 def remove(name: str) -> bool:
-    """Ends every process in the hosts and removes all that is the cluster's. Returns whether there was anything."""
+    """Stops every process in the hosts and removes the cluster. Returns whether there was anything to remove."""
     namespaces = plan.own_namespaces(name, _network_namespaces())
     directory = plan.ROOT_DIRECTORY / name
     existed = bool(namespaces) or directory.exists()
@@ -184,19 +181,19 @@ def remove(name: str) -> bool:
 
 
 def make_sshd_directory() -> None:
-    """/run/sshd, which sshd insists on and which is not there on a machine whose own sshd has never run."""
+    """Creates /run/sshd, which sshd requires and which is missing on a machine whose own sshd has never run."""
     with suppress(FileExistsError):
         os.mkdir("/run/sshd", 0o755)
         (plan.ROOT_DIRECTORY / "made_run_sshd").touch()
 
 
 def _remove_root_directory() -> None:
-    """With the last cluster goes what all had in common."""
+    """Removes the files that all clusters share, once the last cluster is gone."""
     if not plan.ROOT_DIRECTORY.is_dir() or any(path.is_dir() for path in plan.ROOT_DIRECTORY.iterdir()):
         return
     marker = plan.ROOT_DIRECTORY / "made_run_sshd"
     if marker.exists():
-        with suppress(OSError):  # another sshd may use it by now
+        with suppress(OSError):  # Another sshd may be using it.
             os.rmdir("/run/sshd")
         marker.unlink()
     plan.HOST_FILE.unlink(missing_ok=True)
@@ -204,22 +201,22 @@ def _remove_root_directory() -> None:
 
 
 def pids_in(namespaces: Iterable[str]) -> set[int]:
-    """Processes whose network is one of these namespaces; one that has been deleted has none."""
+    """Returns the processes in these network namespaces. A deleted namespace has none."""
     existing = set(namespaces) & set(_network_namespaces())
     return {int(pid) for namespace in existing for pid in call(["ip", "netns", "pids", namespace]).split()}
 
 
 def kill(find_pids: Callable[[], set[int]]) -> None:
-    """Ends all processes that `find_pids` finds, by SIGTERM, then SIGKILL; also those started meanwhile.
+    """Stops all processes that `find_pids` finds, including new ones, with SIGTERM and then SIGKILL.
 
     Raises:
-        SystemRefusalError: some do not end even so.
+        SystemRefusalError: if some processes survive even SIGKILL.
     """
     start, asked = time.monotonic(), set()
     while pids := find_pids():
         passed = time.monotonic() - start
         if passed > GRACE_SECONDS + _DEATH_SECONDS:
-            raise SystemRefusalError(f"processes {sorted(pids)} do not end: look what the kernel waits for")
+            raise SystemRefusalError(f"processes {sorted(pids)} do not exit: check what they are waiting for")
         for pid in pids:
             with suppress(ProcessLookupError):
                 if passed > GRACE_SECONDS:
@@ -235,10 +232,10 @@ def _network_namespaces() -> list[str]:
 
 
 def call(command: list[str]) -> str:
-    """Standard output of a command of the system.
+    """Runs a system command and returns its standard output.
 
     Raises:
-        SystemRefusalError: it failed, with its reason.
+        SystemRefusalError: if the command fails. The message has its reason.
     """
     done = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL)
     if done.returncode != 0:

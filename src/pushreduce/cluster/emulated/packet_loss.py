@@ -1,6 +1,6 @@
-"""The commands that have links lose packets.
+"""The commands that make links drop packets.
 
-Not by netem, which many kernels lack, but by a filter where packets arrive, so that no sender is told.
+Many kernels lack netem, so a filter drops the packets. It sits on the receiving side, so the sender is not notified.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from pushreduce.cluster.emulated.plan import Cluster
 
 
 def commands(cluster: Cluster, host: str, percent: float, lossy: bool) -> list[list[str]]:
-    """Has a host's link lose so many of its packets, drawn at random, each way.
+    """Returns the commands that make a host's link drop a percentage of its packets at random, in each direction.
 
-    What is sent is cut into packets first: else up to 64 kB of TCP's would be lost together.
+    Segmentation offload is turned off, because otherwise up to 64 kB of TCP data would be dropped at once.
 
     Args:
-        lossy: whether it loses some now.
+        lossy: whether the link already drops packets.
     """
     found = []
     for namespace, device in ((cluster.namespace(host), plan.INTERFACE), (cluster.switch, host)):
@@ -32,7 +32,7 @@ def commands(cluster: Cluster, host: str, percent: float, lossy: bool) -> list[l
 
 
 def _dropping(share: float) -> str:
-    """Classic BPF as tc reads it: the number of instructions, then of each its code, two jumps and a constant."""
-    random, go_on, drop = 0xFFFFF000 + 56, 0xFFFFFFFF, 2  # SKF_AD_RANDOM, TC_ACT_UNSPEC, TC_ACT_SHOT
+    """Returns classic BPF for tc: the number of instructions, then each one's code, two jumps and constant."""
+    random, accept, drop = 0xFFFFF000 + 56, 0xFFFFFFFF, 2  # SKF_AD_RANDOM, TC_ACT_UNSPEC, TC_ACT_SHOT
     last_dropped = min(round(share * 2**32), 2**32 - 1)
-    return f"4,32 0 0 {random},37 0 1 {last_dropped},6 0 0 {go_on},6 0 0 {drop}"
+    return f"4,32 0 0 {random},37 0 1 {last_dropped},6 0 0 {accept},6 0 0 {drop}"

@@ -1,9 +1,9 @@
-"""What an emulated cluster is made of: names, addresses, the texts of its files and the commands that build it.
+"""The plan of an emulated cluster: its names, addresses and files, and the commands that build it.
 
-Pure arithmetic on names and numbers: nothing is run and nothing is written here (`namespaces.py` does that).
+This module only computes. `namespaces.py` runs the commands and writes the files.
 
-A cluster NAME is one network namespace a host and one more, the switch, which holds the bridge and its ports. So
-nothing of it is in the machine's own namespace: no link, no address, no firewall that could drop its packets.
+A cluster has one network namespace per host, and one for the switch, which holds the bridge and its ports. No link or
+address is in the machine's own namespace, so the machine's firewall cannot drop the cluster's packets.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 ROOT_DIRECTORY = Path("/run/pushreduce-cluster")
-"""Where every cluster of this machine has its directory."""
+"""The parent of the directories of all clusters on this machine."""
 HOST_FILE = Path("/run/pushreduce-host.json")
-"""Inside a host: what it is like (`host_file`), for programs that imitate its speed; an empty file outside."""
+"""Inside a host, this file holds the host's speed for programs that emulate it. Outside, it is empty."""
 DEFAULT_NAME = "default"
 INTERFACE = "eth0"
-"""In every host, since horovodrun wants one name on all."""
+"""The interface of every host. horovodrun needs the same name on all hosts."""
 BRIDGE = "bridge"
 MAX_HOSTS = 250
 MAX_RANKS_PER_HOST = 64
@@ -31,40 +31,40 @@ MAX_SLOWNESS = 1000.0
 MAX_STRETCH = 1000.0
 NUM_NETWORKS = 256
 MARK = "PUSHREDUCE_CLUSTER_RUN"
-"""Environment variable by which the processes of one `run` know each other again, on whichever host."""
+"""The environment variable that identifies the processes of one `run` on all hosts."""
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9_]{0,30}")
 _RATE = re.compile(r"(?P<number>[0-9]+(?:\.[0-9]+)?)(?P<unit>kbit|mbit|gbit)")
 _UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 _MIN_BURST_BYTES = 64 * 1024
 _BURST_SECONDS = 0.002
-"""Of the rate: a bucket that fills in less than the kernel's clock ticks would never let the rate be reached."""
+"""The size of the token bucket as time at the link's rate. Below a kernel tick, the rate could never be reached."""
 _QUEUE_SECONDS = 0.1
-"""What waits longer for its turn is dropped, as a switch would; TCP then sends more slowly."""
+"""Packets that would wait longer are dropped, as by a switch. TCP then slows down."""
 
 
 class UserError(ValueError):
-    """A user's mistake, in one line that says what is wrong and what to do."""
+    """A user's mistake. The message is one line with the cause and the remedy."""
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """All that is fixed when a cluster is built."""
+    """The properties that are fixed when a cluster is built."""
 
     name: str
     num_hosts: int
     rate: str
-    """Of every link, each way, as tc writes it (100mbit); `unlimited`: not shaped."""
+    """The rate of every link in each direction, in tc's notation (100mbit), or `unlimited` for no shaping."""
     network: int
-    """Third number of its addresses, 10.78.N.x: no two clusters have the same."""
+    """The N of its addresses 10.78.N.x, which is unique to the cluster."""
     ssh: str
-    """`sshd`: a real one in every host; `stand-in`: a program in its place enters the other host's namespaces."""
+    """`sshd` for a real daemon in every host, or `stand-in` for a program that enters the other host's namespaces."""
     ranks_per_host: int = 1
-    """Slots of every host in the hostfiles."""
+    """The slots of every host in the hostfiles."""
     slow_hosts: tuple[tuple[int, float], ...] = ()
-    """Numbers of hosts that compute more slowly than the others, ascending, each with its factor."""
+    """The numbers of the hosts that compute more slowly than the others, in ascending order, each with its factor."""
     time_stretch: float = 1.0
-    """All that can be slowed down takes so many times as long: the links, and what is computed by the clock."""
+    """The factor by which links and emulated computation are slowed down."""
     has_fair_links: bool = False
     """See `fair_links.py`."""
 
@@ -86,7 +86,7 @@ class Cluster:
         assert self.ssh in ("sshd", "stand-in")
 
     def check_rate(self, rate: str) -> None:
-        """Refuses what is no rate, or none that this cluster's links can have."""
+        """Refuses a malformed rate, or one that this cluster's links cannot have."""
         if rate != "unlimited":
             bits_per_second(rate)
         elif self.has_fair_links:
@@ -96,81 +96,81 @@ class Cluster:
 
     @property
     def directory(self) -> Path:
-        """Everything that the cluster has on disk."""
+        """The directory that holds all the cluster's files."""
         return ROOT_DIRECTORY / self.name
 
     @property
     def programs(self) -> Path:
-        """What comes first on PATH inside the hosts."""
+        """The directory that comes first on PATH inside the hosts."""
         return self.directory / "bin"
 
     @property
     def hosts(self) -> list[str]:
-        """Their names, which are also those of the switch's ports: at most 15 characters."""
+        """The names of the hosts. They also name the switch's ports, so they have at most 15 characters."""
         return [f"node{index}" for index in range(self.num_hosts)]
 
     @property
     def subnet(self) -> ipaddress.IPv4Network:
-        """That all hosts are in."""
+        """The subnet of all hosts."""
         return ipaddress.IPv4Network(f"10.78.{self.network}.0/24")
 
     def address(self, host: str) -> str:
-        """IPv4 address of a host."""
+        """Returns the IPv4 address of a host."""
         return str(self.subnet[1 + self.hosts.index(host)])
 
     def namespace(self, host: str) -> str:
-        """Name of the network namespace of a host."""
+        """Returns the name of a host's network namespace."""
         return f"{namespace_prefix(self.name)}{host}"
 
     def slowness(self, host: str) -> float:
-        """How many times as long as on the others a computation takes on a host, without the stretch."""
+        """Returns the factor by which a host computes more slowly than the others, without the stretch."""
         return dict(self.slow_hosts).get(self.hosts.index(host), 1.0)
 
     def host_file(self, host: str) -> Path:
-        """What that host sees as HOST_FILE."""
+        """Returns the file that a host sees as HOST_FILE."""
         return self.directory / "attributes" / host
 
     @property
     def switch(self) -> str:
-        """Name of the network namespace with the bridge."""
+        """The name of the network namespace that holds the bridge."""
         return f"{namespace_prefix(self.name)}switch"
 
     def to_json(self) -> str:
-        """See `from_json`."""
+        """Returns the cluster as JSON."""
         return json.dumps(asdict(self), indent=2) + "\n"
 
     @staticmethod
     def from_json(text: str) -> Cluster:
-        """The inverse of `to_json`."""
+        """Returns the cluster that `to_json` has written."""
         fields = json.loads(text)
         slow_hosts = tuple((number, factor) for number, factor in fields.pop("slow_hosts", ()))
         return Cluster(**fields, slow_hosts=slow_hosts)
 
 
 def check_name(name: str) -> None:
-    """Refuses what is no name of a cluster."""
+    """Refuses an invalid cluster name."""
     if not _NAME.fullmatch(name):
         raise UserError(
-            f"--name {name!r}: use up to 31 lower-case letters, digits and underscores, the first no underscore"
+            f"--name {name!r}: use up to 31 lower-case letters, digits and underscores, with no underscore first"
         )
 
 
 def namespace_prefix(name: str) -> str:
-    """What the names of a cluster's network namespaces begin with."""
+    """Returns the prefix of the names of a cluster's network namespaces."""
     return f"pushreduce-{name}-"
 
 
 def own_namespaces(name: str, existing: list[str]) -> list[str]:
-    """Those of the network namespaces `existing` that are the cluster's, whatever its size was."""
+    """Returns those of the `existing` network namespaces that belong to the cluster, whatever its size was."""
     own = re.compile(re.escape(namespace_prefix(name)) + r"(?:node[0-9]+|switch)")
     return [namespace for namespace in existing if own.fullmatch(namespace)]
 
 
 def bits_per_second(rate: str) -> float:
-    """`100mbit` -> 1e8.
+    """Converts a rate such as `100mbit` to bits per second.
 
     Raises:
-        UserError: not of this form, or zero.
+        UserError: if the rate is malformed or zero.
     """
     match = _RATE.fullmatch(rate)
     if match is None or float(match["number"]) == 0:
@@ -179,17 +179,17 @@ def bits_per_second(rate: str) -> float:
 
 
 def rate_of(bits: float) -> str:
-    """The inverse of `bits_per_second` to three digits (the kernel rounds, too), in the largest fitting unit."""
+    """Formats a rate in the largest fitting unit. It is rounded to three digits, because the kernel rounds too."""
     bits = float(f"{bits:.3g}")
     unit = next((unit for unit in ("gbit", "mbit") if bits >= _UNITS[unit]), "kbit")
     return f"{bits / _UNITS[unit]:g}{unit}"
 
 
 def parse_slow_hosts(words: Sequence[str]) -> tuple[tuple[int, float], ...]:
-    """`["3:2.0"]` -> ((3, 2.0),).
+    """Converts `["3:2.0"]` to `((3, 2.0),)`.
 
     Raises:
-        UserError: not of this form, a factor out of range, or a host named twice.
+        UserError: if a word is malformed, a factor is out of range, or a host is named twice.
     """
     factors: dict[int, float] = {}
     for word in words:
@@ -211,11 +211,11 @@ def parse_slow_hosts(words: Sequence[str]) -> tuple[tuple[int, float], ...]:
 def shaping_command(
     namespace: str, device: str, rate: str, time_stretch: float = 1.0, *, is_fair: bool = False
 ) -> list[str]:
-    """Shapes what `device` of a network namespace sends out. Repeated with another rate, it keeps what is queued.
+    """Returns the command that shapes the outgoing traffic of `device`. Running it again keeps the queued packets.
 
     Args:
-        rate: as it would be if time were not stretched.
-        is_fair: an eighth as much passes at once after a pause.
+        rate: the rate, as it would be if time were not stretched.
+        is_fair: whether the burst that may pass after a pause is reduced to an eighth.
     """
     bits = bits_per_second(rate)
     burst = max(_MIN_BURST_BYTES, round(bits / 8 * _BURST_SECONDS)) // (8 if is_fair else 1)
@@ -225,10 +225,10 @@ def shaping_command(
 
 
 def rate_commands(cluster: Cluster, host: str, rate: str, shaped: bool) -> list[list[str]]:
-    """The commands that give a host's link another rate, at both ends.
+    """Returns the commands that set the rate of a host's link at both ends.
 
     Args:
-        shaped: whether it has one now.
+        shaped: whether the link already has a rate limit.
     """
     ends = ((cluster.namespace(host), INTERFACE), (cluster.switch, host))
     if rate != "unlimited":
@@ -241,7 +241,7 @@ def rate_commands(cluster: Cluster, host: str, rate: str, shaped: bool) -> list[
 
 
 def build_commands(cluster: Cluster) -> list[list[str]]:
-    """The commands that make the network, in order. A link is shaped at both ends: up by the host, down by the port."""
+    """Returns the commands that build the network. The host shapes its uplink, and its port shapes the downlink."""
     switch = cluster.switch
     commands = [
         ["ip", "netns", "add", switch],
@@ -264,25 +264,28 @@ def build_commands(cluster: Cluster) -> list[list[str]]:
 
 
 def cut_command(cluster: Cluster, host: str) -> list[str]:
-    """Pulls a host's plug out of the switch: nothing reaches it or comes from it, and its own queue is not touched.
+    """Returns the command that unplugs a host from the switch. The host's own queue is not touched.
 
-    Not by netem, which many kernels lack, and not by taking its interface down, which would tell its programs.
+    Many kernels lack netem, and taking the host's interface down would notify its programs.
     """
     return ["ip", "-n", cluster.switch, "link", "set", host, "nomaster"]
 
 
 def join_command(cluster: Cluster, host: str) -> list[str]:
-    """Undoes `cut_command`; without effect where there is nothing to undo."""
+    """Returns the command that undoes `cut_command`. It has no effect on a connected host."""
     return ["ip", "-n", cluster.switch, "link", "set", host, "master", BRIDGE]
 
 
 def later_command(seconds: float, commands: Sequence[Sequence[str]], cluster: Cluster) -> list[str]:
-    """Runs commands a time after the end of its input, as a process of the cluster's, which `down` therefore ends."""
+    """Returns a command that runs `commands` some seconds after its input is closed.
+
+    It runs in the cluster's switch, so `down` stops it.
+    """
     script = "; ".join(shlex.join(command) for command in commands)
     return ["ip", "netns", "exec", cluster.switch, "sh", "-ec", f"cat; sleep {seconds:.3f}; {script}"]
 
 
-# Many systems let nothing below /run be executed.
+# Many systems mount /run with noexec, so the directory of programs is mounted again with exec.
 _HOLDER = """
 hostname "$1"
 mount -t tmpfs -o mode=1777 tmpfs /dev/shm
@@ -296,41 +299,41 @@ exec sleep infinity
 
 
 def holder_command(cluster: Cluster, host: str) -> list[str]:
-    """A process that keeps a host's hostname, /dev/shm, /etc/hosts and IPC alive; says `ready` when all are there."""
+    """Returns the command that keeps a host's hostname, /dev/shm, /etc/hosts and IPC alive. It prints `ready`."""
     paths = (cluster.directory / "hosts", cluster.programs, cluster.host_file(host), HOST_FILE)
     inside = ["sh", "-ec", _HOLDER, "holder", host, *map(str, paths)]
-    # `ip netns exec` enters a mount namespace of its own; what is mounted there is seen by nobody else.
+    # `ip netns exec` creates a mount namespace, so these mounts are invisible elsewhere.
     return ["ip", "netns", "exec", cluster.namespace(host), "unshare", "--uts", "--ipc", *inside]
 
 
 def enter_command(holder_pid: int, command: list[str], directory: str) -> list[str]:
-    """Runs `command` in the namespaces of a host, in the working directory `directory`."""
+    """Returns the command that runs `command` in the namespaces of a host, in the working directory `directory`."""
     enter = ["nsenter", f"--target={holder_pid}", "--net", "--uts", "--ipc", "--mount"]
-    # nsenter's own option for the directory opens it before it enters.
+    # nsenter's own option for the directory would open it before entering the namespaces.
     inside = ["sh", "-c", 'cd "$1" && shift && exec "$@"', "sh", directory, *command]
     return [*enter, "--", *inside]
 
 
 def hosts_file(cluster: Cluster) -> str:
-    """/etc/hosts inside the hosts."""
+    """Returns the content of /etc/hosts inside the hosts."""
     lines = ["127.0.0.1 localhost"] + [f"{cluster.address(host)} {host}" for host in cluster.hosts]
     return "\n".join(lines) + "\n"
 
 
 def hostfile(cluster: Cluster) -> str:
-    """For horovodrun and Open MPI."""
+    """Returns the hostfile for horovodrun and Open MPI."""
     return "".join(f"{host} slots={cluster.ranks_per_host}\n" for host in cluster.hosts)
 
 
 def machinefile(cluster: Cluster) -> str:
-    """For MPICH's mpirun."""
+    """Returns the hostfile for MPICH's mpirun."""
     return "".join(f"{host}:{cluster.ranks_per_host}\n" for host in cluster.hosts)
 
 
 def attributes(cluster: Cluster, host: str) -> str:
-    """Content of a host's HOST_FILE, which `pushreduce.communication.mpi.startup.emulated_host` reads.
+    """Returns the content of a host's HOST_FILE, which `communication/mpi/startup/emulated_host.py` reads.
 
-    A file and no variable: what starts processes on other hosts need not hand it on.
+    It is a file because a launcher might not forward an environment variable to other hosts.
     """
     fields = {"slowness": cluster.slowness(host), "time_stretch": cluster.time_stretch}
     return json.dumps({"cluster": cluster.name, "host": host, **fields}) + "\n"

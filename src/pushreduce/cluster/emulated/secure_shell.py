@@ -1,7 +1,7 @@
-"""Makes `ssh HOST` work inside the hosts of an emulated cluster, by sshd or by a stand-in.
+"""Makes `ssh HOST` work inside the hosts of an emulated cluster, with sshd or with a stand-in.
 
-Owns the cluster's keys, ssh configuration and the `ssh` that comes first on PATH inside the hosts; all are files in
-the cluster's directory, and nobody's ~/.ssh is read or written.
+The keys, the ssh configuration and the `ssh` wrapper that comes first on PATH are files in the cluster's directory. No
+user's ~/.ssh is read or written.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pushreduce.cluster.emulated.plan import Cluster, UserError
 
 _START_SECONDS = 20.0
 _PATH = "PUSHREDUCE_CLUSTER_PATH"
-"""PATH under another name: sshd takes every variable that is sent along, and then sets PATH itself."""
+"""A copy of PATH. sshd accepts every variable that the client sends, but then overwrites PATH."""
 _FORCED = f"""export PATH=${_PATH}
 [ -n "$SSH_ORIGINAL_COMMAND" ] || exec "$SHELL"
 exec "$SHELL" -c "$SSH_ORIGINAL_COMMAND"
@@ -30,10 +30,10 @@ _STAND_IN = Path(__file__).with_name("ssh_stand_in.py")
 
 
 def choose(wanted: str) -> str:
-    """`sshd` or `stand-in`, from these or `auto`: the first where openssh-server is installed.
+    """Returns `sshd` or `stand-in`. For `auto`, it returns `sshd` if openssh-server is installed.
 
     Raises:
-        UserError: sshd is wanted and not there.
+        UserError: if sshd is wanted but not installed.
     """
     is_there = all(_find(program) for program in ("sshd", "ssh", "ssh-keygen"))
     if wanted == "sshd" and not is_there:
@@ -46,19 +46,19 @@ def choose(wanted: str) -> str:
 
 
 def environment(cluster: Cluster) -> dict[str, str]:
-    """This process's environment with the cluster's `ssh` first on PATH."""
+    """Returns this process's environment with the cluster's `ssh` first on PATH."""
     return {**os.environ, "PATH": f"{cluster.programs}:{os.environ.get('PATH', os.defpath)}"}
 
 
 def start(cluster: Cluster) -> None:
-    """Sets ssh up in all hosts, which stand, and tries it from the first host to each."""
+    """Sets up ssh in all hosts, which must exist, and tests it from the first host to each."""
     set_path = ""
     if cluster.ssh == "sshd":
         command = [_find("ssh"), "-F", str(_write_configuration(cluster))]
         set_path = f"export {_PATH}=$PATH; "
         _start_daemons(cluster)
     else:
-        # Isolated: the program's environment is the user's, PYTHONPATH included, and goes on to the other host.
+        # -I makes Python ignore the user's environment, including PYTHONPATH, which is meant for the other host.
         command = [sys.executable, "-I", str(_STAND_IN), cluster.name]
     wrapper = cluster.programs / "ssh"
     wrapper.write_text(f'#!/bin/sh\n{set_path}exec {shlex.join(command)} "$@"\n')
@@ -72,7 +72,7 @@ def _find(program: str) -> str:
 
 
 def _write_configuration(cluster: Cluster) -> Path:
-    """Keys, and the settings of both sides; returns the client's."""
+    """Writes the keys and the configuration of server and client, and returns the path of the client's."""
     directory = cluster.directory / "ssh"
     directory.mkdir(mode=0o700)
     for key in ("host_key", "key"):
@@ -99,10 +99,10 @@ def _write_configuration(cluster: Cluster) -> Path:
 
 
 def server_settings(directory: Path) -> str:
-    """sshd_config: root comes in with the cluster's key only, and brings the whole environment along.
+    """Returns the sshd_config. Only root with the cluster's key is admitted, and its whole environment is accepted.
 
     SHLVL is set because bash reads ~/.bashrc when sshd starts it as the outermost shell, and that file may put another
-    Python first on PATH. The key exchange is a cheap one, because all hosts share this machine's processors.
+    Python first on PATH. The key exchange is a cheap one, because all hosts share this machine's CPUs.
     """
     return f"""Port 22
 HostKey {directory}/host_key
@@ -125,7 +125,7 @@ UseDNS no
 
 
 def client_settings(directory: Path) -> str:
-    """ssh_config."""
+    """Returns the ssh_config."""
     return f"""Host *
     User root
     IdentityFile {directory}/key
@@ -164,15 +164,15 @@ def _start_daemons(cluster: Cluster) -> None:
             if time.monotonic() > deadline:
                 log = directory / f"{host}.log"
                 lines = log.read_text().splitlines() if log.exists() else []
-                reason = lines[-1] if lines else "it says nothing"
+                reason = lines[-1] if lines else "its log is empty"
                 raise SystemRefusalError(
-                    f"sshd does not start in {host}: {reason} (--ssh stand-in does without)"
+                    f"sshd does not start in {host}: {reason} (--ssh stand-in does not need it)"
                 )
             time.sleep(0.02)
 
 
 def _listens(pid: int) -> bool:
-    """Whether something listens on port 22 in the network of a process."""
+    """Returns whether something listens on port 22 in the network namespace of a process."""
     sockets = [line.split() for line in Path(f"/proc/{pid}/net/tcp").read_text().splitlines()[1:]]
     return any(fields[1].endswith(":0016") and fields[3] == "0A" for fields in sockets)
 

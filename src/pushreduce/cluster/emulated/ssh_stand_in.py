@@ -1,11 +1,10 @@
-"""Stands in for ssh inside an emulated cluster on a machine without sshd: enters the other host's namespaces.
+"""Replaces ssh inside an emulated cluster on a machine without sshd, by entering the other host's namespaces.
 
     ssh_stand_in.py CLUSTER [ssh's options] HOST [COMMAND...]
 
-As ssh does, it gives the words of the command, joined by blanks, to the user's shell in the home directory. Unlike
-ssh it brings the whole environment along (the sshd of an emulated cluster does, too), and nothing goes over the
-emulated network; but a host that is cut off is not reached. Options are accepted and, but for `-n` and `-G`, without
-effect.
+Like ssh, it joins the words of the command with spaces and runs them with the user's shell in the home directory.
+Unlike ssh, it passes on the whole environment, as the sshd of an emulated cluster also does. Nothing is sent over the
+emulated network, but a host that is cut off cannot be reached. All options but `-n` and `-G` are accepted and ignored.
 """
 
 from __future__ import annotations
@@ -22,21 +21,21 @@ _OPTIONS_ALONE = "46AaCfGgKkMNnqsTtVvXxYy"
 
 @dataclass(frozen=True)
 class Request:
-    """What ssh was asked to do."""
+    """A parsed ssh command line."""
 
     host: str
     command: str
-    """Empty: a shell."""
+    """The command to run. If it is empty, a shell is started."""
     reads_input: bool
     describes: bool
-    """-G: say how the host would be reached, only."""
+    """Whether -G was given, which only prints how the host would be reached."""
 
 
 def parse(words: list[str]) -> Request:
-    """Understands ssh's command line.
+    """Parses an ssh command line.
 
     Raises:
-        ValueError: no host, or an option that ssh does not have.
+        ValueError: if the host is missing, or an option is unknown to ssh.
     """
     host, letters, rest = "", "", list(words)
     while rest:
@@ -45,7 +44,7 @@ def parse(words: list[str]) -> Request:
             host = host or (rest.pop(0) if rest else "")
             break
         if not word.startswith("-") or word == "-":
-            if host:  # ssh takes options after the host, too, up to the command
+            if host:  # ssh also accepts options between the host and the command.
                 rest.insert(0, word)
                 break
             host = word
@@ -64,7 +63,7 @@ def parse(words: list[str]) -> Request:
 
 
 def main() -> None:
-    """Becomes the command in the other host; exit code 255 where that cannot be, as ssh's."""
+    """Replaces this process by the command in the other host. If that fails, it exits with code 255, like ssh."""
     from pushreduce.cluster.emulated import links, namespaces, plan
     from pushreduce.cluster.emulated.plan import Cluster
 
@@ -81,7 +80,7 @@ def main() -> None:
                 print("proxycommand nsenter")
             return
         if host not in cluster.hosts:
-            raise ValueError(f"{host} is no host of cluster {cluster.name}")
+            raise ValueError(f"{host} is not a host of cluster {cluster.name}")
         pid = namespaces.holder_pid(cluster, host)
         if host in links.cut_off(cluster):
             raise ValueError(f"connect to host {host}: No route to host")

@@ -1,1 +1,1 @@
-"""The settings of a run: the sections of the loop, and all components' sections put together (`run.py`). No torch."""
+"""The settings of a run. `run.py` combines the sections of all components. This package does not import torch."""

@@ -1,120 +1,187 @@
-"""From the command line to the settings of a run: `parse`.
+"""Turns the command line of `pushreduce train` into the settings of a run.
 
-Owns which source wins: option > settings file > default. Does not own names, types, defaults or ranges (`run.py`),
-how options are read (`settings/command_line.py`) or the file's form (`settings/file.py`).
-
-    python src/train.py --algorithm lasgd --tau-max 5 --settings experiments/NAME/settings.yaml
+An option overrides the settings file, which overrides the defaults. There is at most one file: that of --settings,
+that of --recipe, or the one saved with the run for --resume and --evaluate.
 """
 
 from __future__ import annotations
 
-from dataclasses import field, fields, make_dataclass, replace
-from functools import lru_cache
+import argparse
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any, get_type_hints
 
-import tyro
-
-from pushreduce import algorithms
-from pushreduce.settings.command_line import parse_options
-from pushreduce.settings.section import SettingsError, leaves, option
-from pushreduce.training.settings.run import Settings, check, load, run_settings, settings_class
-
-DESCRIPTION = (
-    "Trains a model with decentralised SGD, under horovodrun or mpirun, or alone. "
-    f"Without options: {algorithms.spec(algorithms.DEFAULT).title} and a small CNN on scikit-learn's digits."
+from pushreduce import algorithms, recipes
+from pushreduce.settings.command_line import Parser, add_settings, from_word, metavar_of, with_values
+from pushreduce.settings.help_text import help_of
+from pushreduce.settings.section import (
+    Alias,
+    SettingsError,
+    SharedName,
+    documented_option,
+    is_hidden,
+    leaves,
+    option,
 )
-_FILE_HELP = (
-    "YAML file with settings; options override it. A run saves all of its own as RUN_DIR/settings.yaml."
-)
+from pushreduce.training.settings.run import Settings, check, load, run_settings
+
+DESCRIPTION = f"""\
+Trains a model with decentralised SGD, in one process or under mpirun or horovodrun.
+Without options, it trains a small CNN on scikit-learn's digits with {algorithms.spec(algorithms.DEFAULT).title}.
+
+    mpirun -np 4 pushreduce train --dataset fashion-mnist --download
+    mpirun -np 4 pushreduce train --run-dir runs/first --resume
+
+In a checkout, `python src/train.py` is the same command. The value None resets an optional setting.
+"""
 
 
-@lru_cache
-def _options_class(settings: type[Settings]) -> type[Settings]:
-    """The settings, and the option that names a file of them."""
-    return make_dataclass(
-        "_Options",
-        [("settings", Annotated[str | None, tyro.conf.arg(help=_FILE_HELP)], field(default=None))],
-        bases=(settings,),
-        frozen=True,
+def build_parser() -> Parser:
+    """Returns the parser for the settings of a run, with the algorithms and workloads that are registered."""
+    parser = Parser("pushreduce train", usage="%(prog)s [OPTIONS]", description=DESCRIPTION)
+    parser.add_argument(
+        "--settings",
+        type=lambda word: from_word(str | None, word),
+        metavar="FILE",
+        help="Read the settings from this YAML file. Options override it. Every run saves its settings in "
+        "RUN_DIR/settings.yaml.",
     )
+    parser.add_argument(
+        "--recipe",
+        metavar="NAME",
+        help=f"Read the settings from a ready-made file instead: {', '.join(recipes.names())}. Options override "
+        "it. `pushreduce recipes NAME` prints the file.",
+    )
+    group = parser.add_argument_group("Options that several algorithms share")
+    for shared, users in _shared_names().items():
+        lines = [shared.help]
+        for name, alias in users.items():
+            settings = _settings_class_of(name)
+            text = f"It is the same as {option(alias.setting)}. {alias.note}".strip()
+            if is_hidden(settings, alias.setting):
+                text = help_of(settings(), alias.setting)
+            lines.append(f"- {name}: {text}")
+            metavar = metavar_of(get_type_hints(settings)[alias.setting])
+        # The type depends on the algorithm, so the word is converted once the algorithm is known.
+        group.add_argument(
+            option(shared.name), default=argparse.SUPPRESS, metavar=metavar, help="\n".join(lines)
+        )
+    add_settings(parser, run_settings(), title="The run as a whole")
+    return parser
 
 
 def parse(argv: list[str]) -> Settings:
-    """The settings that `argv` (without the program's name) asks for, checked.
+    """Returns the checked settings that `argv`, without the program's name, asks for.
 
-    Options override the settings file: the one named by `--settings`, with `--resume` RUN_DIR/settings.yaml,
-    with `--evaluate` the one beside the model file if there is one. `--help` prints to stdout and raises
-    SystemExit(0).
+    `--help` prints to standard output and raises SystemExit(0).
 
     Raises:
-        SettingsError: any mistake in the options or the file, in one line.
+        SettingsError: if the options or the settings file contain a mistake.
     """
-    base = run_settings()
-    options = _parse_options(argv, base)
+    given = build_parser().parse_given(argv)
     try:
-        file = _settings_file(options)
+        file = _settings_file(given)
     except OSError as error:
         raise SettingsError(f"{error.filename}: {error.strerror}: correct the path") from error
-    if file is not None:
-        base = load(file)
-        if base.resume:
-            raise SettingsError(f"{file}: resume belongs on the command line: remove it and add --resume")
-        if options.evaluate is not None:
-            base = replace(base, trace=False)  # that was about the training
-        options = _parse_options(argv, base)
-        if options.evaluate is not None:
-            _refuse_ignored(options, base)
-    settings = run_settings(**{item.name: getattr(options, item.name) for item in fields(base)})
+    base = run_settings() if file is None else load(file)
+    if base.resume:
+        raise SettingsError(f"{file}: resume belongs on the command line: remove it and add --resume")
+    is_evaluation = given.get("evaluate") is not None
+    if is_evaluation:
+        base = replace(base, trace=False)  # The saved value applied to the training.
+    settings = with_values(
+        base, given | _values_of_shared_names(given, given.get("algorithm", base.algorithm))
+    )
+    if file is not None and settings.evaluate is not None:
+        _refuse_ignored(settings, base)
     for name, value in leaves(settings):
         if isinstance(value, str) and not value.isprintable():
             raise SettingsError(
-                f"{option(name)} {value!a} has characters that cannot be printed: choose another"
+                f"{option(name)} {value!a} has characters that cannot be printed: choose another value"
             )
         if isinstance(value, str) and value.startswith("~"):
             raise SettingsError(
-                f"{option(name)} {value}: only a shell knows ~, and not behind =: write it out"
+                f"{option(name)} {value}: the shell has not expanded the ~: write the full path"
             )
     check(settings)
     return settings
 
 
-def _refuse_ignored(options: Any, base: Settings) -> None:
-    """An evaluation takes its data and model from the options, and nothing of the training."""
-    of_data = [base.data, *([options.of_workload] if options.of_workload is not None else [])]
-    matters = {
-        "evaluate",
-        "settings",
-        "device",
-        "dtype",
-        *(name for each in of_data for name, _ in leaves(each)),
-    }
-    for (name, given), (_, saved) in zip(leaves(options), leaves(base), strict=False):
+def _settings_class_of(algorithm: str) -> Any:
+    return algorithms.spec(algorithm).settings
+
+
+def _shared_names() -> dict[SharedName, dict[str, Alias]]:
+    """Returns the algorithms that use each shared name, with the alias that each one declares."""
+    found: dict[SharedName, dict[str, Alias]] = {}
+    for spec in algorithms.specs().values():
+        for alias in spec.settings.ALIASES if spec.settings is not None else ():
+            found.setdefault(alias.shared, {})[spec.name] = alias
+    return found
+
+
+def _values_of_shared_names(given: Mapping[str, Any], algorithm: str) -> dict[str, Any]:
+    """Returns the settings of `algorithm` that options such as --staleness give, by their field names."""
+    values = {}
+    for shared, users in _shared_names().items():
+        if shared.name not in given:
+            continue
+        flag = option(shared.name)
+        if algorithm not in users:
+            raise SettingsError(
+                f"{flag} has an effect only with --algorithm {' or '.join(users)}, not with {algorithm}: remove it"
+            )
+        settings, name = _settings_class_of(algorithm), users[algorithm].setting
+        try:
+            values[name] = from_word(get_type_hints(settings)[name], given[shared.name])
+        except argparse.ArgumentTypeError as error:
+            raise SettingsError(f"argument {flag}: {error}; see `pushreduce train --help`") from error
+        settings.check_alias(shared, values[name])
+        if given.get(name, values[name]) != values[name]:
+            other = "its older name" if is_hidden(settings, name) else option(name)
+            raise SettingsError(
+                f"{flag} and {other} are the same setting, but are given as {values[name]} and {given[name]}: "
+                "remove one"
+            )
+    return values
+
+
+def _refuse_ignored(settings: Settings, base: Settings) -> None:
+    """Refuses the options that an evaluation would ignore. It uses only those of the data and the model."""
+    of_data = [base.data, *([settings.of_workload] if settings.of_workload is not None else [])]
+    matters = {"evaluate", "device", "dtype", *(name for each in of_data for name, _ in leaves(each))}
+    for (name, given), (_, saved) in zip(leaves(settings), leaves(base), strict=True):
         if name not in matters and given != saved:
-            raise SettingsError(f"{option(name)} has no effect on --evaluate: remove it")
+            raise SettingsError(f"{documented_option(settings, name)} has no effect on --evaluate: remove it")
 
 
-def _settings_file(options: Any) -> Path | None:
-    if options.resume:
-        if options.settings is not None:
-            raise SettingsError("--resume takes the settings saved with the run: remove --settings")
-        if options.run_dir is None:
-            raise SettingsError("--resume needs the directory of the run to go on with: add --run-dir")
-        file = Path(options.run_dir) / "settings.yaml"
+def _settings_file(given: Mapping[str, Any]) -> Path | None:
+    """Returns the file that the options override, or None if they override the defaults."""
+    named = [option(name) for name in ("settings", "recipe") if given[name] is not None]
+    if given.get("resume"):
+        if named:
+            raise SettingsError(
+                f"--resume uses the settings saved with the run: remove {' and '.join(named)}"
+            )
+        if given.get("run_dir") is None:
+            raise SettingsError("--resume needs the directory of the run: add --run-dir")
+        file = Path(given["run_dir"]) / "settings.yaml"
         if not file.is_file():
-            raise SettingsError(f"{options.run_dir} holds no run: correct --run-dir, or leave --resume out")
+            raise SettingsError(f"{given['run_dir']} holds no run: correct --run-dir, or remove --resume")
         return file
-    if options.settings is not None:
-        return Path(options.settings)
-    if options.evaluate is not None:
-        if not Path(options.evaluate).name:
-            raise SettingsError(f"--evaluate {options.evaluate} is no file: give a run's model.pt")
-        file = Path(options.evaluate).with_name("settings.yaml")
+    if len(named) > 1:
+        raise SettingsError(
+            "--settings and --recipe both name a settings file: remove one. To change a recipe, add options or "
+            "edit the output of `pushreduce recipes NAME`"
+        )
+    if given["recipe"] is not None:
+        return recipes.path_of(given["recipe"])
+    if given["settings"] is not None:
+        return Path(given["settings"])
+    if (model := given.get("evaluate")) is not None:
+        if not Path(model).name:
+            raise SettingsError(f"--evaluate {model} is not a file: give the model.pt of a run")
+        file = Path(model).with_name("settings.yaml")
         return file if file.is_file() else None
     return None
-
-
-def _parse_options(argv: list[str], base: Settings) -> Any:
-    options = _options_class(settings_class())  # type: ignore[arg-type]  # classes have hashes
-    default = options(**{item.name: getattr(base, item.name) for item in fields(base)})
-    return parse_options(options, argv, default, prog="python src/train.py", description=DESCRIPTION)

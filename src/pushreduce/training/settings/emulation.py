@@ -10,14 +10,16 @@ from pushreduce.settings.section import Section, SettingsError
 
 @dataclass(frozen=True)
 class EmulationSettings(Section):
-    """Time that passes as if the model were bigger or the machine slower, to try out a cluster on small means."""
+    """Emulated computation, for trying out a cluster as if the model were larger or the machine slower."""
 
     emulated_step_seconds: float = 0.0
-    """Mean seconds of a step's computation, a third forward, the rest backward, slept; 0: as fast as it is."""
+    """Sleep so that a step's computation takes this many seconds on average, a third in the forward pass and the rest
+    in the backward pass. With 0, a step takes its real time.
+    """
     emulated_jitter: float = 0.0
-    """Standard deviation of that time relative to its mean; lognormal, another draw every step and rank."""
+    """The standard deviation of that time relative to its mean. Each step of each rank draws from a lognormal."""
     emulated_rank_slowness: tuple[float, ...] | None = None
-    """Factors on that time, one number a rank (1 1 1 2: the last takes twice as long); default: 1."""
+    """One factor on that time per rank. With "1 1 1 2", the last rank takes twice as long. The default is 1 for all."""
 
     INTERVALS: ClassVar = {
         "emulated_step_seconds": "[0, 1e6]",

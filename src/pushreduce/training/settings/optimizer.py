@@ -10,43 +10,50 @@ from pushreduce.settings.section import OnlyWith, Section, SettingsError
 
 @dataclass(frozen=True)
 class OptimizerSettings(Section):
-    """The local optimizer and its learning-rate schedule, on global samples."""
+    """The local optimizer and its learning-rate schedule.
+
+    The schedule is a function of the number of samples that all workers together have processed.
+    """
 
     optimizer: Literal["sgd", "adam", "adamw"] = "sgd"
-    """The rule of a worker's local update."""
+    """The optimizer of a worker's local step."""
     base_lr: float = 0.1
-    """Learning rate for a global batch of reference_batch_size; scaled linearly to the run's global batch."""
+    """The learning rate for a global batch of --reference-batch-size. It is scaled linearly to the run's global batch.
+    """
     reference_batch_size: int = 256
-    """The global batch for which base_lr holds."""
+    """The global batch size to which --base-lr refers."""
     momentum: float = 0.9
-    """Momentum of sgd."""
+    """The momentum of sgd."""
     nesterov: bool = True
-    """Nesterov's form of the momentum of sgd."""
+    """Use Nesterov momentum in sgd."""
     adam_betas: tuple[float, float] = (0.9, 0.999)
-    """What adam and adamw keep of their running means of the gradient and of its square."""
+    """The decay rates of the running means of the gradient and of its square, in adam and adamw."""
     weight_decay: float = 1e-4
-    """Added to the gradient as weight_decay x parameter (sgd, adam), or decoupled from it (adamw)."""
+    """The weight decay. sgd and adam add it to the gradient (L2 penalty), and adamw decouples it from the gradient."""
     decay_norms_and_biases: bool = True
-    """Whether weight decay holds for parameters of one dimension, too: the norms' scales and shifts, and biases."""
+    """Apply weight decay to one-dimensional parameters too, that is, to biases and normalisation layers."""
     ema_decay: float | None = None
-    """Evaluate and save an exponential moving average of the consensus model; this share of it is kept every
-    reference_batch_size samples. Default: no average."""
+    """Evaluate and save an exponential moving average of the consensus model, which decays by this factor every
+    --reference-batch-size samples. By default there is no moving average.
+    """
     max_grad_norm: float | None = None
-    """Clip the gradient to this L2 norm before the optimizer's step; default: no clipping."""
+    """Clip the gradient to this L2 norm before the optimizer's step. By default it is not clipped."""
     accumulation_steps: int = 1
-    """Backward passes a step; their gradients are averaged."""
+    """The number of backward passes per step. Their gradients are averaged."""
     schedule: Literal["constant", "step", "cosine", "inverse-sqrt"] = "cosine"
-    """The learning rate after the warm-up; inverse-sqrt falls with the root of the samples seen."""
+    """The learning-rate schedule after the warm-up. inverse-sqrt decays with the square root of the samples seen."""
     min_lr_factor: float = 0.0
-    """What --schedule cosine leaves of the peak rate at the end of the run; a tenth is usual for language models."""
+    """The fraction of the peak learning rate at which --schedule cosine ends. 0.1 is usual for language models."""
     warmup_epochs: float = 0.0
-    """Linear warm-up from the unscaled base_lr (from 0 where scaling does not raise it)."""
+    """The length of the linear warm-up. It starts from the unscaled --base-lr, or from 0 if scaling does not raise the
+    learning rate.
+    """
     warmup_steps: int = 0
-    """Length of that warm-up in steps, instead of in epochs."""
+    """The length of the warm-up in steps, as an alternative to --warmup-epochs."""
     decay_epochs: tuple[float, ...] = (30.0, 60.0, 80.0)
-    """Epochs at which --schedule step multiplies the rate by decay_factor."""
+    """The epochs at which --schedule step multiplies the learning rate by --decay-factor."""
     decay_factor: float = 0.1
-    """What --schedule step multiplies the rate by."""
+    """The factor by which --schedule step multiplies the learning rate."""
 
     INTERVALS: ClassVar = {
         "base_lr": "(0, inf)",
@@ -76,12 +83,16 @@ class OptimizerSettings(Section):
         if self.optimizer == "sgd" and self.nesterov and self.momentum == 0:
             raise SettingsError("--nesterov needs a momentum: add --no-nesterov or set --momentum above 0")
         if self.warmup_epochs > 0 and self.warmup_steps > 0:
-            raise SettingsError("--warmup-epochs and --warmup-steps say the same thing: give one of them")
+            raise SettingsError(
+                "--warmup-epochs and --warmup-steps both set the warm-up: give only one of them"
+            )
         if self.schedule == "inverse-sqrt" and self.warmup_epochs == self.warmup_steps == 0:
             raise SettingsError(
-                "--schedule inverse-sqrt falls from the end of the warm-up: add --warmup-steps"
+                "--schedule inverse-sqrt decays from the end of the warm-up: add --warmup-steps"
             )
         if self.schedule == "step" and not self.decay_epochs:
-            raise SettingsError("--decay-epochs is empty: give an epoch or more, or take --schedule constant")
+            raise SettingsError(
+                "--decay-epochs is empty: give at least one epoch, or use --schedule constant"
+            )
         if any(a >= b for a, b in zip(self.decay_epochs, self.decay_epochs[1:], strict=False)):
             raise SettingsError(f"--decay-epochs {self.decay_epochs} must increase: put them in order")

@@ -1,7 +1,7 @@
-"""The settings of a run: those of the run as a whole, and a section for every component that has some.
+"""The settings of a run: those of the run as a whole, and one section for every component that has settings.
 
-Which algorithms and workloads there are, their catalogues say; so the class with all sections is made when it is
-asked for (`settings_class`), and what is registered before that is in it.
+Algorithms and workloads can be registered at run time, so `settings_class` creates the class with all sections on
+demand.
 """
 
 from __future__ import annotations
@@ -9,9 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields, make_dataclass, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal
-
-import tyro
+from typing import Any, ClassVar, Literal
 
 from pushreduce import algorithms, workloads
 from pushreduce._compat.formats.settings import migrate_settings
@@ -28,22 +26,22 @@ from pushreduce.workloads.workload_spec import WorkloadSpec
 
 @dataclass(frozen=True)
 class Settings(Section):
-    """All settings of a run; those of `settings_class()` have a section for each algorithm and workload, too."""
+    """All settings of a run. The subclass from `settings_class()` adds a section for each algorithm and workload."""
 
     algorithm: str = algorithms.DEFAULT
-    """How workers keep together."""
+    """The training algorithm."""
     worker: Literal["process", "host"] = "process"
-    """What counts as one worker: every process, or a host, whose processes average gradients."""
+    """The unit that counts as one worker: each process, or each host, whose processes then average their gradients."""
     seed: int = 0
-    """Of the initial model, the shards, the order of samples and the augmentation."""
+    """The seed of the initial model, the shards, the order of samples and the augmentation."""
     run_dir: str | None = None
-    """Directory of this run; default: runs/DATASET-ALGORITHM-TIME."""
+    """The directory of this run. The default is runs/DATASET-ALGORITHM-TIME."""
     resume: bool = False
-    """Go on from the newest checkpoint in run_dir, with the settings saved there; options override them."""
+    """Resume from the newest checkpoint in --run-dir, with the settings saved there. Options override them."""
     trace: bool = False
-    """Record every event of the algorithm, for scripts/replay."""
+    """Record every event of the algorithm, for `pushreduce replay`."""
     evaluate: str | None = None
-    """Evaluate this model file (model.pt of a run, with the settings saved beside it) and exit."""
+    """Evaluate this model file and exit. Give the model.pt of a run, whose settings are saved next to it."""
     data: DataSettings = field(default_factory=DataSettings)
     optimizer: OptimizerSettings = field(default_factory=OptimizerSettings)
     training: TrainingSettings = field(default_factory=TrainingSettings)
@@ -53,7 +51,7 @@ class Settings(Section):
 
     @property
     def of_algorithm(self) -> Any:
-        """The settings of the algorithm that trains, shared ones included; None: it has none."""
+        """The settings of the chosen algorithm, including shared ones, or None if it has no settings."""
         settings = algorithms.spec(self.algorithm).settings
         if settings is None:
             return None
@@ -62,11 +60,11 @@ class Settings(Section):
 
     @property
     def of_workload(self) -> Any:
-        """The section of the workload that the data set belongs to; None: it has none."""
+        """The section of the data set's workload, or None if it has no settings."""
         return getattr(self, workloads.spec(self.data.dataset).name, None)
 
     def for_workers(self, num_workers: int) -> Settings:
-        """With the algorithm's defaults given that depend on the run."""
+        """Returns a copy in which the algorithm's defaults that depend on the run are filled in."""
         spec, optimizer = algorithms.spec(self.algorithm), self.optimizer
         if spec.defaults_of_run is None:
             return self
@@ -76,20 +74,20 @@ class Settings(Section):
 
     def check(self) -> None:
         if (own := self.of_algorithm) is not None:
-            own.check()  # what contradicts a shared setting is in no section by itself
+            own.check()  # Only this object has both the algorithm's own settings and the shared ones.
         if self.resume and self.run_dir is None:
-            raise SettingsError("--resume needs the directory of the run to go on with: add --run-dir")
+            raise SettingsError("--resume needs the directory of the run: add --run-dir")
         if self.resume and self.trace:
-            raise SettingsError("a trace begins with the run and cannot go on: add --no-trace")
+            raise SettingsError("a trace must start with the run and cannot be resumed: add --no-trace")
         if self.evaluate is not None and (self.resume or self.run_dir is not None or self.trace):
             raise SettingsError("--evaluate does not train: remove --resume, --run-dir and --trace")
         if self.trace and self.training.autocast == "float16":
             raise SettingsError(
-                "a trace does not tell which steps --autocast float16 leaves out: add --no-trace or take bfloat16"
+                "a trace does not record which steps --autocast float16 skips: add --no-trace or use bfloat16"
             )
         if self.training.compile and self.emulation.emulated_step_seconds > 0:
             raise SettingsError(
-                "--emulated-step-seconds passes layer by layer, and a compiled model has no layers: add --no-compile"
+                "--emulated-step-seconds sleeps layer by layer, but a compiled model has no layers: add --no-compile"
             )
         if self.optimizer.warmup_epochs > self.training.epochs:
             raise SettingsError(
@@ -99,20 +97,20 @@ class Settings(Section):
 
 
 def settings_class() -> type[Settings]:
-    """`Settings` with a section for every algorithm and workload that is registered now."""
+    """Returns a subclass of `Settings` with a section for every registered algorithm and workload."""
     return _settings_class(tuple(algorithms.specs().values()), tuple(workloads.specs().values()))
 
 
 def run_settings(**values: Any) -> Settings:
-    """The settings of a run: `values` by the names of fields and sections, defaults for the rest; not checked."""
+    """Returns unchecked settings with the given fields and sections, and defaults for the others."""
     return settings_class()(**values)
 
 
 def load(path: Path) -> Settings:
-    """The settings in the file at `path`, which may have the format of an earlier release.
+    """Returns the settings in the file at `path`, which may have the format of an earlier release.
 
     Raises:
-        SettingsError: the file cannot be read, or does not hold settings of a run.
+        SettingsError: if the file cannot be read, or does not hold the settings of a run.
     """
     return settings_file.load_dataclass(
         settings_class(), path, kind="settings file", migrate=migrate_settings
@@ -123,13 +121,13 @@ def check(settings: Settings) -> None:
     """Refuses values out of range, settings that contradict each other and settings that would be ignored.
 
     Raises:
-        SettingsError: the first thing found.
+        SettingsError: for the first mistake that is found.
     """
     section.check(settings, only_with())
 
 
 def only_with() -> list[OnlyWith]:
-    """Which settings have an effect with which algorithms and data sets, as their catalogues say."""
+    """Returns the rules, derived from the registries, that tie settings to algorithms and data sets."""
     algorithms_of: dict[str, list[str]] = {}
     for each in algorithms.specs().values():
         for name in _names_of(each.settings) if each.settings is not None else ():
@@ -141,7 +139,9 @@ def only_with() -> list[OnlyWith]:
     for workload in workloads.specs().values():
         for name, datasets in workload.uses.items():
             datasets_of.setdefault(name, []).extend(datasets)
-        if workload.settings is not None:  # what it says itself of its data sets is narrower
+        if (
+            workload.settings is not None
+        ):  # The section's own rules about data sets are narrower, so they win.
             stricter = {name for rule in workload.settings.ONLY_WITH for name in rule.names}
             names = tuple(name for name in _names_of(workload.settings) if name not in stricter)
             rules.append(OnlyWith(names, "dataset", workload.datasets))
@@ -150,12 +150,12 @@ def only_with() -> list[OnlyWith]:
 
 
 def all_rules() -> list[OnlyWith]:
-    """`only_with()`, and the sections' own."""
+    """Returns the rules of `only_with()` and those that the sections declare."""
     return [*only_with(), *(rule for each in section.sections(run_settings()) for rule in each.ONLY_WITH)]
 
 
 def _names_of(section_class: type[Section]) -> tuple[str, ...]:
-    return tuple(item.name for item in fields(section_class))  # type: ignore[arg-type]  # a dataclass
+    return tuple(item.name for item in fields(section_class))  # type: ignore[arg-type]  # It is a dataclass.
 
 
 @lru_cache
@@ -163,12 +163,12 @@ def _settings_class(
     algorithm_specs: tuple[AlgorithmSpec, ...], workload_specs: tuple[WorkloadSpec, ...]
 ) -> type[Settings]:
     names = tuple(spec.name for spec in algorithm_specs)
-    described = "; ".join(f"{spec.name}: {spec.summary}" for spec in algorithm_specs)
+    described = ["The training algorithm.", *(f"- {spec.name}: {spec.summary}" for spec in algorithm_specs)]
     datasets = tuple(name for spec in workload_specs for name in spec.datasets)
-    dataset = _choice(datasets, "; ".join(spec.summary for spec in workload_specs))
+    listed = [f"The data set: {', '.join(datasets)}.", *(f"- {spec.summary}" for spec in workload_specs)]
     data = make_dataclass(
         "DataSettings",
-        [("dataset", dataset, field(default=datasets[0]))],
+        [_choice("dataset", datasets, datasets[0], listed)],
         bases=(DataSettings,),
         frozen=True,
         namespace={"__doc__": DataSettings.__doc__},
@@ -181,7 +181,7 @@ def _settings_class(
     made: type[Settings] = make_dataclass(
         "RunSettings",
         [
-            ("algorithm", _choice(names, described), field(default=algorithms.DEFAULT)),
+            _choice("algorithm", names, algorithms.DEFAULT, described),
             ("data", data, field(default_factory=data)),
             *((name, each, field(default_factory=each)) for name, each in own_sections.items()),
         ],
@@ -192,13 +192,13 @@ def _settings_class(
     seen: set[str] = set()
     for name, _ in leaves(made()):
         if name in seen:
-            raise ValueError(f"two sections have a setting {name}, and options have no section: rename one")
+            raise ValueError(f"two sections have a setting {name}, but options must be unique: rename one")
         seen.add(name)
     return made
 
 
 def _sections_of(name: str, settings: type[Section]) -> dict[str, type[Section]]:
-    """Those that an algorithm's settings are in a run, by name: each `SharedSection`, and one of what is its own."""
+    """Splits an algorithm's settings into the sections of a run: each `SharedSection`, and one for the other fields."""
     shared = [each for each in settings.__mro__ if SharedSection in each.__bases__]
     if not shared:
         return {name: settings}
@@ -215,6 +215,6 @@ def _sections_of(name: str, settings: type[Section]) -> dict[str, type[Section]]
     return found
 
 
-def _choice(names: tuple[str, ...], help_text: str) -> Any:
-    """The type of a setting with these values; its help goes with it, since a made class has no docstrings."""
-    return Annotated[Literal[names], tyro.conf.arg(help=help_text)]
+def _choice(name: str, values: tuple[str, ...], default: str, help_lines: list[str]) -> tuple[str, Any, Any]:
+    """Returns a field for `make_dataclass`. Its help is in the metadata, as a generated class has no docstrings."""
+    return name, Literal[values], field(default=default, metadata={"help": "\n".join(help_lines)})

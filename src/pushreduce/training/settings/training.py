@@ -10,38 +10,42 @@ from pushreduce.settings.section import Section, SettingsError
 
 @dataclass(frozen=True)
 class TrainingSettings(Section):
-    """Length of the run, and what happens once in a while."""
+    """The length of the run, evaluation, checkpoints, device and precision."""
 
     epochs: float = 20.0
-    """Passes over the whole training set, counted in global samples."""
+    """The number of passes over the training set, counting the samples of all workers together."""
     evaluate_every_epochs: float = 1.0
-    """Epochs between evaluations of the consensus model."""
+    """The number of epochs between evaluations of the consensus model."""
     checkpoint_every_epochs: float = 5.0
-    """Epochs between checkpoints; there is always one at the end."""
+    """The number of epochs between checkpoints. One is always saved at the end."""
     keep_checkpoints: int = 3
-    """Complete checkpoints that are kept; older ones are removed."""
+    """The number of complete checkpoints to keep. Older ones are removed."""
     background_checkpoints: bool = True
-    """Write checkpoints from a copy in memory while training goes on; the run's end waits for the last one."""
+    """Write checkpoints from a copy in memory while training continues. The run waits for the last one at its end."""
     disk_failure: Literal["stop", "warn"] = "stop"
-    """Where the run directory cannot be written to (full, read-only, gone): stop all ranks, or warn, go on without that
-    checkpoint, and try again at the next."""
+    """The response if the run directory is full, read-only or gone. "stop" stops all ranks. "warn" prints a warning,
+    skips that checkpoint and tries again at the next one.
+    """
     grace_seconds: float = 30.0
-    """After SIGTERM or SIGINT: the time for agreeing and saving a checkpoint, else the run is aborted."""
+    """The time that the ranks have after SIGTERM or SIGINT to agree and save a checkpoint, before the run is aborted.
+    """
     batch_norm: Literal["mean", "reestimate"] = "mean"
-    """Running statistics of the consensus model: the workers' mean, or re-estimated on training batches."""
+    """The batch-norm statistics of the consensus model: the workers' mean, or re-estimated on training batches."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """auto: a GPU for each rank where there are as many."""
+    """The device to train on. "auto" uses GPUs if there is one for every rank."""
     dtype: Literal["float32", "float64", "bfloat16"] = "float32"
-    """Type of the model's parameters."""
+    """The type of the model's parameters."""
     autocast: Literal["none", "bfloat16", "float16"] = "none"
-    """Compute forward and backward passes in this type, but for operations that need float32; parameters, updates and
-    messages are float32, too. With float16 the loss is scaled, and steps whose gradient overflows are left out."""
+    """Run the forward and backward passes in mixed precision. Parameters, updates and messages stay in float32. With
+    float16, the loss is scaled and steps whose gradient overflows are skipped.
+    """
     channels_last: bool = False
-    """Weights of convolutions and images with their channels last in memory: faster on GPUs."""
+    """Store images and convolution weights in the channels-last memory format, which is faster on GPUs."""
     compile: bool = False
-    """Compile the model by torch.compile: a minute or so before the first step, then faster ones."""
+    """Compile the model with torch.compile. This takes about a minute before the first step, and speeds up the steps.
+    """
     profile_steps: int = 0
-    """Trace so many steps of rank 0 after some warm-up, into RUN_DIR/profile (opens in Perfetto); 0: none."""
+    """Profile this many steps of rank 0 after a warm-up. The trace in RUN_DIR/profile opens in Perfetto."""
 
     INTERVALS: ClassVar = {
         "epochs": "(0, 1e6]",

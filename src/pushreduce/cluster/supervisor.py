@@ -1,19 +1,7 @@
-"""Keeps a training job going: after a fault it is started again on the hosts that answer, from its newest checkpoint.
-
-    scripts/supervise -- mpirun -np 4 python src/train.py --run-dir runs/long --epochs 90
-    scripts/supervise --max-restarts 20 -- scripts/launch --hostfile FILE python src/train.py --run-dir runs/long
-
-The command is one of horovodrun, mpirun or scripts/launch, and names --run-dir. Where hosts are lost and the others
-have no slots to spare, the run goes on with fewer ranks, from the consensus model; hosts that are back by the next
-restart are used again.
-
-Not started again: a run that has ended, a mistake that its user can put right (exit code 2), and a run whose restart
-has brought no new checkpoint. A signal to this program is one to all ranks: they save a checkpoint, and all ends.
-"""
+"""Restarts a failed training job from its newest checkpoint, on the hosts that still answer."""
 
 from __future__ import annotations
 
-import argparse
 import os
 import secrets
 import sys
@@ -24,38 +12,27 @@ from pathlib import Path
 
 import psutil
 
-from pushreduce.cli.entry import BAD_INPUT
 from pushreduce.cluster.job_command import JobCommand
-from pushreduce.cluster.launch import fail, mpirun_is_open_mpi, unreachable
+from pushreduce.cluster.launch import unreachable
 from pushreduce.cluster.launcher import Launcher
+from pushreduce.settings.error_text import BAD_INPUT
 from pushreduce.training.checkpointing.names import complete_checkpoints
 
 _MARK = "PUSHREDUCE_SUPERVISOR"
-"""An environment variable by which this program knows the processes of its jobs, whoever their parent has become."""
+"""The environment variable by which the supervisor recognises the processes of its jobs, even orphaned ones."""
 _SECONDS_TO_END = 60.0
-"""Of a process that was killed."""
+"""The time that a killed process is given to exit."""
 
 
-def main() -> int:
-    """Command line. Returns the last job's exit code."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
-    )
-    parser.add_argument("--max-restarts", type=int, default=10, help="default: %(default)s")
-    parser.add_argument("command", nargs="+", help="behind --: what starts the job")
-    arguments = parser.parse_args()
-    try:
-        command = JobCommand(arguments.command)
-        launcher = Launcher(is_open_mpi=mpirun_is_open_mpi())
-    except ValueError as error:
-        fail(str(error))
+def run_supervised(command: JobCommand, launcher: Launcher, max_restarts: int) -> int:
+    """Calls `supervise` with a temporary hostfile, after marking the environment that the jobs inherit."""
     os.environ[_MARK] = secrets.token_hex(8)
     with tempfile.TemporaryDirectory(prefix="supervise-") as folder:
-        return supervise(command, launcher, arguments.max_restarts, Path(folder) / "hosts")
+        return supervise(command, launcher, max_restarts, Path(folder) / "hosts")
 
 
 def supervise(command: JobCommand, launcher: Launcher, max_restarts: int, new_hostfile: Path) -> int:
-    """Runs the job until it has ended, or another restart would be of no use. Returns its last exit code."""
+    """Runs the job until it finishes or another restart would be useless, and returns its last exit code."""
     words, hosts, num_restarts = command.words, command.hosts, 0
     while True:
         before = checkpoints(command.run_dir)
@@ -76,7 +53,9 @@ def supervise(command: JobCommand, launcher: Launcher, max_restarts: int, new_ho
             return code
         saved = checkpoints(command.run_dir)
         if num_restarts and saved[-1:] == before[-1:] and answering == hosts:
-            say("the last restart has brought no new checkpoint: put right what ended it, then add --resume")
+            say(
+                "the last restart produced no new checkpoint: fix the cause of the failure, then add --resume"
+            )
             return code
         num_restarts += 1
         say(f"restart {num_restarts} of {max_restarts}; newest checkpoint: {saved[-1] if saved else 'none'}")
@@ -87,18 +66,18 @@ def supervise(command: JobCommand, launcher: Launcher, max_restarts: int, new_ho
 
 
 def checkpoints(run_dir: Path) -> list[str]:
-    """The names of the run's complete checkpoints, oldest first; none where it has not begun."""
+    """Returns the names of the run's complete checkpoints, oldest first. A run that has not started has none."""
     folder = run_dir / "checkpoints"
     return complete_checkpoints(folder) if folder.is_dir() else []
 
 
 def end_what_is_left() -> None:
-    """Kills the job's processes on this host that have outlived the launcher: they would hold the run's directory."""
+    """Kills the job's processes on this host that have outlived the launcher, as they would hold the run directory."""
     deadline = time.monotonic() + _SECONDS_TO_END
     while left := [process for process in psutil.process_iter() if _is_of_job(process)]:
-        if time.monotonic() > deadline:  # nothing ends a process that waits for a disk
+        if time.monotonic() > deadline:  # A process that waits for a disk cannot be killed.
             pids = ", ".join(str(process.pid) for process in left)
-            say(f"killed, but not gone: processes {pids}; see whether a file system does not answer")
+            say(f"processes {pids} were killed but have not exited: check whether a file system hangs")
             return
         for process in left:
             with suppress(psutil.NoSuchProcess):
@@ -109,10 +88,10 @@ def end_what_is_left() -> None:
 def _is_of_job(process: psutil.Process) -> bool:
     try:
         return process.environ().get(_MARK) == os.environ[_MARK]
-    except psutil.Error:  # another user's, or it has just ended
+    except psutil.Error:  # It belongs to another user, or has just exited.
         return False
 
 
 def say(message: str) -> None:
-    """One line on standard error, in between those of the jobs."""
+    """Prints a line to standard error, with a prefix that sets it apart from the job's output."""
     print(f"supervise: {message}", file=sys.stderr, flush=True)

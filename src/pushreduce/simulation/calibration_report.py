@@ -1,4 +1,4 @@
-"""What `scripts/calibrate` found, as files and in words: the fitted numbers, and how well they explain each time."""
+"""The files and the report of `pushreduce calibrate`: the fitted parameters, and how well they explain each time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pushreduce.simulation.calibration import Calibration
 from pushreduce.simulation.repetition import format_bytes
 
 POOR_FIT = 0.25
-NUMBERS = (  # field, name, factor, unit
+NUMBERS = (  # Each entry has a field, its label, a scale factor and a unit.
     ("link_bits_per_second", "rate of a link", 1e-9, "Gbit/s"),
     ("latency_seconds", "latency of a message between hosts", 1e6, "us"),
     ("average_overhead_seconds", "overhead of an average", 1e3, "ms"),
@@ -20,15 +20,15 @@ NUMBERS = (  # field, name, factor, unit
     ("average_seconds_per_byte", "copies and sums of an average", 1e9, "ms/MB"),
     ("put_overhead_seconds", "overhead of a put", 1e3, "ms"),
     ("put_seconds_per_byte", "copies of a put", 1e9, "ms/MB"),
-    ("in_host_latency_seconds", "barrier in a host", 1e6, "us"),
-    ("in_host_seconds_per_byte", "sums and copies in a host", 1e9, "ms/MB"),
+    ("in_host_latency_seconds", "barrier within a host", 1e6, "us"),
+    ("in_host_seconds_per_byte", "sums and copies within a host", 1e9, "ms/MB"),
     ("step_seconds", "computation of a step", 1e3, "ms"),
     ("step_jitter", "  its relative standard deviation", 1e2, "%"),
 )
 
 
 def write(calibration: Calibration, path: Path) -> None:
-    """The model as YAML and, beside it, the times as CSV."""
+    """Writes the model as YAML, and the measured times as CSV next to it."""
     save_cluster_model(calibration.model, path)
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
@@ -52,7 +52,7 @@ def write(calibration: Calibration, path: Path) -> None:
 
 
 def print_times(calibration: Calibration) -> None:
-    """Measured against modelled, a line a sample."""
+    """Prints the measured and the modelled time of every sample."""
     rows = [["", "size", "ranks", "measured ms", "95 % interval", "n", "modelled ms", "error %"]]
     for sample in calibration.samples:
         low, high = sample.interval_seconds
@@ -75,14 +75,14 @@ def print_times(calibration: Calibration) -> None:
 
 
 def print_numbers(calibration: Calibration, path: Path, is_one_host: bool) -> None:
-    """The model, how good it is, and what to do next."""
+    """Prints the model's parameters, the quality of the fit, any warnings and the paths of the files."""
     model = calibration.model
     print()
     for field, name, factor, unit in NUMBERS:
         if model.ranks_per_host == 1 and field.startswith("in_host"):
             continue
         value, uncertainty = getattr(model, field), getattr(model.relative_uncertainty, field)
-        interval = f"± {100 * uncertainty:.1f} %" if value else "(too small to be seen)"
+        interval = f"± {100 * uncertainty:.1f} %" if value else "(too small to measure)"
         if field.startswith("step_") and uncertainty == 0.0:
             interval = "(given)"
         print(f"{name:40} {factor * value:10.4g} {unit:7} {interval}")
@@ -98,11 +98,11 @@ def print_numbers(calibration: Calibration, path: Path, is_one_host: bool) -> No
         print("warning: the model explains these times badly: is anything else running on these machines?")
     if model.relative_uncertainty.link_bits_per_second >= 1.0:
         print(
-            "warning: no time surely grows with the bytes that are sent: raise --budget-seconds, or measure hosts"
+            "warning: no time grows clearly with the message size: raise --budget-seconds, or use several hosts"
         )
     if is_one_host:
-        print("warning: all ranks are on one host, each taken for a host of its own: no network was measured")
+        print("warning: all ranks are on one host and count as separate hosts, so no network was measured")
     print(
-        f"the overhead's growth with the ranks is that of two small all-reduces, up to {model.num_ranks} ranks here"
+        f"the growth of the overhead was measured with two small all-reduces, on up to {model.num_ranks} ranks"
     )
     print(f"\n{path}\n{path.with_suffix('.csv')}")

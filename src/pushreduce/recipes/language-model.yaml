@@ -1,0 +1,17 @@
+# Trains a language model for one pass over text that `pushreduce prepare-text` has prepared.
+data:
+  dataset: text                 # Read from data/text, the default output of prepare-text, or from --data-dir.
+  model: gpt-tiny               # Suits a laptop. gpt-10m and gpt2 are larger.
+optimizer:
+  optimizer: adamw
+  adam_betas: [0.9, 0.95]
+  base_lr: 1.0e-3               # For a global batch of 64 sequences. It scales with the batch.
+  reference_batch_size: 64
+  weight_decay: 0.1
+  max_grad_norm: 1.0
+  schedule: cosine
+  min_lr_factor: 0.1
+  warmup_steps: 100
+training:
+  epochs: 1.0
+  evaluate_every_epochs: 0.1

@@ -1,0 +1,21 @@
+# Translates software messages from English to German. It trains in ten minutes on two ranks with one core each.
+data:
+  dataset: translation
+  data_dir: data/gettext_en_de
+  model: transformer-tiny
+  batch_size_per_rank: 512
+  dropout: 0.0  # No pair is seen often enough to be memorised.
+translation:
+  max_extra_tokens: 20
+optimizer:
+  optimizer: adam
+  adam_betas: [0.9, 0.98]
+  base_lr: 3.0e-3
+  reference_batch_size: 1024
+  weight_decay: 0.0
+  schedule: cosine
+  warmup_steps: 300
+training:
+  epochs: 1.0
+  evaluate_every_epochs: 0.5
+  checkpoint_every_epochs: 1.0

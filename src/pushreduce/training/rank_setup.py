@@ -1,0 +1,190 @@
+"""Sets up one rank in the right order, and trains or evaluates on it. Real and simulated clusters share `run_rank`."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import torch
+
+from pushreduce import workloads
+from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.mpi.health import stop_signals
+from pushreduce.communication.mpi.startup.environment import describe_environment
+from pushreduce.training import console
+from pushreduce.training.evaluate import score_together
+from pushreduce.training.loop import TrainingLoop
+from pushreduce.training.model import initial_model, load_model, refuse_batch_of_one, refuse_other_files
+from pushreduce.training.reporting.append_only_file import on_failure_of
+from pushreduce.training.run_directory import RunDirectory
+from pushreduce.training.settings.run import Settings
+from pushreduce.workloads.interface import Workload
+
+_MAX_LOADER_WORKERS = 16
+
+
+def train_or_evaluate(settings: Settings, communicator: Communicator) -> int:
+    """Builds the workload of a rank of a real job, trains or evaluates, and returns the exit code. It is collective.
+
+    Raises:
+        AgreedError: on all ranks, if the input is bad.
+    """
+    settings = replace(settings, data=workloads.resolve(settings.data))
+    device = choose_device(settings.training.device, communicator)
+    data = settings.data
+    if data.num_loader_workers is None:  # It is not saved, as the run may be resumed on another host.
+        data = replace(data, num_loader_workers=loader_workers(communicator))
+    if settings.evaluate is not None:
+        # The training's partition of the data may not fit a different number of ranks.
+        data = replace(data, batch_size_per_rank=None, shard_proportions=None)
+    workload = build_on_all(
+        communicator,
+        lambda: workloads.build_workload(
+            data, settings.of_workload, seed=settings.seed, rank=communicator.rank, size=communicator.size
+        ),
+    )
+    if settings.evaluate is not None:
+        _evaluate_file(settings, communicator, workload, device)
+        return 0
+    return run_rank(
+        settings,
+        communicator,
+        workload,
+        device,
+        stop_signal=stop_signals.install_signal_flag(settings.training.grace_seconds),
+        environment=describe_environment(communicator.size),
+        start_command=console.launcher_command(communicator),
+    )
+
+
+def run_rank(
+    settings: Settings,
+    communicator: Communicator,
+    workload: Workload,
+    device: torch.device,
+    *,
+    stop_signal: Callable[[], int | None],
+    environment: dict[str, Any],
+    start_command: str,
+    in_own_process: bool = True,
+    recorded_ranks: Sequence[int] | None = None,
+    facts: Callable[[], dict[str, Any]] = dict,
+) -> int:
+    """Builds the model and the run directory, trains on one rank, and returns its exit code.
+
+    It is collective, and all ranks must pass the same settings.
+
+    Args:
+        stop_signal: returns the number of a signal that asks the run to stop, or None.
+        environment: this rank's result of `describe_environment`.
+        start_command: the words that a user types before the options to resume the run.
+        in_own_process: False if all ranks share one process, in which case only rank 0 opens the log.
+        recorded_ranks: the ranks whose metrics are kept, which must include rank 0. The default is all ranks.
+        facts: returns further entries of the summary. It is called at the end.
+
+    Raises:
+        AgreedError: on all ranks, if the input is bad.
+    """
+    settings = replace(settings, data=workloads.resolve(settings.data))
+    model = build_on_all(communicator, lambda: initial_model(settings, workload, device))
+    agree(communicator, lambda: refuse_batch_of_one(model, workload))
+    batch_size = workload.batch_size_per_rank
+    settings = replace(settings, data=replace(settings.data, batch_size_per_rank=batch_size))
+    run_directory = build_on_all(communicator, lambda: RunDirectory.create(settings, communicator))
+    if settings.resume:
+        agree_with_root(communicator, lambda: refuse_other_files(workload, run_directory.path))
+    on_failure = on_failure_of(settings.training.disk_failure)
+    open_log = partial(console.open_log, run_directory, communicator, on_failure)
+    if in_own_process:
+        build_on_all(communicator, open_log)
+    else:
+        agree_with_root(communicator, open_log)
+    loop = build_on_all(
+        communicator,
+        lambda: TrainingLoop(
+            settings, communicator, workload, model, run_directory, device, stop_signal, recorded_ranks
+        ),
+    )
+    environments = communicator.allgather(environment)
+    agree_with_root(communicator, lambda: console.announce(settings, loop, environments))
+    ended = loop.run()
+    num_skipped = sum(communicator.allgather(workload.num_skipped))
+    agree_with_root(
+        communicator,
+        lambda: console.conclude(
+            settings,
+            loop,
+            ended=ended,
+            start_command=start_command,
+            num_skipped_files=num_skipped,
+            commit=environment["commit"],
+            time_stretch=environment["time_stretch"],
+            **facts(),
+        ),
+    )
+    if ended:
+        return 0
+    # All ranks return the same code, because launchers differ in how they combine different ones.
+    return 128 + next(filter(None, communicator.allgather(stop_signal())), signal.SIGTERM)
+
+
+def loader_workers(communicator: Communicator) -> int:
+    """Returns the default number of data-loading processes for this rank. It is collective.
+
+    The ranks of a host share the cores that they do not need themselves. Each gets at least one process, which waits
+    for the disk while the rank computes. Only the cores that those ranks may use count, because a launcher may bind
+    each rank to a few cores, and a job may have only part of a host.
+    """
+    own = (socket.gethostname(), os.sched_getaffinity(0))
+    cores_of_ranks = [cores for host, cores in communicator.allgather(own) if host == own[0]]
+    num_cores = len(set().union(*cores_of_ranks))
+    return min(_MAX_LOADER_WORKERS, max(1, num_cores // len(cores_of_ranks) - 1))
+
+
+def choose_device(wanted: str, communicator: Communicator) -> torch.device:
+    """Returns a GPU that only this rank uses, or the CPU. All ranks get the same kind, as they average together.
+
+    Args:
+        wanted: "auto", "cpu" or "cuda".
+
+    Raises:
+        AgreedError: if "cuda" is wanted and a rank has no GPU of its own.
+    """
+    if wanted == "cpu":
+        return torch.device("cpu")
+    visible = torch.cuda.device_count()
+    index = communicator.local_rank % max(visible, 1)  # Slurm may show each rank only its own GPU.
+    own = str(torch.cuda.get_device_properties(index).uuid) if visible else None
+    of_ranks = communicator.allgather(own)
+    without = [rank for rank, gpu in enumerate(of_ranks) if gpu is None or gpu in of_ranks[:rank]]
+    if wanted == "cuda" and without:
+        raise AgreedError(
+            f"--device cuda: no GPU for rank {without[0]}: start at most one rank per GPU, or use --device cpu"
+        )
+    if without:
+        return torch.device("cpu")
+    torch.cuda.set_device(index)
+    return torch.device("cuda", index)
+
+
+def _evaluate_file(
+    settings: Settings, communicator: Communicator, workload: Workload, device: torch.device
+) -> None:
+    model = build_on_all(communicator, lambda: load_model(settings, workload, device))
+    measured, _ = score_together(model, workload, communicator)
+    if communicator.rank == 0:
+        print(
+            f"{settings.evaluate} on {settings.data.dataset}: "
+            + "".join(
+                f"{metric.title} {metric.show(measured[metric.name])}"
+                + (f" ({metric.definition}), " if metric.definition else ", ")
+                for metric in workload.metrics
+            )
+            + f"loss {measured['validation_loss']:.4f} ({workload.num_validation_samples} {workload.sample_noun})"
+        )
