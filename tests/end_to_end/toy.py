@@ -43,13 +43,18 @@ class ToySettings(Section):
 
 def make_implementation() -> type:
     """The page; made here, so that the module can be imported without torch."""
-    from pushreduce.algorithms.components.weight_averaging import WeightAveraging
+    from pushreduce.algorithms.families.weight_averaging import WeightAveraging
 
     class Toy(WeightAveraging):
         def __init__(self, model, optimizer, communicator, settings=None, *, seed=0, **shared: Any) -> None:
             super().__init__(model, optimizer, communicator, **shared)
             self.settings = settings or ToySettings()
             self._num_local_steps = 0  # since the last average
+
+        def _step(self, num_samples: int) -> None:
+            self._local_update()
+            self._count_step(num_samples)
+            self._after_local_step()
 
         def _after_local_step(self) -> None:
             self._num_local_steps += 1

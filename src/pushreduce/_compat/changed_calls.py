@@ -5,6 +5,13 @@ as "module:name" relative to the package `adapters`, and it is imported on first
 """
 
 OLD_ATTRIBUTES: dict[str, str] = {
+    "algorithms.base.algorithm:Algorithm.max_grad_norm": "base_classes:max_grad_norm",
+    "algorithms.base.algorithm:Algorithm.skip_non_finite": "base_classes:skip_non_finite",
+    "algorithms.base.algorithm:Algorithm.scaler": "base_classes:scaler",
+    "algorithms.base.algorithm:Algorithm.leaves_out_non_finite": "base_classes:leaves_out_non_finite",
+    "algorithms.base.algorithm:Algorithm._gradient_counts": "base_classes:gradient_counts",
+    "algorithms.families.asynchronous:AsyncAlgorithm._tally": "_counters",
+    "algorithms.families.gossip:Gossip._tally": "_counters",
     "algorithms.base.algorithm:Algorithm._leave_out": "_skip_step",
     "algorithms.base.algorithm:Algorithm.leave_out": "skip_step",
     "algorithms.base.progress:Stats.messages_kept_back": "algorithms:messages_kept_back",
@@ -13,8 +20,8 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "algorithms.base.spec:AlgorithmSpec.page": "implementation",
     "algorithms.base.spec:AlgorithmSpec.timing": "cost_model",
     "algorithms.base.spec:AlgorithmSpec.travels": "payload_description",
-    "algorithms.components.weight_averaging:WeightAveraging._go_on": "_after_local_step",
-    "algorithms.components.weight_averaging:WeightAveraging._under_way": "_in_flight",
+    "algorithms.families.weight_averaging:WeightAveraging._go_on": "_after_local_step",
+    "algorithms.families.weight_averaging:WeightAveraging._under_way": "_in_flight",
     "communication.interface.host_copy:HostCopy.is_under_way": "is_in_flight",
     "communication.simulated.cluster.timeline:Timeline.steps_per_allreduce": "simulation:steps_per_allreduce",
     "integrations.optimizer:DistributedOptimizer.begin_anew": "reset",

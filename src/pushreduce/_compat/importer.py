@@ -77,7 +77,9 @@ class _RemovedModuleLoader:
         """Returns the program that `python -m` runs for the old module."""
         successor = patches.absolute_name(MOVED_MODULES[fullname.removeprefix(_PREFIX)])
         return compile(
-            f"import runpy; runpy.run_module({successor!r}, run_name='__main__')", fullname, "exec"
+            f"import runpy; runpy.run_module({successor!r}, run_name='__main__', alter_sys=True)",
+            fullname,
+            "exec",
         )
 
 

@@ -26,7 +26,13 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.lasgd": {"algorithms.lasgd.algorithm": "LASGD", "algorithms.lasgd": "ROOM=SPEC"},
     "algorithms.localsgd": {"algorithms.localsgd": "ROOM=SPEC"},
     "algorithms.parameter_server": {"algorithms.parameter_server": "ROOM=SPEC"},
-    "algorithms.parts.at_own_pace": {"algorithms.components.asynchronous": "AtOwnPace=AsyncAlgorithm"},
+    "algorithms.local_update": {"_compat.adapters.base_classes": "LocalUpdate"},
+    "algorithms.parts.loosely_coupled": {"_compat.adapters.base_classes": "LooselyCoupled"},
+    "algorithms.parts.weight_averaging": {"_compat.adapters.base_classes": "WeightAveraging"},
+    "algorithms.parts.at_own_pace": {
+        "_compat.adapters.base_classes": "Exchanging",
+        "algorithms.families.asynchronous": "AtOwnPace=AsyncAlgorithm",
+    },
     "algorithms.parts.rate_watch": {
         "algorithms.components.learning_rate_check": "RateWatch=LearningRateCheck"
     },

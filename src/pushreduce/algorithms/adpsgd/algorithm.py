@@ -30,7 +30,7 @@ from pushreduce.algorithms.adpsgd.partners import is_passive, partner_of
 from pushreduce.algorithms.adpsgd.settings import ADPSGDSettings
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
-from pushreduce.algorithms.components.asynchronous import Exchanging
+from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import Change, LockedVectors
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
-class ADPSGD(Exchanging):
+class ADPSGD(AsyncAlgorithm):
     """AD-PSGD; memory beside the model: s and the result, on passive ranks m as well, and what z and m last agreed on.
 
     One worker alone is plain SGD.
@@ -63,6 +63,7 @@ class ADPSGD(Exchanging):
         **shared: Unpack[Shared],
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
+        self._exchanges = self._new_exchange_loop(self._begin, self._apply)
         self.settings = settings or ADPSGDSettings()
         self._seed = seed
         self._is_passive = is_passive(communicator.rank)
@@ -80,7 +81,7 @@ class ADPSGD(Exchanging):
     def _take_step(self, num_samples: int) -> Waits[None]:
         self._local_step(num_samples)
         if self._vectors:
-            yield from self._exchange(for_steps=self.settings.exchange_steps)
+            yield from self._exchanges.after_step(staleness=self.settings.exchange_steps)
 
     def _begin(self) -> Sequence[Change]:
         sent, result, agreed = self._sent, self._result, self._agreed
@@ -118,24 +119,24 @@ class ADPSGD(Exchanging):
                 )
             if self._is_passive:
                 self._agreed, self._result = self._result, self._agreed
-        (change,) = self._in_flight
+        (change,) = self._exchanges.in_flight
         self._record("take", exchange=self._num_exchanges, partner=self._partner, number=change.number)
-        self.stats.distributions["exchange_steps"][self._steps_since] += 1
+        self.stats.distributions["exchange_steps"][self._exchanges.steps_since_start] += 1
 
     # -- the end ---------------------------------------------------------------------------------------------------
 
     def _drain(self) -> Waits[None]:
         """A passive worker brings in what its last steps have done; an active one's x has it."""
         if self._is_passive:
-            yield from super()._drain()
-        elif self._in_flight:
-            yield from self._end_exchange()
+            yield from self._exchanges.drain()
+        elif self._exchanges.in_flight:
+            yield from self._exchanges.complete()
 
     def _settle(self) -> Waits[None]:
         """A passive worker takes what others have made of m since."""
         if self._is_passive:
-            self._begin_exchange()
-            yield from self._end_exchange()
+            self._exchanges.start()
+            yield from self._exchanges.complete()
 
     def _restore(self, state: dict[str, Any]) -> None:
         super()._restore(state)

@@ -74,7 +74,7 @@ class AllReduceSGD(Algorithm):
         self._rounded: dict[int, RoundedGradients] = {}
         self._wire_dtype = wire_dtype = settings.wire_dtype if settings else "full"
         if wire_dtype != "full" and communicator.size > 1:
-            may_overflow = self.leaves_out_non_finite
+            may_overflow = self.updater.tolerates_non_finite
             self._rounded = {
                 index: RoundedGradients(communicator, wire_dtype, parameter, may_overflow=may_overflow)
                 for index, parameter in enumerate(self._trainable)
@@ -274,7 +274,7 @@ class AllReduceSGD(Algorithm):
 
     def _refuse_non_finite(self, step: int) -> None:
         """All ranks have the same mean, and find it at the same step: they tell each other whose gradient it was."""
-        if self.communicator.size == 1 or self._gradients_are_finite():
+        if self.communicator.size == 1 or self.updater.gradients_are_finite():
             super()._refuse_non_finite(step)  # the update alone overflowed
         own = torch.zeros(self.communicator.size)
         own[self.communicator.rank] = not math.isfinite(dict(self._own_sums).get(step, self._sum_of_own()))

@@ -1,11 +1,10 @@
-"""The contract between the training loop (or a user's own loop) and an algorithm, and what all algorithms share."""
+"""The base class of all algorithms, which is their interface to a training loop."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from inspect import Parameter, signature
 from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 
 import torch
@@ -13,10 +12,12 @@ from torch import nn
 
 from pushreduce._compat.formats.checkpoints import migrate_algorithm_state
 from pushreduce._compat.formats.version import with_format
-from pushreduce.algorithms.base.assisting import Assisting
 from pushreduce.algorithms.base.consensus_buffers import average_buffers
+from pushreduce.algorithms.base.deferred_update import DeferredUpdate
+from pushreduce.algorithms.base.finite import FiniteCheck
 from pushreduce.algorithms.base.group import group_of
-from pushreduce.algorithms.base.progress import Progress
+from pushreduce.algorithms.base.local_update import LocalUpdater, refuse_closure
+from pushreduce.algorithms.base.progress import Progress, Stats, Timed
 from pushreduce.algorithms.base.trainable_set import TrainableSet
 from pushreduce.algorithms.base.unfinished import Unfinished
 from pushreduce.algorithms.base.waiting import Waits, until
@@ -28,52 +29,50 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-
 Recorder = Callable[[dict[str, Any]], None]
-"""Receives the events of a trace, as dictionaries that JSON can hold."""
+"""Receives the events of a trace as JSON-serialisable dictionaries."""
 
 
 class Shared(TypedDict, total=False):
-    """What every algorithm takes beside its own settings."""
+    """The keyword arguments that every algorithm accepts in addition to its own settings."""
 
     max_grad_norm: float | None
-    """Clip the gradient of an update to this L2 norm; None, the default: do not."""
+    """Clips the gradient of each update to this L2 norm. By default, gradients are not clipped."""
     skip_non_finite: bool
-    """Leave out the update of a step whose gradient is not finite, as a GradScaler does; default: end all ranks."""
+    """Skips an update whose gradient is not finite, as a GradScaler does. By default, such a gradient is an error."""
     scaler: torch.amp.GradScaler | None
-    """Of the loss whose gradients are given to `step`, which unscales them, leaves out what has overflowed and updates
-    the scale. In SGD-AR gradients are averaged before, so all ranks leave out the same steps; else each its own."""
+    """The scaler that scaled the loss. `step` unscales the gradients, skips an overflow and updates the scale.
+    All-reduce SGD averages the gradients first, so all its ranks skip the same steps. Otherwise each rank decides."""
     recorder: Recorder | None
-    """Receives the events of a trace; None, the default: no trace."""
+    """Receives the events of a trace. By default, no trace is recorded."""
     parameters: Sequence[nn.Parameter] | None
-    """The parameters to synchronise; None, the default: all of the model's."""
+    """The parameters to synchronise. By default, these are all parameters of the model."""
 
 
-class Algorithm(Assisting, ABC):
-    """One worker of a decentralised algorithm, around a model and its optimizer.
+class Algorithm(ABC):
+    """One worker of a distributed training algorithm. It wraps a model and its optimizer.
 
-    The constructor is collective: it broadcasts rank 0's parameters and buffers, so that all ranks begin at the same
-    model. It moves the trainable parameters into one flat buffer that they alias from then on, so it must come after
-    `model.to(device)`.
+    The constructor is collective. It broadcasts rank 0's parameters and buffers, so that all ranks start from the same
+    model. It also turns the trainable parameters into views of one flat buffer, so call it after `model.to(device)`.
 
     Args:
-        model: its parameters are synchronised; tied ones once, frozen ones not at all.
-        optimizer: any torch optimizer over the model's parameters; its state stays local.
-        communicator: real or simulated.
-        settings: the algorithm's own section; None: its defaults.
-        seed: of what the algorithm draws at random; the same on all ranks.
+        model: the model to train. Tied parameters are synchronised once, and frozen ones are not synchronised.
+        optimizer: any torch optimizer over the model's parameters. Its state stays local.
+        communicator: this rank's connection to a real or simulated cluster.
+        settings: the algorithm's own settings, or None for its defaults.
+        seed: the seed of the algorithm's random choices. It must be the same on all ranks.
         shared: see `Shared`.
 
     Raises:
-        ValueError: a model without trainable parameters, or on several devices; an optimizer that trains what is none
-            of the model's, or wants a closure (LBFGS). In `step`, on one rank: what the optimizer trains is no longer
-            what travels.
-        FloatingPointError: in `step` and `finish`: a gradient of this rank is not finite. On accelerators one step
-            late, but before `finish()` returns.
+        ValueError: if the model has no trainable parameters or is on several devices, or if the optimizer trains
+            parameters of another model or needs a closure (LBFGS). `step` raises it on one rank if the optimizer's
+            parameters are no longer the synchronised ones.
+        FloatingPointError: from `step` or `finish`, if a gradient of this rank is not finite. On accelerators it is
+            raised one step later, but always before `finish()` returns.
     """
 
     trains_alone = False
-    """See `several.Member`."""
+    """Whether the algorithm could deadlock beside another one in the same process. See `group.py`."""
     replicas_are_identical = False
     """Whether all ranks apply the same mean gradients, so that weights are never averaged."""
 
@@ -87,27 +86,27 @@ class Algorithm(Assisting, ABC):
         seed: int = 0,
         **shared: Unpack[Shared],
     ) -> None:
-        closure = signature(optimizer.step).parameters.get("closure")
-        if closure is not None and closure.default is Parameter.empty:
-            raise ValueError(
-                f"{type(optimizer).__name__} evaluates the loss several times in a step, in a closure; ranks send one "
-                "gradient a step: take another optimizer"
-            )
+        refuse_closure(optimizer)
         if unknown := shared.keys() - Shared.__annotations__.keys():
             raise TypeError(f"unknown arguments {', '.join(sorted(unknown))}")
-        super().__init__(
+        self.model, self.optimizer, self.communicator = model, optimizer, communicator
+        self.parameters = FlatParameters(shared.get("parameters") or model.parameters())
+        self.updater = LocalUpdater(
             optimizer,
-            communicator,
-            FlatParameters(shared.get("parameters") or model.parameters()),
+            self.parameters.parameters,
             max_grad_norm=shared.get("max_grad_norm"),
             skip_non_finite=shared.get("skip_non_finite", False),
             scaler=shared.get("scaler"),
         )
-        self.model = model
-        self._trainable_set = TrainableSet(model, optimizer, self.parameters)
         self.worker_of_rank = list(range(communicator.size))
-        """Which worker each rank belongs to; every rank is one but where hosts are (`host_worker.py`)."""
+        """The worker that each rank belongs to. Each rank is one worker, unless whole hosts are (`host_worker.py`)."""
         self.progress = Progress(size=communicator.size)
+        self.stats = Stats()
+        self._num_steps = 0  # Only steps with a gradient count.
+        self._trainable_set = TrainableSet(model, optimizer, self.parameters)
+        self._finite_checks: list[FiniteCheck] = []
+        self._finite = self.new_finite_check()
+        self._deferred = DeferredUpdate()
         self._recorder = shared.get("recorder")
         self._stop_wanted = False
         self._in_consensus = self._closed = False
@@ -115,31 +114,31 @@ class Algorithm(Assisting, ABC):
         communicator.at_end(self._unfinished.describe)
         self._algorithm_group = group_of(communicator)
         self.number = self._algorithm_group.join()
-        """Among the algorithms of this process on this communicator."""
+        """The index of this algorithm among those that this process runs on the communicator."""
         for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
             communicator.broadcast(tensor.data, f"initial.{name}")
 
-    # -- what a loop calls -----------------------------------------------------------------------------------------
+    # -- methods that a training loop calls ------------------------------------------------------------------------
 
     def step(self, num_samples: int, *, loss_divisor: int | None = None) -> None:
-        """Takes one step of the algorithm; call it once per mini-batch, straight after `backward()`.
+        """Takes one step of the algorithm. Call it once per mini-batch, right after `backward()`.
 
-        Reads the gradients in `.grad` and leaves clearing them to the loop. On return the model's parameters are
-        where the next gradient is to be taken.
+        It reads the gradients in `.grad` and does not clear them. When it returns, the model's parameters are the
+        point at which the next gradient is to be computed.
 
         Args:
-            num_samples: samples that the gradients are of.
-            loss_divisor: what the sum of their losses was divided by, a number that all ranks share; None: their own
-                number, so that the gradients are their mean. Where ranks' batches differ in size, as those of sentences
-                do, it saves what averages gradients a second average.
+            num_samples: the number of samples from which the gradients were computed.
+            loss_divisor: the number by which the summed loss was divided, which must be the same on all ranks. If it
+                is None, the loss is the mean over this rank's samples. When batch sizes differ between ranks, as with
+                sentences, a shared divisor saves gradient-averaging algorithms a second all-reduce.
 
         Raises:
-            ValueError: that is less than one; see `skip_step`. Ranks have different divisors, and their gradients are
-                averaged.
+            ValueError: if `num_samples` is below 1 (call `skip_step` instead), or if gradients are averaged and the
+                ranks pass different divisors.
         """
         if num_samples < 1:
             raise ValueError(
-                f"a step needs the gradient of at least one sample, got {num_samples}: leave it out"
+                f"a step needs the gradient of at least one sample, got {num_samples}: call skip_step() instead"
             )
         self._begin_step()
         self._take_divisor(num_samples, loss_divisor)
@@ -147,40 +146,40 @@ class Algorithm(Assisting, ABC):
         self._unfinished.count_step()
 
     def skip_step(self) -> None:
-        """In place of `step`, where this rank has no gradient to take one with."""
+        """Replaces `step` when this rank has no gradient. The rank still sends what the others wait for."""
         self._begin_step()
         self._skip_step()
         self._unfinished.count_step()
 
     def accumulating(self) -> AbstractContextManager[None]:
-        """Inside it `backward()` only adds to `.grad`: for all but the last backward pass of a step."""
+        """Returns a context in which `backward()` only accumulates. Use it for all but a step's last backward pass."""
         return nullcontext()
 
     def finish(self) -> None:
-        """Drains all that is in flight. Collective, idempotent; `step()` may follow.
+        """Completes all communication in flight. It is collective and idempotent, and `step()` may follow it.
 
-        Ranks may enter after different numbers of steps: inside, a rank keeps answering the others until all are in.
-        Where a process has several algorithms on one communicator, this finishes all that have taken steps or left
-        them out (`several.py`): a rank without any batch calls `skip_step()` once on each. They are to be made, and
-        finished, in the same order on all ranks.
+        Ranks may call it after different numbers of steps. A rank keeps serving the others until all have called it.
+
+        If a process runs several algorithms on one communicator, this finishes all that have taken or skipped a step
+        (see `group.py`). A rank without any batch must therefore call `skip_step()` once on each. All ranks must create
+        and finish their algorithms in the same order.
         """
         self._algorithm_group.finish(self.communicator, self)
 
     def request_stop(self) -> None:
-        """Asks all ranks to stop, at the next agreement; `progress.stop_requested` then says so. Returns at once."""
+        """Asks all ranks to stop, without waiting. They see `progress.stop_requested` once the request reaches them."""
         self._stop_wanted = True
 
     def withdraw_stop(self) -> None:
-        """Takes back what any rank has asked for by `request_stop`. On all ranks, after `finish()`."""
+        """Cancels every rank's `request_stop`. Call it on all ranks after `finish()`."""
         self.refuse_in_flight()
         self._stop_wanted = self.progress.stop_requested = False
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
-        """The mean model of all workers in place of the worker's own; afterwards the worker's own again.
+        """Temporarily replaces this worker's model by the mean model of all workers.
 
-        Collective; drains first. The running statistics of BatchNorm are pooled over the workers
-        (`consensus_buffers.py`).
+        It is collective and calls `finish()` first. BatchNorm's running statistics are pooled over the workers.
         """
         self.finish()
         with self.consensus_after_finish():
@@ -188,8 +187,8 @@ class Algorithm(Assisting, ABC):
 
     @contextmanager
     def consensus_after_finish(self) -> Iterator[None]:
-        """`consensus()` for a caller that has just finished the algorithm. Collective."""
-        # Not by name: an evaluation may put others in their place, such as the tables of longer texts.
+        """Does the same as `consensus()` for a caller that has just called `finish()`. It is collective."""
+        # Buffers are remembered by identity, because an evaluation may replace one, such as a table of positions.
         own_buffers = [(buffer, buffer.clone()) for buffer in self.model.buffers()]
         with self._parameters_averaged():
             average_buffers(self.model, self.communicator)
@@ -202,23 +201,23 @@ class Algorithm(Assisting, ABC):
                     buffer.copy_(own)
 
     def state_dict(self) -> dict[str, Any]:
-        """All state that is neither the model's nor the optimizer's. Local.
+        """Returns this rank's state, apart from that of the model and the optimizer. It does not communicate.
 
-        Its tensors are those in use, as in a model's: copy what is to last beyond the next step.
+        As in a model's state dictionary, the tensors are the live ones. Copy them to keep them beyond the next step.
 
         Raises:
-            RuntimeError: while anything is in flight; call `finish()` first.
+            RuntimeError: if messages may be in flight. Call `finish()` first.
         """
         self.refuse_in_flight()
         common = {"agreed_samples": self.progress.agreed_samples, "num_steps": self._num_steps}
         return with_format({**common, **self._state()})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restores `state_dict()`, the model having been restored.
+        """Restores the result of `state_dict()`. Restore the model first.
 
         Raises:
-            RuntimeError: while anything is in flight, or the algorithm cannot go back.
-            ValueError: it is another algorithm's state, or a newer release's.
+            RuntimeError: if messages may be in flight, or if the algorithm cannot return to an earlier round.
+            ValueError: if the state was written by another algorithm or by a newer release.
         """
         self.refuse_in_flight()
         state = migrate_algorithm_state(state)
@@ -227,47 +226,25 @@ class Algorithm(Assisting, ABC):
             self._restore(state)
         except KeyError as error:
             raise ValueError(
-                f"the state of {type(self).__name__} needs {error}: it is another algorithm's or an earlier version's; "
-                "begin at its consensus model instead"
+                f"the state of {type(self).__name__} needs {error}, so it was saved by another algorithm or an earlier "
+                "version: start from its consensus model instead"
             ) from error
         self.progress.agreed_samples, self._num_steps = agreed_samples, num_steps
 
     def begin_at(self, samples: int) -> None:
-        """Begins anew at the model's present parameters, equal on all ranks, as if `samples` had been seen.
+        """Restarts from the model's current parameters, as if `samples` samples had been seen.
 
-        Only the samples go on: what an algorithm counts besides, such as SGP's rounds, begins at 0.
+        The parameters must be equal on all ranks. All other counts, such as SGP's rounds, start at 0.
         """
         self.progress.agreed_samples = samples
 
     def close(self) -> None:
-        """Gives back what the algorithm holds of the cluster, after `finish()`. Collective, idempotent.
+        """Frees the algorithm's communication resources after `finish()`. It is collective and idempotent.
 
-        The end of the process does so, too: only a process that goes on needs it.
+        They are also freed when the process exits, so only a process that continues needs to call this.
         """
         self._closed = True
         self._algorithm_group.leave(self)
-
-    # -- what algorithms are made of -------------------------------------------------------------------------------
-
-    @abstractmethod
-    def _step(self, num_samples: int) -> None:
-        """`step()` of the algorithm: the update, and what is sent and applied in it."""
-
-    def _take_divisor(self, num_samples: int, loss_divisor: int | None) -> None:
-        """Makes the gradients the mean of this rank's samples."""
-        if loss_divisor not in (None, num_samples):
-            gradients = [each.grad for each in self.parameters.parameters if each.grad is not None]
-            torch._foreach_mul_(gradients, loss_divisor / num_samples)
-
-    def _skip_step(self) -> None:  # nobody waits for a worker of most
-        """What others wait for in a step of this rank, where it takes none."""
-
-    def _state(self) -> dict[str, Any]:
-        """The part of `state_dict()` that is the algorithm's own."""
-        return {}
-
-    def _restore(self, state: dict[str, Any]) -> None:  # of most there is something
-        """Restores `_state()`, from all of `state_dict()`."""
 
     @property
     def is_in_flight(self) -> bool:
@@ -275,75 +252,164 @@ class Algorithm(Assisting, ABC):
         return self._unfinished.has_steps
 
     def refuse_in_flight(self) -> None:
-        """Raises RuntimeError if `is_in_flight`."""
+        """Raises RuntimeError if `is_in_flight` is true."""
         if self.is_in_flight:
             raise RuntimeError("the last steps may be in flight: call finish() first")
 
+    def refuse_moved_parameters(self) -> None:
+        """Raises ValueError if the optimizer's parameters are no longer the synchronised ones."""
+        self._trainable_set.check(self.parameters)
+
+    # -- methods that every algorithm implements -------------------------------------------------------------------
+
     @abstractmethod
-    def _parameters_averaged(self) -> AbstractContextManager[None]:
-        """The mean of all workers' parameters in place of the own ones, then back. Collective."""
+    def _step(self, num_samples: int) -> None:
+        """Takes the local step, and sends, waits for and applies the algorithm's messages."""
 
     @abstractmethod
     def _finish(self) -> Waits[None]:
-        """`finish()`, as what it waits for."""
+        """Completes all communication. It is a generator that yields wherever it has to wait (see `waiting.py`)."""
+
+    @abstractmethod
+    def _parameters_averaged(self) -> AbstractContextManager[None]:
+        """Temporarily replaces this worker's parameters by the mean over all workers. It is collective."""
+
+    # -- methods that an algorithm may override --------------------------------------------------------------------
+
+    def _skip_step(self) -> None:
+        """Sends what other ranks wait for in a step for which this rank has no gradient."""
+
+    def _state(self) -> dict[str, Any]:
+        """Returns the algorithm's own entries of `state_dict()`."""
+        return {}
+
+    def _restore(self, state: dict[str, Any]) -> None:
+        """Restores the entries of `_state()` from a complete `state_dict()`."""
+
+    def _take_divisor(self, num_samples: int, loss_divisor: int | None) -> None:
+        """Rescales the gradients so that they are the mean over this rank's samples."""
+        if loss_divisor not in (None, num_samples):
+            gradients = [each.grad for each in self.parameters.parameters if each.grad is not None]
+            torch._foreach_mul_(gradients, loss_divisor / num_samples)
+
+    def _take_optimizer_step(self) -> None:
+        self.updater.step()
+
+    @property
+    def active_updater(self) -> LocalUpdater:
+        """The updater that runs the optimizer. It is `updater`, unless this algorithm delegates to another one."""
+        return self.updater
+
+    def _has_news(self) -> bool:
+        """Returns whether `_answer` would do anything."""
+        return False
+
+    def _answer(self, *, asks: bool) -> None:
+        """Serves other ranks, without touching the parameters, while this rank waits in another algorithm.
+
+        Args:
+            asks: whether to send a message even if this rank has nothing new to report.
+        """
+
+    # In most algorithms, a rank's n-th step waits only for what the others send in their first n steps, so all ranks
+    # can reach a barrier after equally many steps. In a few, it may wait for what another rank would send in a later
+    # step. If that rank is at a barrier, the two deadlock. These algorithms override the next three members.
+
+    @property
+    def awaited(self) -> int | None:
+        """Identifies what this rank's step may be waiting for. It is None if no step ever needs assistance."""
+        return None
+
+    def can_assist(self, awaited: int) -> bool:
+        """Returns whether `assist` would help a rank that reports `awaited`, without waiting for any rank."""
+        return False
+
+    def assist(self) -> None:
+        """Sends, between two steps, what another rank waits for. It changes no parameter or optimizer state."""
+
+    # -- building blocks for algorithms ----------------------------------------------------------------------------
+
+    def _local_update(self) -> None:
+        """Runs the optimizer on the gradients in `.grad`, and checks that the new parameters are finite."""
+        with self._timed("local_update_seconds"):
+            self._take_optimizer_step()
+            self.check_finite(self._finite, self.parameters.buffers)
+
+    def _run(self, waits: Waits[T]) -> T:
+        """Runs a waiting generator to its end. Meanwhile, this process's other algorithms serve the other ranks."""
+        return self._algorithm_group.run(self.communicator, self, waits)
+
+    def _wait(self, handle: Handle) -> torch.Tensor:
+        """Returns `handle.wait()`. Meanwhile, this process's other algorithms serve the other ranks."""
+        if self._algorithm_group.unfinished.keys() - {self.number}:
+            self._run(until(handle.done))
+        return handle.wait()
+
+    def _name(self, what: str) -> str:
+        """Returns a name for an all-reduce that no other algorithm of this process uses."""
+        return f"{what}.{self.number}"
+
+    def name_of(self, parameter: torch.Tensor) -> str:
+        """Returns a parameter's name, for use in an error message."""
+        return self._trainable_set.name(parameter)
+
+    def _record(self, event: str, **facts: Any) -> None:
+        """Adds an event to the trace that the oracle replays."""
+        if self._recorder is not None:
+            self._recorder({"event": event, **facts})
+
+    def _timed(self, counter: str) -> Timed:
+        """Returns a context that adds its duration to a counter of `stats`, and appears in a profiler's trace."""
+        return Timed(self.stats, counter, self.communicator.clock)
+
+    @property
+    def _learning_rate(self) -> float:
+        return float(self.optimizer.param_groups[0]["lr"])
+
+    @property
+    def _step_number(self) -> int:
+        """The number of the current step, counted from 1."""
+        return self._num_steps + 1
+
+    def new_finite_check(self) -> FiniteCheck:
+        """Returns a new check, whose last result `finish()` reads."""
+        self._finite_checks.append(FiniteCheck())
+        return self._finite_checks[-1]
+
+    def check_finite(self, check: FiniteCheck, tensors: Sequence[torch.Tensor]) -> None:
+        """Raises FloatingPointError if the `tensors` of the current step are not finite."""
+        if (step := check.look(tensors, self._step_number)) is not None:
+            self._refuse_non_finite(step)
+
+    def _refuse_non_finite(self, step: int) -> None:
+        raise FloatingPointError(
+            f"the gradient at step {step} is not finite on rank {self.communicator.rank}, or its update overflowed"
+        )
+
+    # -- internals -------------------------------------------------------------------------------------------------
+
+    def _begin_step(self) -> None:
+        """Runs the checks that must come before a step sends or changes anything."""
+        self._refuse_unready()
+        self.refuse_moved_parameters()
+        self._algorithm_group.begin_step(self)
+        self._deferred.apply_to(self.parameters)
 
     def _finishing(self) -> Waits[None]:
-        self._apply_deferred()
+        self._deferred.apply_to(self.parameters)
         yield from self._finish()
 
     def _end_finish(self) -> None:
-        """Nobody waits for this rank any more."""
+        """Runs the checks that may raise, once no other rank waits for this one."""
         self._unfinished.finish()
         for check in self._finite_checks:
             if (step := check.settle()) is not None:
                 self._refuse_non_finite(step)
 
-    def _has_news(self) -> bool:
-        """Whether `_answer` would do anything."""
-        return False
-
-    def _answer(self, *, asks: bool) -> None:  # most have nothing to answer
-        """What other ranks may wait for and what touches no parameters, while this one waits for something else.
-
-        Args:
-            asks: also with nothing new to say.
-        """
-
-    def _run(self, waits: Waits[T]) -> T:
-        """Waits here, while the other algorithms of this process answer."""
-        return self._algorithm_group.run(self.communicator, self, waits)
-
-    def _wait(self, handle: Handle) -> torch.Tensor:
-        """`handle.wait()`, likewise."""
-        if self._algorithm_group.unfinished.keys() - {self.number}:
-            self._run(until(handle.done))
-        return handle.wait()
-
-    def name_of(self, parameter: torch.Tensor) -> str:
-        """A parameter's name, for a message."""
-        return self._trainable_set.name(parameter)
-
-    def _name(self, what: str) -> str:
-        """Of an average: other algorithms of this process may have one under way of the same things."""
-        return f"{what}.{self.number}"
-
-    def _begin_step(self) -> None:
-        """Before anything has been told to others in a step, or changed."""
-        self._refuse_unready()
-        self.refuse_moved_parameters()
-        self._algorithm_group.begin_step(self)
-        self._apply_deferred()
-
-    def refuse_moved_parameters(self) -> None:
-        """Raises ValueError if what the optimizer trains is no longer what is synchronised."""
-        self._trainable_set.check(self.parameters)
-
     def _refuse_unready(self) -> None:
         if self._in_consensus:
-            raise RuntimeError("the consensus model is in place of the worker's own: leave consensus() first")
+            raise RuntimeError(
+                "the consensus model has replaced this worker's model: leave consensus() first"
+            )
         if self._closed:
-            raise RuntimeError("the algorithm has been closed: make another one")
-
-    def _record(self, event: str, **facts: Any) -> None:
-        if self._recorder is not None:
-            self._recorder({"event": event, **facts})
+            raise RuntimeError("the algorithm has been closed: create a new one")

@@ -142,7 +142,7 @@ class GradientPayload:
         payload[flat.num_elements :] = torch.tensor(
             self.contributions.own(num_samples), dtype=flat.payload_dtype
         )
-        if not self._algorithm.leaves_out_non_finite:
+        if not self._algorithm.updater.tolerates_non_finite:
             self._algorithm.check_finite(self._finite, [payload])
 
     def read(self, num_samples: int, payload: torch.Tensor) -> None:

@@ -61,7 +61,7 @@ class HostExchange(ABC):
             buffers: this rank's; on the leader those that it has adopted.
         """
 
-    def close(self) -> None:  # noqa: B027  # shared memory goes with the last tensor
+    def close(self) -> None:  # shared memory goes with the last tensor
         """Gives back what it holds of the devices. Collective."""
 
 

@@ -22,7 +22,7 @@ from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.group import group_of
-from pushreduce.algorithms.base.local_update import LocalUpdate
+from pushreduce.algorithms.base.local_update import LocalUpdater
 from pushreduce.algorithms.base.progress import Progress
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import GradientPayload
@@ -74,8 +74,8 @@ class HostWorker(Algorithm):
         self._record("worker", ranks=ranks)
 
     @property
-    def updating(self) -> LocalUpdate:
-        return self._inner or self
+    def active_updater(self) -> LocalUpdater:
+        return (self._inner or self).updater
 
     def _make_exchange(self) -> None:
         """For payloads of gradients and tallies, and the leader's parameters."""
@@ -101,7 +101,7 @@ class HostWorker(Algorithm):
         group_of(split.leaders).num_made = self.number
         self._inner = inner = build(split.leaders)
         inner.progress.share = share
-        inner.scaler = None  # gradients are unscaled before they are added up
+        inner.updater.scaler = None  # gradients are unscaled before they are added up
         self.parameters, self.progress, self.stats = inner.parameters, inner.progress, inner.stats
         if self._exchange is not None:
             self._exchange.adopt(inner.parameters)
@@ -111,7 +111,7 @@ class HostWorker(Algorithm):
     # -- a step ----------------------------------------------------------------------------------------------------
 
     def _step(self, num_samples: int) -> None:
-        self._take_round(num_samples if self._gradient_counts() else 0)
+        self._take_round(num_samples if self.updater.unscale_and_check() else 0)
         self._num_steps += 1
 
     def _skip_step(self) -> None:

@@ -51,6 +51,16 @@ class RoundCounters:
         self.all_finishing = False
         """All ranks were finishing when they posted the last tally: `max_rounds_begun` is final."""
 
+    def begin_step(self, rounds_begun: int, num_samples: int) -> None:
+        """Notes the start of a step with a gradient. `rounds_begun` includes this step."""
+        self.rounds_begun = rounds_begun
+        self._progress.own_samples += num_samples
+
+    def end_step(self, num_steps: int, stop_wanted: bool, learning_rate: float) -> None:
+        """Notes the end of a step, and reports it to the other ranks as soon as possible."""
+        self.num_steps, self.stop_wanted, self.learning_rate = num_steps, stop_wanted, learning_rate
+        self.advance()
+
     def has_news(self) -> bool:
         """Whether `advance` would do anything."""
         return self._has_to_post() if self._handle is None else self._handle.done()

@@ -26,9 +26,9 @@ from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
-from pushreduce.algorithms.components.gossip import Gossip
 from pushreduce.algorithms.components.push_sum import PushSum
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
+from pushreduce.algorithms.families.gossip import Gossip
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.topology import build_topology
 

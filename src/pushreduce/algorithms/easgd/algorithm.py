@@ -29,10 +29,10 @@ from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.waiting import Waits
-from pushreduce.algorithms.components.asynchronous import Exchanging
 from pushreduce.algorithms.components.sharded_vector import ShardedVector
 from pushreduce.algorithms.easgd.settings import EASGDSettings
 from pushreduce.algorithms.easgd.synchronous import SynchronousEASGD
+from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import Change
 
@@ -53,7 +53,7 @@ def easgd(
     return form(model, optimizer, communicator, settings, **others)
 
 
-class AsynchronousEASGD(Exchanging):
+class AsynchronousEASGD(AsyncAlgorithm):
     """EASGD at the workers' own pace; memory beside the model: two payloads and a shard of the centre.
 
     Args: those of `Algorithm`, and
@@ -74,6 +74,7 @@ class AsynchronousEASGD(Exchanging):
         **shared: Unpack[Shared],
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
+        self._exchanges = self._new_exchange_loop(self._begin, self._apply)
         self.settings = settings
         self._alpha = settings.moving_rate / communicator.size
         self._sent = self.parameters.new_host_payload()  # x_i where a pull began
@@ -85,7 +86,7 @@ class AsynchronousEASGD(Exchanging):
     def _take_step(self, num_samples: int) -> Waits[None]:
         self._local_step(num_samples)
         period = self.settings.communication_period
-        yield from self._exchange(every_steps=period, for_steps=period)
+        yield from self._exchanges.after_step(period=period, staleness=period)
 
     def _begin(self) -> Sequence[Change]:
         """x~ <- x~ + e with e = alpha (x_i - x~), shard by shard, while this worker goes on."""
@@ -120,6 +121,9 @@ class AsynchronousEASGD(Exchanging):
         self._record("take", pull=self._num_exchanges)
 
     # -- the end ---------------------------------------------------------------------------------------------------
+
+    def _drain(self) -> Waits[None]:
+        yield from self._exchanges.drain()
 
     def _settle(self) -> Waits[None]:
         """The centre as all know it, before anyone goes on."""

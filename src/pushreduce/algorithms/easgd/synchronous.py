@@ -14,8 +14,8 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Shared
-from pushreduce.algorithms.components.weight_averaging import Fragment, WeightAveraging
 from pushreduce.algorithms.easgd.settings import EASGDSettings
+from pushreduce.algorithms.families.weight_averaging import Fragment, WeightAveraging
 from pushreduce.communication.interface.communicator import Communicator
 
 if TYPE_CHECKING:
@@ -49,6 +49,11 @@ class SynchronousEASGD(WeightAveraging):
         self._centre = self.parameters.new_payload()  # x~
         self.parameters.copy_to(self._centre)
         self._samples_before = 0  # agreed on until the last pull
+
+    def _step(self, num_samples: int) -> None:
+        self._local_update()
+        self._count_step(num_samples)
+        self._after_local_step()
 
     def _after_local_step(self) -> None:
         """After x_i <- x_i - gamma g(x_i)."""

@@ -1,19 +1,32 @@
-"""LASGD, Locally Asynchronous SGD: workers keep taking local steps while an all-reduce of their weights is under way.
+"""Locally Asynchronous SGD (LASGD): workers keep taking local steps while an all-reduce of their weights is in flight.
 
-The paper's Algorithm 1, in its order. Written `x += z - s`, with s the snapshot x^i_t that was sent, so that one worker
-alone is plain SGD bit for bit, and a synchronisation that all workers complete leaves their mean untouched.
+This is the loop of the paper's Algorithm 1, with its line numbers. x is this worker's weights, s is the snapshot of x
+that it sent last, and z is the mean of all workers' snapshots. The first step only updates x and sends it.
 
-With `gradient_point` c < 1, which is not in the paper, gradients are not taken at a worker's own weights x but at y:
+    1.  compute the mini-batch gradient g(x)            (the training loop does this)
+    2.  x <- x - eta g(x)
+    3.  tau <- tau + 1
+    4.  if the all-reduce is done, or tau = tau_max:
+            wait for z
+            4.1, 4.2   x <- z + (x - s)
+            4.3        s <- x, and send s to the next all-reduce
+            4.5        tau <- 0
 
-    x <- z + (x - s)                        line 4.1, when a mean z has come
-    y <- z + c (x - z)                      local steps go on from here, and move x by as much
+Line 4.1 is computed as x += z - s. A single worker then equals plain SGD bit for bit, and a synchronisation that all
+workers complete leaves their mean unchanged. `elastic_alpha` and `elastic_beta` select the paper's general form, in
+which x moves only part of the way to a centre that is a moving average of the means (equations 4 and 6).
 
-Of a worker's last steps the others hear one all-reduce later. Until then it answers to its own gradients alone, and at
-a large learning rate goes too far: with tau_max = 1, Nesterov momentum 0.9 and curvature h, workers drift apart from a
-rate of 0.68 / h on, with c = 0.7 from 0.97 / h on (`tests/unit/algorithms/test_lasgd_stability.py`). A smaller c makes the mean
-late instead. The model's parameters are y, and x - y is kept beside them; after `finish()` both x and y are z.
+The setting `gradient_point`, c, is our addition. If c < 1, gradients are computed at a point y between z and x:
 
-The all-reduce itself, and the end, where those who still take steps need the others' part, are `weight_averaging.py`'s.
+    y <- z + c (x - z)                                  after line 4.1; each local step moves x and y equally
+
+The other workers see a worker's latest steps only one all-reduce later. Until then the worker follows its own gradients
+alone, and overshoots if the learning rate is large. With tau_max = 1, Nesterov momentum 0.9 and curvature h, workers
+diverge above a learning rate of 0.68 / h, and with c = 0.7 only above 0.97 / h
+(`tests/unit/algorithms/test_lasgd_stability.py`). With a still smaller c, the staleness of the mean dominates instead.
+The model's parameters hold y, and x - y is stored beside them. After `finish()`, both x and y equal z.
+
+The base class provides the message buffers and the all-reduce, and drains them in `finish()`.
 """
 
 from __future__ import annotations
@@ -24,7 +37,7 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Shared
-from pushreduce.algorithms.components.weight_averaging import Fragment, WeightAveraging
+from pushreduce.algorithms.families.weight_averaging import Fragment, WeightAveraging
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.interface.communicator import Communicator
 
@@ -33,10 +46,11 @@ if TYPE_CHECKING:
 
 
 class LASGD(WeightAveraging):
-    """Locally Asynchronous SGD; memory beside the model: two payloads (three with elastic_beta or gradient_point < 1).
+    """Locally Asynchronous SGD.
 
-    Args: those of `WeightAveraging`, and
-        settings: tau_max, the elastic form's alpha and beta, and c; defaults are the paper's, but c of many workers.
+    It needs memory for two extra copies of the weights, or three if `elastic_beta` or `gradient_point` is below 1.
+    The arguments are those of `Algorithm`. The default `settings` are the paper's, except that `gradient_point` is
+    below 1 with many workers (see `LASGDSettings`).
     """
 
     def __init__(
@@ -54,7 +68,8 @@ class LASGD(WeightAveraging):
         super().__init__(
             model, optimizer, communicator, wire_dtype=self.settings.wire_dtype, alone_is_mean=plain, **shared
         )
-        self._centre: torch.Tensor | None = None  # z_(t-1), kept where beta < 1 only
+        self._tau = 0  # This counts the local steps since the last message was sent.
+        self._centre: torch.Tensor | None = None  # The previous centre is stored only if beta < 1.
         if self.settings.elastic_beta < 1.0:
             self._centre = self.parameters.new_payload()
             self.parameters.copy_to(self._centre)
@@ -62,67 +77,90 @@ class LASGD(WeightAveraging):
             group["nesterov"] for group in optimizer.param_groups
         )
         momentum = max(group["momentum"] for group in optimizer.param_groups) if is_nesterov else 0.0
-        self._point = self.settings.point_for(communicator.size, momentum)  # c
-        self._beyond: torch.Tensor | None = None  # x - y, kept where c < 1 only
-        if self._point < 1.0 and communicator.size > 1:  # one alone is the mean at any time
-            self._beyond = self.parameters.new_payload().zero_()
-        self._tau = 0  # local steps since the last synchronisation
+        self._gradient_point = self.settings.point_for(communicator.size, momentum)  # c
+        self._offset: torch.Tensor | None = None  # x - y is stored only if c < 1.
+        if self._gradient_point < 1.0 and communicator.size > 1:  # A single worker always has x = y = z.
+            self._offset = self.parameters.new_payload().zero_()
+
+    # -- Algorithm 1 -----------------------------------------------------------------------------------------------
+
+    def _step(self, num_samples: int) -> None:
+        self._local_update()  # Line 2: x <- x - eta g(x), or the update of any other optimizer.
+        self._count_step(num_samples)
+        self._after_local_step()
 
     def _after_local_step(self) -> None:
-        """After lines 3 and 2, x <- x - eta g(x)."""
-        self._tau += 1
-        if not self._in_flight:
-            self._send()  # line 4, before the loop
-        elif self._tau == self.settings.tau_max or self._in_flight[0].handle.done():
-            # Not done after tau_max steps counts as tau_max + 1, the last column of the paper's table 2.
-            is_waited_for = not self._in_flight[0].handle.done()
-            self.stats.distributions["steps_per_allreduce"][self._tau + is_waited_for] += 1
-            self._synchronise()  # lines 4.1 and 4.2
-            self._send()  # line 4.3
+        """Runs lines 3 and 4. A rank that skips a step runs only this part."""
+        self._tau += 1  # Line 3.
+        if not self._in_flight:  # This is the first step, or the first one after `finish()`.
+            self._send()
+            return
+        all_reduce = self._in_flight[0].handle
+        if (
+            self._tau == self.settings.tau_max or all_reduce.done()
+        ):  # Line 4. A tau_max of 0 is never reached.
+            # An all-reduce that has to be waited for counts as tau_max + 1, the last column of the paper's Table 2.
+            self.stats.distributions["steps_per_allreduce"][self._tau + (not all_reduce.done())] += 1
+            self._wait_for_mean()
+            self._receive_mean()  # Lines 4.1 and 4.2. This calls `_apply_mean`.
+            self._send()  # Lines 4.3 and 4.5.
+
+    def _apply_mean(self, fragment: Fragment) -> None:
+        """Runs line 4.1: x <- z + (x - s). LASGD has one fragment, which holds all weights."""
+        mean, snapshot = fragment.mean, fragment.sent
+        if self._offset is not None:
+            self._apply_mean_at_gradient_point(self._offset, mean, snapshot)
+            return
+        if self._centre is not None:
+            self._centre.lerp_(mean, self.settings.elastic_beta)  # Equation 4.
+            mean.copy_(self._centre)
+        self.parameters.add_(mean.sub_(snapshot), alpha=self.settings.elastic_alpha)  # Equation 6.
 
     def _send(self, *, finishing: bool = False) -> None:
+        """Runs lines 4.3 and 4.5: takes the snapshot s, starts its all-reduce, and resets tau."""
         super()._send(finishing=finishing)
         self._tau = 0
 
+    # -- gradient_point < 1 ----------------------------------------------------------------------------------------
+
+    def _take_snapshot(self, fragment: Fragment) -> None:
+        """Computes s <- x, where x = y + (x - y)."""
+        super()._take_snapshot(fragment)
+        if self._offset is not None:
+            fragment.sent.add_(self._offset)
+
+    def _apply_mean_at_gradient_point(
+        self, offset: torch.Tensor, mean: torch.Tensor, snapshot: torch.Tensor
+    ) -> None:
+        """Runs line 4.1 and then y <- z + c (x - z), using `offset` for the intermediate results."""
+        c = self._gradient_point
+        self.parameters.add_to(
+            offset
+        )  # This is x. If no step followed the snapshot, it equals s bit for bit.
+        offset.sub_(snapshot)  # This is x - s, which equals x - z after line 4.1.
+        self.parameters.copy_from(mean.add_(offset, alpha=c))
+        offset.mul_(1.0 - c)  # This is the new x - y.
+
+    # -- assisting a blocked rank while this one waits in a script's own collective call ---------------------------
+
     @property
     def awaited(self) -> int | None:
-        """The number of all-reduces posted. With tau_max above 1, it differs between ranks at the same step."""
+        """The number of all-reduces started. With tau_max above 1, it differs between ranks at the same step."""
         return self._round + len(self._in_flight) if self.settings.tau_max > 1 else None
 
     def can_assist(self, awaited: int) -> bool:
         return bool(self._in_flight) and self._round + 1 < awaited and self._in_flight[0].handle.done()
 
     def assist(self) -> None:
-        """Lines 4.1 to 4.3 before the next local step, because another rank waits for this rank's message."""
-        tau, sent = self._tau, self._fragments[0].sent
-        with self._deferring_changes(sent.clone() if self._beyond is None else sent - self._beyond):
+        """Runs lines 4.1 to 4.3 before the next local step, because another rank waits for this rank's message."""
+        tau, snapshot = self._tau, self._fragments[0].sent
+        last_seen = snapshot.clone() if self._offset is None else snapshot - self._offset
+        with self._deferred.collecting(self.parameters, last_seen):
             self._synchronise()
             self._send()
         self._tau = tau
 
-    def _take_snapshot(self, fragment: Fragment) -> None:
-        super()._take_snapshot(fragment)
-        if self._beyond is not None:
-            fragment.sent.add_(self._beyond)
-
-    def _apply_mean(self, fragment: Fragment) -> None:
-        """Line 4.1: x <- z + (x - s)."""
-        mean = fragment.mean
-        if self._beyond is not None:
-            self._set_gradient_point(self._beyond, mean, fragment.sent)
-            return
-        if self._centre is not None:
-            self._centre.lerp_(mean, self.settings.elastic_beta)  # equation 4
-            mean.copy_(self._centre)
-        self.parameters.add_(mean.sub_(fragment.sent), alpha=self.settings.elastic_alpha)  # equation 6
-
-    def _set_gradient_point(self, beyond: torch.Tensor, mean: torch.Tensor, sent: torch.Tensor) -> None:
-        """Line 4.1, and y <- z + c (x - z)."""
-        c = self._point
-        self.parameters.add_to(beyond)  # x; where no step was taken since it was sent it is s, bit for bit
-        beyond.sub_(sent)  # x - s, which is x - z from now on
-        self.parameters.copy_from(mean.add_(beyond, alpha=c))
-        beyond.mul_(1.0 - c)  # x - y
+    # -- checkpoints -----------------------------------------------------------------------------------------------
 
     def _state(self) -> dict[str, Any]:
         return {**super()._state(), "centre": self._centre}
@@ -132,7 +170,7 @@ class LASGD(WeightAveraging):
         if self._centre is not None:
             if state["centre"] is not None:
                 self._centre.copy_(state["centre"])
-            else:  # beta was 1 until now: the centre was the mean, where all workers are after a drain
+            else:  # The state was saved with beta = 1. Its centre is the mean, which all workers hold after `finish()`.
                 self.parameters.copy_to(self._centre)
 
     def begin_at(self, samples: int) -> None:

@@ -32,7 +32,7 @@ from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import AveragedGradients
 from pushreduce.algorithms.components.control_counters import ControlCounters
-from pushreduce.algorithms.components.weight_averaging import Fragment, WeightAveraging
+from pushreduce.algorithms.families.weight_averaging import Fragment, WeightAveraging
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.communicator import Communicator
 
@@ -84,7 +84,9 @@ class LocalSGD(WeightAveraging):
             self.progress.own_samples += num_samples
             self._run(self._averaged_step(num_samples))
         else:
-            super()._step(num_samples)  # (1)
+            self._local_update()  # (1)
+            self._count_step(num_samples)
+            self._after_local_step()
 
     def _skip_step(self) -> None:
         if self._num_averaged_steps < self.settings.averaged_steps:

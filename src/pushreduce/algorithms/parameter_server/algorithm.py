@@ -26,8 +26,8 @@ from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
-from pushreduce.algorithms.components.asynchronous import Exchanging
 from pushreduce.algorithms.components.sharded_vector import ShardedVector
+from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
 from pushreduce.algorithms.parameter_server.settings import ParameterServerSettings
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import Change
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 _MORE_THAN_ANY = 1 << 40
 
 
-class ParameterServer(Exchanging):
+class ParameterServer(AsyncAlgorithm):
     """A worker, on some ranks beside a server; memory beside the model: s, y as pulled last and now, and a shard.
 
     One worker alone is plain SGD.
@@ -62,6 +62,7 @@ class ParameterServer(Exchanging):
         **shared: Unpack[Shared],
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
+        self._exchanges = self._new_exchange_loop(self._begin, self._apply)
         self.settings = settings = settings or ParameterServerSettings()
         self._servers: ShardedVector | None = None
         if communicator.size == 1:
@@ -76,7 +77,7 @@ class ParameterServer(Exchanging):
         self._local_step(num_samples)
         if self._servers is None:
             return
-        yield from self._exchange(for_steps=self.settings.push_steps)
+        yield from self._exchanges.after_step(staleness=self.settings.push_steps)
         if (bound := self.settings.staleness_bound) is not None:
             # Of the steps begun, the slowest worker's are to be no more than the bound fewer than this one's.
             needed, counters = self._counters.rounds_begun - bound, self._counters
@@ -130,17 +131,17 @@ class ParameterServer(Exchanging):
         for change in self._servers.what_changed():
             self._record("change", **change)
         self._record("take", push=self._num_exchanges)
-        self.stats.distributions["push_steps"][self._steps_since] += 1
+        self.stats.distributions["push_steps"][self._exchanges.steps_since_start] += 1
 
     # -- the end ---------------------------------------------------------------------------------------------------
 
     def _drain(self) -> Waits[None]:
         """Nobody is to wait for the steps of a worker that takes none; its last ones come to the servers."""
         self._counters.rounds_begun = _MORE_THAN_ANY
-        yield from super()._drain()
+        yield from self._exchanges.drain()
         if self._servers is not None and self._has_unpushed_change():
-            self._begin_exchange()
-            yield from self._end_exchange()
+            self._exchanges.start()
+            yield from self._exchanges.complete()
 
     def _has_unpushed_change(self) -> bool:
         """Whether the user has written parameters after the last push. Without that, x is y up to rounding."""

@@ -29,7 +29,7 @@ from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import GradientPayload
 from pushreduce.algorithms.components.control_counters import ControlCounters
-from pushreduce.algorithms.components.gradient_averaging import GradientAveraging
+from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.pipesgd.damping import Damping
 from pushreduce.algorithms.pipesgd.low_rank import ErrorFeedback, LowRankPayload
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
@@ -96,7 +96,7 @@ class PipeSGD(GradientAveraging):
                 self._record("apply", round=self._round, learning_rate=self._learning_rate)
                 self._take_alone(num_samples)
             return
-        self._send(num_samples if num_samples > 0 and self._gradient_counts() else 0)
+        self._send(num_samples if num_samples > 0 and self.updater.unscale_and_check() else 0)
         if len(self._in_flight) > self._length:
             self._update()
 

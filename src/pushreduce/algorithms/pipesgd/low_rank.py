@@ -64,7 +64,7 @@ class LowRankPayload:
                 _split(stack, *bases, *own)
             payload.mul_(num_samples)
             payload[sum(self._sizes) :] = payload.new_tensor(self.contributions.own(num_samples))
-        if not self._algorithm.leaves_out_non_finite:
+        if not self._algorithm.updater.tolerates_non_finite:
             self._algorithm.check_finite(self._finite, [payload])
 
     def read(self, num_samples: int, payload: torch.Tensor) -> None:

@@ -36,7 +36,7 @@ from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions, dense_gradient
 from pushreduce.algorithms.components.control_counters import ControlCounters
-from pushreduce.algorithms.components.gradient_averaging import GradientAveraging
+from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.matrices import (
@@ -95,7 +95,9 @@ class PowerSGD(GradientAveraging):
 
     def _step(self, num_samples: int) -> None:
         if self.communicator.size > 1:
-            self._run(self._take_round(num_samples if num_samples > 0 and self._gradient_counts() else 0))
+            self._run(
+                self._take_round(num_samples if num_samples > 0 and self.updater.unscale_and_check() else 0)
+            )
         elif num_samples > 0:
             self._record_round(num_samples)
             self._take_alone(num_samples)
@@ -118,7 +120,7 @@ class PowerSGD(GradientAveraging):
             own = [self._own_matrix(matrix, num_samples) for matrix in self._matrices]  # M_i
             lefts = [m @ matrix.begin() for m, matrix in zip(own, self._matrices, strict=True)]  # (3)
             parts = [*(self._own_gradient(each, num_samples) for each in self._in_full), *lefts]
-            if not self.leaves_out_non_finite:
+            if not self.updater.tolerates_non_finite:
                 self.check_finite(self._finite_to_send, parts)
             counters = parts[0].new_empty(ControlCounters.LENGTH)
             ControlCounters(num_samples, int(finishing), int(self._stop_wanted), rate).write_to(counters)

@@ -27,7 +27,7 @@ from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
-from pushreduce.algorithms.components.asynchronous import AsyncAlgorithm
+from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
 from pushreduce.algorithms.preduce.group_formation import FormingGroup
 from pushreduce.algorithms.preduce.settings import PReduceSettings
 from pushreduce.communication.interface.communicator import Communicator
@@ -121,7 +121,7 @@ class PReduce(AsyncAlgorithm):
         """Joins the group that is forming, without a local step since the last one."""
         assert self._forming is not None
         last_seen = self._sent + self._mean if self._has_taken else self._sent.clone()
-        with self._deferring_changes(last_seen.to(self.parameters.device)):
+        with self._deferred.collecting(self.parameters, last_seen.to(self.parameters.device)):
             if self._membership is not None:
                 self._run(self._take())
             self._run(self._join(self._forming))

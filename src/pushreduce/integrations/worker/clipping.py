@@ -25,14 +25,14 @@ class DeferredClipping:
     """Hands the limit of a script's `clip_grad_norm_` to an algorithm, for as long as this object lives."""
 
     def __init__(self, algorithm: Algorithm) -> None:
-        self._algorithm, self._own_limit = algorithm, algorithm.max_grad_norm
+        self._algorithm, self._own_limit = algorithm, algorithm.updater.max_grad_norm
         self._requested: float | None = None
         _intercept()
         _in_use.add(self)
 
     def before_step(self) -> None:
         limits = [each for each in (self._own_limit, self._requested) if each is not None]
-        self._algorithm.max_grad_norm, self._requested = min(limits, default=None), None
+        self._algorithm.updater.max_grad_norm, self._requested = min(limits, default=None), None
 
     def close(self) -> None:
         _in_use.discard(self)

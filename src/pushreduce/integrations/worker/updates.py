@@ -46,7 +46,7 @@ class Updates:
             # Some wrappers around optimizers do not call torch's constructor, and so have no hooks.
             if self._needs_the_algorithm and "_optimizer_step_pre_hooks" in vars(each)
         ]
-        algorithm.updating.step_optimizer = self._update
+        algorithm.active_updater.step_optimizer = self._update
 
     def guarded(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         """A method of the wrapped optimizer, or a refusal if it is one of SAM's, which update by themselves."""

@@ -1,7 +1,7 @@
 """What averaging all weights every few steps takes on a cluster: a time line without gradients, step after step of all.
 
 Owns when a worker waits and for whom, as pages do it that send after a fixed number of steps
-(`algorithms/components/weight_averaging.py`); a test holds both against each other to 1e-9. Does not own what an average
+(`algorithms/families/weight_averaging.py`); a test holds both against each other to 1e-9. Does not own what an average
 takes (`model.py`) or how compute times are distributed: they are given, [iterations, workers].
 """
 

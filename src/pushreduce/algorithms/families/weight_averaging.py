@@ -117,13 +117,11 @@ class WeightAveraging(Algorithm):
     def _after_local_step(self) -> None:
         """After a local step, or one left out: `_synchronise` for each mean that is due, `_send` for the next."""
 
-    def _step(self, num_samples: int) -> None:
-        """x <- x - eta g(x), or what the optimizer makes of it."""
-        self._local_update()
+    def _count_step(self, num_samples: int) -> None:
+        """Records a local step in the trace and in `progress`."""
         self._record("step", step=self._num_steps, num_samples=num_samples, learning_rate=self._learning_rate)
         self._num_steps += 1
         self.progress.own_samples += num_samples
-        self._after_local_step()
 
     def _skip_step(self) -> None:
         """Counts as a step: the others' averages need this rank's part."""
@@ -167,11 +165,18 @@ class WeightAveraging(Algorithm):
 
     def _synchronise(self) -> bool:
         """Applies the oldest mean, waiting for it if need be. Returns whether all ranks have ended with it."""
-        oldest, size = self._in_flight[0], self.communicator.size
-        fragment = self._fragments[self._round % len(self._fragments)]
+        self._wait_for_mean()
+        return self._receive_mean()
+
+    def _wait_for_mean(self) -> None:
+        """Blocks until the oldest all-reduce is done."""
         with self._timed("blocked_seconds"):
-            self._wait(oldest.handle)
-        self._in_flight.popleft()
+            self._wait(self._in_flight[0].handle)
+
+    def _receive_mean(self) -> bool:
+        """Reads the counters of the oldest all-reduce and calls `_apply_mean`. Returns as `_synchronise` does."""
+        oldest, size = self._in_flight.popleft(), self.communicator.size
+        fragment = self._fragments[self._round % len(self._fragments)]
         with self._timed("communication_seconds"), torch.no_grad():
             told = ControlCounters.sum_from(fragment.result[fragment.num_elements :], size)
             self._take_note(told, oldest.own_samples, oldest.learning_rate, self._round)

@@ -1,30 +1,47 @@
 """Algorithms in which no worker waits for another's n-th step: they change vectors alone (`LockedVectors`).
 
-Owns the steps and the common end, and where a worker has one exchange with others after another (`Exchanging`), when
+Owns the steps and the common end, and where a worker has one exchange with others after another (`ExchangeLoop`), when
 one begins and when it is waited for. What is exchanged is the page's.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
+from torch import nn
 
+from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
-from pushreduce.algorithms.components.loosely_coupled import LooselyCoupled
+from pushreduce.algorithms.components.exchange_loop import ExchangeLoop
+from pushreduce.algorithms.components.round_counters import RoundCounters
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import Change
 
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
-class AsyncAlgorithm(LooselyCoupled):
+
+class AsyncAlgorithm(Algorithm):
     """See above. Args: those of `Algorithm`."""
 
     _num_exchanges = 0
     """With other workers, that are over."""
     _steps_begun = 0
     """Since the last `finish()`, before which ranks may have taken different numbers; those left out included."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        communicator: Communicator,
+        **shared: Unpack[Shared],
+    ) -> None:
+        super().__init__(model, optimizer, communicator, **shared)
+        self._counters = RoundCounters(communicator, self.progress, self._name("rounds.tally"))
 
     @abstractmethod
     def _take_step(self, num_samples: int) -> Waits[None]:
@@ -53,15 +70,39 @@ class AsyncAlgorithm(LooselyCoupled):
             with self._timed("blocked_seconds"):
                 yield from self._counters.wait(lambda: all(change.done() for change in changes), asks=False)
 
+    def _new_exchange_loop(
+        self, begin: Callable[[], Sequence[Change]], apply: Callable[[], None]
+    ) -> ExchangeLoop:
+        """Returns an `ExchangeLoop` that waits with `_wait_for` and counts its exchanges."""
+
+        def apply_and_count() -> None:
+            apply()
+            self._num_exchanges += 1
+
+        return ExchangeLoop(begin, self._wait_for, apply_and_count)
+
     def _step(self, num_samples: int) -> None:
         self._steps_begun += 1
-        self._run_step(self._take_step(num_samples), num_samples, rounds_begun=self._steps_begun)
+        self._counters.begin_step(self._steps_begun, num_samples)
+        self._run(self._take_step(num_samples))
+        self._num_steps += 1
+        self._counters.end_step(self._num_steps, self._stop_wanted, self._learning_rate)
 
     def _skip_step(self) -> None:
         """Counts as a step begun, for which others may wait."""
         self._steps_begun += 1
         self._counters.rounds_begun = self._steps_begun
         self._counters.advance()
+
+    def withdraw_stop(self) -> None:
+        super().withdraw_stop()
+        self._counters.stop_wanted = False
+
+    def _has_news(self) -> bool:
+        return self._counters.has_news()
+
+    def _answer(self, *, asks: bool) -> None:
+        self._counters.advance(asks=asks)
 
     def _finish(self) -> Waits[None]:
         counters = self._counters
@@ -91,55 +132,3 @@ class AsyncAlgorithm(LooselyCoupled):
 
     def _restore(self, state: dict[str, Any]) -> None:
         self._num_exchanges = state["round"]
-
-
-class Exchanging(AsyncAlgorithm):
-    """One exchange after another, each of which goes on while the worker computes. Args: those of `Algorithm`."""
-
-    _in_flight: Sequence[Change] = ()
-    """Of the exchange; none: there is none."""
-    _steps_since = 0
-    """It began, or the last one."""
-
-    @abstractmethod
-    def _begin(self) -> Sequence[Change]:
-        """Begins an exchange, and returns what it consists of: at least one change."""
-
-    @abstractmethod
-    def _apply(self) -> None:
-        """What an exchange has brought comes to the weights, which may have gone on since."""
-
-    def _exchange(self, *, every_steps: int = 1, for_steps: int) -> Waits[None]:
-        """Ends an exchange and begins the next, where it is time; to be called after every local step.
-
-        Args:
-            every_steps: after which the next one begins, if none is under way.
-            for_steps: after which the one under way is waited for; 0: as soon as it has begun.
-        """
-        self._steps_since += 1
-        if self._in_flight and (
-            self._steps_since >= for_steps or all(change.done() for change in self._in_flight)
-        ):
-            yield from self._end_exchange()
-        if not self._in_flight and self._steps_since >= every_steps:
-            self._begin_exchange()
-            if for_steps == 0:
-                yield from self._end_exchange()
-
-    def _begin_exchange(self) -> None:
-        self._in_flight = self._begin()
-        self._steps_since = 0
-
-    def _end_exchange(self) -> Waits[None]:
-        yield from self._wait_for(self._in_flight)
-        self._apply()
-        self._num_exchanges += 1
-        self._in_flight = ()
-
-    def _drain(self) -> Waits[None]:
-        """The last steps, too, become part of an exchange."""
-        if self._in_flight:
-            yield from self._end_exchange()
-        if self._steps_since:
-            self._begin_exchange()
-            yield from self._end_exchange()

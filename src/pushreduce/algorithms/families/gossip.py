@@ -10,20 +10,38 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import torch
+from torch import nn
+
+from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.waiting import Waits
-from pushreduce.algorithms.components.loosely_coupled import LooselyCoupled
 from pushreduce.algorithms.components.push_sum import PushSum
+from pushreduce.algorithms.components.round_counters import RoundCounters
+from pushreduce.communication.interface.communicator import Communicator
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 
-class Gossip(LooselyCoupled):
+class Gossip(Algorithm):
     """See above. Args: those of `Algorithm`."""
 
     _round = -1
     """k, the last that was begun."""
     _push_sum: PushSum | None = None
     """Of several workers; the page makes it."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        communicator: Communicator,
+        **shared: Unpack[Shared],
+    ) -> None:
+        super().__init__(model, optimizer, communicator, **shared)
+        self._counters = RoundCounters(communicator, self.progress, self._name("rounds.tally"))
 
     @abstractmethod
     def _take_round(self, num_samples: int) -> Waits[None]:
@@ -47,7 +65,10 @@ class Gossip(LooselyCoupled):
         )
 
     def _step(self, num_samples: int) -> None:
-        self._run_step(self._take_round(num_samples), num_samples, rounds_begun=self._round + 2)
+        self._counters.begin_step(self._round + 2, num_samples)
+        self._run(self._take_round(num_samples))
+        self._num_steps += 1
+        self._counters.end_step(self._num_steps, self._stop_wanted, self._learning_rate)
 
     def _skip_step(self) -> None:
         """Counts as a round: the others' needs what this rank passes on."""
@@ -56,6 +77,16 @@ class Gossip(LooselyCoupled):
             self._counters.rounds_begun = self._round + 2
             self._run(self._take_round(0))
             self._counters.advance()
+
+    def withdraw_stop(self) -> None:
+        super().withdraw_stop()
+        self._counters.stop_wanted = False
+
+    def _has_news(self) -> bool:
+        return self._counters.has_news()
+
+    def _answer(self, *, asks: bool) -> None:
+        self._counters.advance(asks=asks)
 
     def _finish(self) -> Waits[None]:
         """Rounds without a gradient up to the last that any rank has begun with one; then all messages are applied."""

@@ -53,8 +53,8 @@ class GradientAveraging(Algorithm):
         if self.communicator.size == 1:
             super()._take_optimizer_step()
             return
-        self._clip()
-        self.step_optimizer()
+        self.updater.clip()
+        self.updater.step_optimizer()
 
     def _take_alone(self, num_samples: int) -> None:
         """The step of one worker, which waits for nobody: plain SGD."""
