@@ -1,4 +1,4 @@
-"""Mistakes in settings and data: one line with the remedy, exit code 2, nothing written, on any number of ranks."""
+"""On any number of ranks, a mistake in settings or data gives one line with a remedy and exit code 2."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from run_files import all_files, checkpoints, make_image_folder, model, steps
 
 
 def assert_refused(finished: Finished, *words: str) -> None:
-    """One line with `words`, code 2, no traceback."""
+    """Asserts that the job printed one line with `words`, had exit code 2 and showed no traceback."""
     assert finished.exit_code == 2, finished.output
     assert len(finished.error_lines) == 1, finished.output
     assert "Traceback" not in finished.output
@@ -49,7 +49,7 @@ def test_settings(name, num_ranks, tmp_path):
     (tmp_path / "bad.yaml").write_text("seed: 1\nlasgd: [1, 2\n")
     (tmp_path / "unknown.yaml").write_text("lasgd: {taumax: 2}\n")
     before = all_files(tmp_path)
-    # Refused before torch is imported: nothing is gained by a warm start.
+    # The settings are refused before torch is imported, so a warm start would gain nothing.
     assert_refused(run(num_ranks, arguments.split(), cwd=tmp_path, is_cold=True), *words)
     assert all_files(tmp_path) == before
 
@@ -63,7 +63,7 @@ def test_settings(name, num_ranks, tmp_path):
     ids=["other-seed", "file-on-one-host"],
 )
 def test_settings_of_one_rank_only(arguments, words, tmp_path):
-    """As on hosts that hold different files, or where one of them is missing."""
+    """This happens if the hosts hold different settings files, or if one host lacks the file."""
     ours, theirs = (python(str(TRAIN), "--run-dir", "run", *more) for more in ([], arguments))
     command = ["mpirun", "-np", "1", *ours, ":", "-np", "1", *theirs]
     assert_refused(run_command(command, cwd=tmp_path), *words)
@@ -143,7 +143,7 @@ SHORT = ["--epochs", "1", "--checkpoint-every-epochs", "1", "--run-dir", "run"]
 
 @pytest.fixture(scope="module")
 def finished_run(tmp_path_factory) -> Path:
-    """The directory of a finished run of two ranks; to be copied, not changed."""
+    """The directory of a finished run of two ranks. Tests must copy it before they change it."""
     cwd = tmp_path_factory.mktemp("finished")
     finished = run(2, SHORT, cwd=cwd)
     assert finished.exit_code == 0, finished.output
@@ -169,20 +169,20 @@ def test_a_run_that_is_there_stays_as_it_is(finished_run, num_ranks, arguments, 
 
 
 @pytest.mark.parametrize("num_ranks", [1, 2])
-def test_diverging_run_stops_and_goes_on_from_its_last_good_checkpoint(finished_run, num_ranks, tmp_path):
+def test_diverging_run_stops_and_resumes_from_its_last_good_checkpoint(finished_run, num_ranks, tmp_path):
     shutil.copytree(finished_run, tmp_path / "run")
     (good,) = checkpoints(tmp_path / "run")
-    goes_on = [*SHORT, "--resume", "--epochs", "2"]
-    diverged = run(num_ranks, [*goes_on, "--base-lr", "1e30"], cwd=tmp_path)
+    resume = [*SHORT, "--resume", "--epochs", "2"]
+    diverged = run(num_ranks, [*resume, "--base-lr", "1e30"], cwd=tmp_path)
     assert diverged.exit_code == 2, diverged.output
     assert "Traceback" not in diverged.output
-    # A rank cannot know whether another says the same.
+    # A rank cannot know whether another one prints the same message.
     assert 1 <= len(diverged.error_lines) <= num_ranks, diverged.output
     assert "rank" in diverged.error_lines[0]
     assert "at step" in diverged.error_lines[0]
     assert str(good) in diverged.error_lines[0]
     assert checkpoints(tmp_path / "run") == [good]
-    finished = run(num_ranks, [*goes_on, "--base-lr", "0.1"], cwd=tmp_path)
+    finished = run(num_ranks, [*resume, "--base-lr", "0.1"], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     assert all(record["loss"] is not None for record in steps(tmp_path / "run"))
 
@@ -199,17 +199,17 @@ main()
 
 @pytest.mark.parametrize("num_ranks", [1, 2])
 def test_full_disk_leaves_the_earlier_checkpoint(finished_run, num_ranks, tmp_path):
-    """A limit on the size of files stands for the full disk: a checkpoint's are larger, all others smaller."""
+    """A file-size limit imitates a full disk. Only the files of a checkpoint exceed it."""
     shutil.copytree(finished_run, tmp_path / "run")
     before = all_files(tmp_path / "run" / "checkpoints"), model(tmp_path / "run")
-    goes_on = [*SHORT, "--resume", "--epochs", "2"]
+    resume = [*SHORT, "--resume", "--epochs", "2"]
     (tmp_path / "limited.py").write_text(LIMITED)
-    limited = launched(num_ranks, python("limited.py", *goes_on))
+    limited = launched(num_ranks, python("limited.py", *resume))
     environment = {"PYTHONPATH": str(ROOT / "src")}
     assert_refused(run_command(limited, cwd=tmp_path, env=environment), "cannot save", "--resume")
     assert all_files(tmp_path / "run" / "checkpoints") == before[0]
     assert all(torch.equal(value, before[1][name]) for name, value in model(tmp_path / "run").items())
-    finished = run(num_ranks, goes_on, cwd=tmp_path)
+    finished = run(num_ranks, resume, cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     assert len(checkpoints(tmp_path / "run")) == 2
 
@@ -235,7 +235,7 @@ for step in range(10**9):
 
 @pytest.mark.parametrize("num_ranks", [1, 2])
 def test_an_exception_on_one_rank_ends_all_with_its_traceback(num_ranks, tmp_path):
-    """The others are waiting for it in an all-reduce, so that a hang would last for ever."""
+    """The other ranks are waiting for it in an all-reduce, so they would otherwise hang for ever."""
     (tmp_path / "own_loop.py").write_text(CRASHING)
     environment = {"PYTHONPATH": str(ROOT / "src")}
     command = launched(num_ranks, python("own_loop.py"))

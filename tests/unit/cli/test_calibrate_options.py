@@ -1,4 +1,4 @@
-"""scripts/calibrate: what contradicts itself or would be ignored is refused in one line; a rank that fails ends all."""
+"""`pushreduce calibrate` refuses contradictory or ignored options in one line, and a failing rank ends the job."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from PIL import Image
 from pushreduce.cli import calibrate
 from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster
 from pushreduce.settings.section import SettingsError
+from pushreduce.simulation.calibration_run import build_step
 from pushreduce.training.settings.run import run_settings
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings
@@ -56,7 +57,7 @@ def test_steps_are_given_or_measured() -> None:
 
 
 def test_a_file_that_one_rank_cannot_read_ends_all(tmp_path: Path) -> None:
-    """The others would wait for ever for the times of its steps."""
+    """Otherwise the other ranks would wait for its step times for ever."""
     for name in ("train/cat/0.png", "train/dog/1.png", "val/cat/0.png", "val/dog/1.png"):
         (tmp_path / name).parent.mkdir(parents=True)
         Image.new("RGB", (16, 16)).save(tmp_path / name)
@@ -67,7 +68,7 @@ def test_a_file_that_one_rank_cannot_read_ends_all(tmp_path: Path) -> None:
     )
 
     def body(communicator) -> None:
-        take_step = calibrate.build_step(settings, communicator, torch.device("cpu"))
+        take_step = build_step(settings, communicator, torch.device("cpu"))
         for _ in range(3):
             take_step()
         communicator.barrier()
@@ -77,10 +78,10 @@ def test_a_file_that_one_rank_cannot_read_ends_all(tmp_path: Path) -> None:
     assert caught.value.exit_code == 2
 
 
-def test_an_output_that_cannot_be_written_is_refused_before_the_minute(tmp_path: Path) -> None:
+def test_an_output_that_cannot_be_written_is_refused_before_measuring(tmp_path: Path) -> None:
     calibrate.check_output(tmp_path / "cluster.yaml")
     (tmp_path / "taken.yaml").mkdir()
     with pytest.raises(ValueError, match="cannot be written"):
         calibrate.check_output(tmp_path / "taken.yaml")
-    with pytest.raises(ValueError, match="is no directory"):
+    with pytest.raises(ValueError, match="is not a directory"):
         calibrate.check_output(tmp_path / "none" / "cluster.yaml")

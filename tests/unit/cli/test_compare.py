@@ -1,4 +1,4 @@
-"""scripts/compare, as a user runs it, and the figures it is made of."""
+"""The table and the plot of `pushreduce compare`."""
 
 import json
 import subprocess
@@ -72,7 +72,7 @@ Compare = Callable[..., subprocess.CompletedProcess]
 
 @pytest.fixture
 def compare(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Compare:
-    """The program in this process, which has matplotlib."""
+    """Runs the command in this process, which has already imported matplotlib."""
 
     def run(*arguments: object) -> subprocess.CompletedProcess:
         command, code = [str(COMPARE), *map(str, arguments)], 0
@@ -118,7 +118,7 @@ def test_settings_that_a_run_does_not_use_are_not_compared(compare: Compare, tmp
         "run",
         "algorithm",
         "ranks",
-    ]  # lasgd has no tau
+    ]  # LASGD has no tau.
     below = " ".join(done.stdout.split())
     assert "tau-max 5" in below
     assert "graph ring" in below
@@ -131,7 +131,7 @@ def test_measures_and_time_that_differ_are_shown(
     for run, definition, time_stretch in zip(two_runs, ("this", "that"), (1.0, 4.0), strict=True):
         summary = json.loads((run / "summary.json").read_text())
         summary["declared"]["metrics"][0]["definition"] = definition
-        del summary["loading_ms_mean"]  # as of runs made before it was recorded
+        del summary["loading_ms_mean"]  # Older runs did not record it.
         write_summary(run / "summary.json", summary | {"time_stretch": time_stretch})
     done = compare(*two_runs, "--output", tmp_path / "both.png")
     assert done.returncode == 0, done.stderr
@@ -158,7 +158,7 @@ def test_what_cannot_be_compared_is_one_line_and_exit_code_2(
     (tmp_path / "no_run").mkdir()
     png = tmp_path / "compare.png"
     for run, expected in (
-        (tmp_path / "nowhere", "no directory"),
+        (tmp_path / "nowhere", "not a directory"),
         (tmp_path / "no_run", "settings.yaml"),
         (unfinished, "has not finished"),
     ):

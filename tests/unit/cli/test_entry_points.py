@@ -1,4 +1,4 @@
-"""What scripts/ holds of Python: entry points of a few lines, with --help, strict, and quiet where nobody reads on."""
+"""The Python scripts are short entry points that have --help, refuse unknown options and tolerate a closed pipe."""
 
 from __future__ import annotations
 
@@ -62,12 +62,12 @@ assert codes == [0, 2], codes
         "src/train.py --help",
     ],
 )
-def test_a_reader_that_has_gone_is_no_error(command: str, tmp_path: Path) -> None:
-    """`command | head`, whose end of the pipe is closed before the first line."""
+def test_a_closed_output_pipe_gives_no_traceback(command: str, tmp_path: Path) -> None:
+    """Imitates `command | head`, with the pipe closed before the first line is written."""
     words = command.split()
     if "plan" in words[0]:
         words += ["--output", str(tmp_path / "plan.png")]
-    # Unbuffered, argparse itself swallows the error of its first line.
+    # With unbuffered output, argparse itself would swallow the error.
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
     with subprocess.Popen(
         [sys.executable, *words],
@@ -87,13 +87,13 @@ def test_a_reader_that_has_gone_is_no_error(command: str, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_leaves_nothing_half_made(number: signal.Signals, tmp_path: Path) -> None:
+def test_a_signal_leaves_no_partial_files(number: signal.Signals, tmp_path: Path) -> None:
     program = f"""
 import os, signal
 from pathlib import Path
 from pushreduce.cli.entry import clean_exit
 from pushreduce.settings.atomic_file import atomic_directory
-signal.signal({number.value}, signal.SIG_DFL)  # who runs these tests in the background ignores it
+signal.signal({number.value}, signal.SIG_DFL)  # It is ignored if the tests run in the background.
 with clean_exit("program"), atomic_directory(Path("made")) as directory:
     (directory / "half").touch()
     os.kill(os.getpid(), {number.value})
@@ -113,7 +113,7 @@ with clean_exit("program"), atomic_directory(Path("made")) as directory:
         (ValueError("no a\nb: make it"), "program: no a\\nb: make it\n"),
         (
             PermissionError(13, "Permission denied", "a"),
-            "program: a: Permission denied; put that right and start again\n",
+            "program: a: Permission denied; correct that and try again\n",
         ),
     ],
 )

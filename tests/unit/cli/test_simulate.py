@@ -1,4 +1,4 @@
-"""`scripts/simulate`: the same training as the loop on a simulated cluster, and one line for every mistake."""
+"""`pushreduce simulate` trains like the loop on a simulated cluster, and reports every mistake in one line."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from pushreduce.cli import simulate
 from pushreduce.communication.mpi.health import stop_signals
 from pushreduce.communication.simulated.cluster.model import ClusterModel, save_cluster_model
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
+from pushreduce.simulation import simulated_run
 from pushreduce.training import run as run_module
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.workloads import build_workload, workload_of_rank
@@ -49,7 +50,7 @@ def test_stopped_and_resumed_it_is_the_loop_on_a_simulated_cluster(tmp_path: Pat
     expected = torch.load(tmp_path / "loop" / "model.pt", weights_only=True)
     actual = torch.load(run / "model.pt", weights_only=True)
     for name, tensor in expected.items():
-        # Which of two simultaneous messages is added first depends on what went before, which a resumed run has not.
+        # The order in which two simultaneous messages are added depends on history, which a resumed run lacks.
         torch.testing.assert_close(actual[name], tensor, rtol=1e-4, atol=1e-5)
     summary = json.loads((run / "summary.json").read_text())
     assert summary["time"] == "virtual"
@@ -87,7 +88,7 @@ def test_bad_input_is_one_line_and_leaves_nothing_behind(name, tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(
         stop_signals, "install_signal_flag", lambda *_: lambda: None
-    )  # this process is the tests'
+    )  # The command runs in the process of the tests.
     (tmp_path / "bad.yaml").write_text("num_host: 3\n")
     cluster = ClusterModel(num_hosts=2, link_bits_per_second=1e9, latency_seconds=1e-4, step_seconds=0.1)
     save_cluster_model(cluster, tmp_path / "good.yaml")
@@ -147,7 +148,7 @@ def test_ranks_of_one_process_open_the_data_once(monkeypatch) -> None:
 
 def test_of_many_ranks_some_are_recorded(tmp_path: Path) -> None:
     for num_ranks in (1, 15, 16, 17, 128, 1000):
-        recorded = simulate.recorded_ranks(num_ranks)
+        recorded = simulated_run.recorded_ranks(num_ranks)
         assert recorded[0] == 0
-        assert len(recorded) <= simulate.MAX_RECORDED_RANKS
-        assert len(recorded) >= min(num_ranks, simulate.MAX_RECORDED_RANKS // 2)
+        assert len(recorded) <= simulated_run.MAX_RECORDED_RANKS
+        assert len(recorded) >= min(num_ranks, simulated_run.MAX_RECORDED_RANKS // 2)

@@ -1,4 +1,4 @@
-"""scripts/check_cluster without a cluster: what hosts say becomes a line with the remedy, and a mark in the table."""
+"""`pushreduce check-cluster` without a cluster: each fault in the hosts' answers gives one line and one mark."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def answer(index: int, **other: object) -> Answer:
 
 
 def links(rates: list[float]) -> list[tuple[int, int, float, float]]:
-    """Between neighbours in a circle, each as fast as the slower of its ends."""
+    """Returns an outcome with links between neighbours on a ring, each as fast as the slower of its ends."""
     size = len(rates)
     return [
         (first, (first + 1) % size, 1e-4, min(rates[first], rates[(first + 1) % size]))
@@ -102,7 +102,7 @@ def test_a_clock_and_a_host_that_does_not_answer() -> None:
     st.integers(3, 9).flatmap(lambda size: st.tuples(st.just(size), st.integers(0, size - 1))),
     st.floats(1e6, 4e8),
 )
-def test_of_links_in_a_circle_the_slow_host_is_named(place: tuple[int, int], rate: float) -> None:
+def test_the_slow_host_of_a_ring_is_named(place: tuple[int, int], rate: float) -> None:
     size, slow = place
     rates = [rate if index == slow else 1e9 for index in range(size)]
     answers = [replace(answer(0), host=Host(f"node{index}", 1, index + 1)) for index in range(size)]
@@ -110,7 +110,7 @@ def test_of_links_in_a_circle_the_slow_host_is_named(place: tuple[int, int], rat
     assert (problem.column, problem.hosts) == ("bandwidth", {slow})
 
 
-def test_what_ended_the_job_is_told_with_the_host_s_name() -> None:
+def test_a_failure_of_the_trial_job_names_the_host() -> None:
     output = 'check_cluster: {"MPI": [8, 8]}\nerror: Horovod cannot be loaded (no libnccl); run x (seen on rank 1)\n'
     outcome = trial.read(output, hangs=False)
     (problem,) = findings.about_trial(outcome, [0, 2], [answer(index) for index in range(NUM_HOSTS)])
@@ -159,7 +159,7 @@ def test_a_file_that_only_some_have_is_no_difference() -> None:
 
 
 def test_an_open_editor_is_no_difference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Emacs marks a file that it edits by a link that leads nowhere."""
+    """Emacs marks a file that it edits with a dangling symbolic link."""
     monkeypatch.setattr(host_facts, "_package", lambda name: tmp_path)
     (tmp_path / "loop.py").touch()
     (tmp_path / ".#loop.py").symlink_to("somebody@somewhere.1")

@@ -1,4 +1,4 @@
-"""The emulated cluster's arithmetic and command lines, which need neither root nor a kernel that permits anything."""
+"""The plans and command lines of the emulated cluster. These tests need neither root nor network namespaces."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_a_cluster_that_an_earlier_version_wrote_is_read():
 
 @settings(deadline=None)
 @given(CLUSTERS)
-def test_a_stretched_link_carries_as_much_and_queues_as_much_in_as_many_times_the_time(cluster: Cluster):
+def test_stretching_scales_the_rate_and_the_queue_time(cluster: Cluster):
     shaping = [command for command in plan.build_commands(cluster) if command[0] == "tc"]
     for command in shaping:
         bits = plan.bits_per_second(cluster.rate)
@@ -85,7 +85,7 @@ def test_a_stretched_link_carries_as_much_and_queues_as_much_in_as_many_times_th
         assert queue_seconds == pytest.approx(plain_queue_seconds * cluster.time_stretch, rel=1e-3)
 
 
-@settings(deadline=None, max_examples=10)  # each writes and reads a file a host
+@settings(deadline=None, max_examples=10)  # Each example writes and reads one file per host.
 @given(CLUSTERS)
 def test_a_host_reads_its_own_slowness_and_the_stretch(cluster: Cluster):
     assert emulated_host.HOST_FILE == plan.HOST_FILE
@@ -146,7 +146,7 @@ def test_slow_hosts():
 @pytest.mark.parametrize(
     "word", ["3", "3:", ":2", "-1:2", "1.5:2", "3:0", "3:-2", "3:nan", "3:inf", "a:b", "3:2:1"]
 )
-def test_what_names_no_slow_host_is_refused(word: str):
+def test_malformed_slow_hosts_are_refused(word: str):
     with pytest.raises(UserError, match=r"write 3:2\.0"):
         plan.parse_slow_hosts([word])
 
@@ -161,7 +161,7 @@ def test_what_names_no_slow_host_is_refused(word: str):
         ({"time_stretch": 2.0, "rate": "unlimited"}, "cannot be stretched"),
     ],
 )
-def test_clusters_that_cannot_be_are_refused(fields, message: str):
+def test_impossible_clusters_are_refused(fields, message: str):
     with pytest.raises(UserError, match=message):
         Cluster(**{"name": "a", "num_hosts": 2, "rate": "1mbit", "network": 0, "ssh": "sshd"} | fields)
 
@@ -172,7 +172,7 @@ def test_one_host_has_one_factor():
 
 
 def test_the_end_of_an_outage_waits_for_its_beginning():
-    """However short it is: a host that is cut after it has ended would stay so."""
+    """This must hold even for a very short outage, or a host that is cut off after its end would stay cut off."""
     command = plan.later_command(0.0, [["echo", "joined"]], Cluster("a", 2, "1mbit", 0, "sshd"))
     inside = command[command.index("sh") :]
     with subprocess.Popen(inside, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as timer:

@@ -1,4 +1,4 @@
-"""scripts/launch with programs in place of mpirun and ssh: its command lines, and what keeps a host out."""
+"""`pushreduce launch` with fake mpirun and ssh programs: the commands that it builds, and unreachable hosts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def program(directory: Path, name: str, text: str) -> None:
 
 @pytest.fixture
 def launch(tmp_path: Path):  # type: ignore[no-untyped-def]
-    """Runs scripts/launch with an mpirun that prints its arguments and an ssh that does as told."""
+    """Runs scripts/launch with an mpirun that prints its arguments and an ssh that runs the given script."""
 
     def run(*arguments: str, mpi: str = "mpich", ssh: str = "exit 0", hosts: str | None = None):  # type: ignore[no-untyped-def]
         program(
@@ -115,12 +115,12 @@ def test_ssh_tells_name_port_key_and_checkout_apart(launch) -> None:  # type: ig
     assert "put the checkout at the same path" in no_checkout.stderr
     for run in (no_name, no_port, no_key, no_checkout):
         assert run.returncode == 2
-        assert re.search("error: scripts/check_cluster .*/hosts says what is to be repaired", run.stderr)
-    assert "should they not start, scripts/check_cluster" in fine.stderr
+        assert re.search("error: run `pushreduce check-cluster .*/hosts` for a diagnosis", run.stderr)
+    assert "if the ranks do not start, run `pushreduce check-cluster" in fine.stderr
     assert fine.stdout.split()[:4] == ["-np", "2", "-hosts", "far:2"], fine.stderr
 
 
-def test_in_a_job_of_slurm_nobody_needs_ssh(launch, monkeypatch: pytest.MonkeyPatch) -> None:  # type: ignore[no-untyped-def]
+def test_a_slurm_job_needs_no_ssh(launch, monkeypatch: pytest.MonkeyPatch) -> None:  # type: ignore[no-untyped-def]
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     result = launch("true", hosts="far:2", ssh="exit 255")
     assert (result.stdout.split()[:4], result.stderr) == (["-np", "2", "-hosts", "far:2"], "")

@@ -1,4 +1,4 @@
-"""scripts/supervise with programs in place of launchers and ssh: what it starts again, on which hosts, and what not."""
+"""`pushreduce supervise` with fake launchers and ssh: which jobs it restarts, and on which hosts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from test_launch import VERSIONS, program
 
 ROOT = Path(__file__).parents[3]
-# One job: notes its arguments, saves a checkpoint if told to, and ends as told. $n counts the jobs.
+# The fake job records its arguments, and then runs `then`, which may save a checkpoint. $n counts the jobs.
 JOB = """[ "$1" != --version ] || {{ echo "{version}"; exit; }}
 for file; do case $file in */supervise-*/hosts) cat "$file" | tr '\\n' '|'; esac; done >>hosts_read
 printf '%s\\n' "$*" >>jobs
@@ -21,12 +21,12 @@ n=$(wc -l <jobs)
 save() {{ mkdir -p "run/checkpoints/000$n-step-$n"; touch run/settings.yaml; }}
 {then}
 """
-GO_ON = "train.py --run-dir run --resume --no-trace"
+RESUME = "train.py --run-dir run --resume --no-trace"
 
 
 @pytest.fixture
 def started(tmp_path: Path):  # type: ignore[no-untyped-def]
-    """Starts scripts/supervise on launchers that do `then`, and an ssh that reaches the hosts in the file `up`."""
+    """Starts scripts/supervise with launchers that run `then`, and an ssh that reaches the hosts in the file `up`."""
 
     def start(command: str, then: str, *, mpi: str = "mpich", max_restarts: int = 5):  # type: ignore[no-untyped-def]
         for name in ("mpirun", "horovodrun"):
@@ -37,7 +37,7 @@ def started(tmp_path: Path):  # type: ignore[no-untyped-def]
         return subprocess.Popen(
             [
                 "env",
-                "--default-signal",  # under nohup, or in the background, some are ignored
+                "--default-signal",  # Under nohup or in the background, some signals are ignored.
                 sys.executable,
                 ROOT / "scripts/supervise",
                 "--max-restarts",
@@ -67,8 +67,8 @@ def jobs(directory: Path) -> list[str]:
         ("mpirun -machinefile FILE", "-machinefile FILE", "-machinefile NEW"),
     ],
 )
-def test_it_goes_on_where_hosts_answer(started, tmp_path, launcher, with_all, without_b) -> None:  # type: ignore[no-untyped-def]
-    """b is lost in the first job, and back at the end of the second."""
+def test_it_resumes_on_the_hosts_that_answer(started, tmp_path, launcher, with_all, without_b) -> None:  # type: ignore[no-untyped-def]
+    """Host b is lost during the first job, and is back by the end of the second."""
     (tmp_path / "FILE").write_text("# all\na:2\nb:2  # far\nc:1\n")
     (tmp_path / "up").write_text(" a c ")
     then = 'save; [ $n = 1 ] || echo " a b c " >up; [ $n = 3 ] || exit 9'
@@ -80,8 +80,8 @@ def test_it_goes_on_where_hosts_answer(started, tmp_path, launcher, with_all, wi
     if "NEW" in without_b:
         assert (tmp_path / "hosts_read").read_text() == "a:2|c:1|"
         second = " ".join("NEW" if "/supervise-" in word else word for word in second.split())
-    assert second == f"{without_b} python {GO_ON}"
-    assert third == f"{with_all} python {GO_ON}"
+    assert second == f"{without_b} python {RESUME}"
+    assert third == f"{with_all} python {RESUME}"
     assert "left out: host b (line " in errors
     assert "restart 1 of 5; newest checkpoint: 0001-step-1" in errors
     assert ("from the consensus model" in errors) == (with_all[:5] != without_b[:5] or "FILE" in launcher)
@@ -103,7 +103,17 @@ def test_when_it_stops(started, tmp_path, then, max_restarts, code, num_jobs, re
     assert reason in errors
 
 
-def test_a_run_that_has_not_begun_is_begun_again(started, tmp_path) -> None:  # type: ignore[no-untyped-def]
+@pytest.mark.parametrize(
+    "train", ["pushreduce train", "/env/bin/pushreduce train", "python -m pushreduce train"]
+)
+def test_the_installed_command_is_resumed(started, tmp_path, train) -> None:  # type: ignore[no-untyped-def]
+    process = started(f"mpirun -np 2 {train} --run-dir run --model my.py", "save; [ $n = 2 ] || exit 9")
+    _, errors = process.communicate(timeout=60)
+    assert process.returncode == 0, errors
+    assert jobs(tmp_path)[1] == f"-np 2 {train} --run-dir run --resume --no-trace"
+
+
+def test_a_run_that_has_not_started_is_started_again(started, tmp_path) -> None:  # type: ignore[no-untyped-def]
     process = started("mpirun -np 2 python train.py --run-dir run --trace", "[ $n = 2 ] || exit 9")
     _, errors = process.communicate(timeout=60)
     assert process.returncode == 0, errors
@@ -119,7 +129,7 @@ def test_a_run_that_has_not_begun_is_begun_again(started, tmp_path) -> None:  # 
         ("openmpi", "INT", "USR1"),
     ],
 )
-def test_a_signal_is_the_jobs_and_the_end(started, tmp_path, mpi, sent, expected) -> None:  # type: ignore[no-untyped-def]
+def test_a_signal_is_forwarded_and_prevents_a_restart(started, tmp_path, mpi, sent, expected) -> None:  # type: ignore[no-untyped-def]
     then = f"trap 'save; exit 77' {expected}; save; while :; do sleep 0.05; done"
     process = started("mpirun -np 2 python train.py --run-dir run", then, mpi=mpi)
     deadline = time.monotonic() + 60
@@ -131,7 +141,7 @@ def test_a_signal_is_the_jobs_and_the_end(started, tmp_path, mpi, sent, expected
     assert (process.returncode, len(jobs(tmp_path))) == (77, 1), errors
 
 
-def test_what_has_lost_its_launcher_is_ended_first(started, tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_orphaned_processes_are_killed_before_a_restart(started, tmp_path) -> None:  # type: ignore[no-untyped-def]
     then = "[ $n = 1 ] && { sleep 100 & echo $! >left; exit 9; }; ! grep -q sleep /proc/$(cat left)/cmdline"
     process = started("mpirun -np 2 python train.py --run-dir run", then)
     _, errors = process.communicate(timeout=60)
@@ -143,7 +153,7 @@ def test_what_has_lost_its_launcher_is_ended_first(started, tmp_path) -> None:  
     [
         ("mpirun -np 2 true", "no program to start"),
         ("mpirun -np 2 python train.py", "train.py needs --run-dir"),
-        ("mpirun -np two python train.py --run-dir run", "'two' is no number"),
+        ("mpirun -np two python train.py --run-dir run", "'two' is not a number"),
         ("mpirun -machinefile none python train.py --run-dir run", "cannot read the hostfile none"),
     ],
 )

@@ -1,4 +1,4 @@
-"""A file is the old one or the new one, whole, wherever the writing ends."""
+"""Wherever a write is interrupted, the file is either the complete old one or the complete new one."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pushreduce.settings.atomic_file import atomic_directory, atomic_file, write
 
 
 class Killed(BaseException):
-    """The process ends here."""
+    """Stands for the end of the process."""
 
 
 @pytest.mark.parametrize("call", ["fsync", "replace"])
@@ -35,7 +35,7 @@ def test_a_file_is_the_old_one_or_the_new_one_whole(
     monkeypatch.setattr(os, call, killed)
     try:
         write_atomically(path, b"new")
-        # One replacement only: the second one never comes.
+        # The file is replaced only once, so a second replacement never happens.
         assert (call, occurrence) == ("replace", 1)
     except Killed:
         pass
@@ -60,7 +60,7 @@ def test_a_writer_that_raises_leaves_the_old_file(tmp_path: Path) -> None:
 def test_a_directory_is_the_old_one_or_the_new_one_behind_its_link(
     end: int | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whichever of its two renamings fails."""
+    """This holds whichever of the two renames fails."""
     (tmp_path / "disk" / "old").mkdir(parents=True)
     (tmp_path / "link").symlink_to("disk")
     replace, calls = os.replace, iter(range(10))
@@ -78,7 +78,7 @@ def test_a_directory_is_the_old_one_or_the_new_one_behind_its_link(
     assert len(list(tmp_path.iterdir())) == 2
 
 
-def test_of_two_who_make_a_directory_the_first_keeps_it(tmp_path: Path) -> None:
+def test_the_first_of_two_writers_keeps_the_directory(tmp_path: Path) -> None:
     path = tmp_path / "made"
 
     def make() -> None:
@@ -93,7 +93,7 @@ def test_of_two_who_make_a_directory_the_first_keeps_it(tmp_path: Path) -> None:
 
 
 def start_making(path: Path, *, then: str) -> subprocess.Popen[str]:
-    """A process that has begun to replace the directory `path` by one with a file "half", and then does `then`."""
+    """Starts a process that begins to replace the directory `path` by one with a file "half", and then runs `then`."""
     program = f"""
 import os, signal, sys
 from pathlib import Path
@@ -111,7 +111,7 @@ with atomic_directory(Path(sys.argv[1]), replace=True) as new:
     return process
 
 
-def test_what_a_killed_process_left_is_removed_and_what_a_living_one_makes_is_not(tmp_path: Path) -> None:
+def test_only_the_workspaces_of_killed_processes_are_removed(tmp_path: Path) -> None:
     path = tmp_path / "made"
     with (
         start_making(path, then="sys.stdin.read()") as killed,
@@ -125,7 +125,7 @@ def test_what_a_killed_process_left_is_removed_and_what_a_living_one_makes_is_no
         with atomic_directory(path) as new:
             (new / "whole").touch()
         assert [each.name for each in path.iterdir()] == ["whole"]
-        assert len(list(tmp_path.rglob("half"))) == 2  # the other's is another directory's
+        assert len(list(tmp_path.rglob("half"))) == 2  # The remaining workspace belongs to another directory.
         living.communicate()
     assert [each.name for each in path.iterdir()] == ["half"]
     with atomic_directory(tmp_path / "made-too"):
@@ -137,7 +137,7 @@ def test_a_directory_that_a_killed_process_had_moved_away_comes_back(tmp_path: P
     path = tmp_path / "made"
     path.mkdir()
     (path / "old").touch()
-    # Its first replacement moves the old directory away, the second would bring the new one.
+    # The first rename moves the old directory away, and the second would put the new one in its place.
     kill = "replace = os.replace; os.replace = lambda *p: (replace(*p), os.kill(os.getpid(), signal.SIGKILL))"
     with start_making(path, then=kill) as process:
         assert process.wait() == -signal.SIGKILL

@@ -1,4 +1,4 @@
-"""The command line: which source wins, and that every mistake is one line."""
+"""The command line of a run: the precedence of options and files, the forms of options, and one-line errors."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.settings.file import to_yaml
-from pushreduce.settings.section import SettingsError, leaves, option
+from pushreduce.settings.section import SettingsError, documented_option, leaves, option
 from pushreduce.training.settings.command_line import parse
 from pushreduce.training.settings.run import run_settings
 
@@ -18,7 +18,6 @@ def error_of(argv: list[str]) -> str:
     with pytest.raises(SettingsError) as caught:
         parse(argv)
     assert "\n" not in str(caught.value)
-    assert "│" not in str(caught.value)
     return str(caught.value)
 
 
@@ -31,7 +30,8 @@ def test_every_setting_is_an_option_without_its_section(capsys: pytest.CaptureFi
         parse(["--help"])
     assert ending.value.code == 0
     words = capsys.readouterr().out.replace(",", " ").split()
-    assert {option(name) for name, _ in leaves(run_settings())} <= set(words)
+    defaults = run_settings()
+    assert {documented_option(defaults, name) for name, _ in leaves(defaults)} <= set(words)
 
 
 def test_values_that_are_given_as_the_defaults_change_nothing() -> None:
@@ -44,6 +44,24 @@ def test_values_that_are_given_as_the_defaults_change_nothing() -> None:
     assert parse(argv) == run_settings()
 
 
+@pytest.mark.parametrize(
+    ("argv", "name", "expected"),
+    [
+        ("--no_decay_norms-and_biases", "decay_norms_and_biases", False),
+        ("--no-nesterov --nesterov", "nesterov", True),
+        ("--seed 1 --seed 2", "seed", 2),
+        ("--run_dir=a_b=c", "run_dir", "a_b=c"),
+        ("--run-dir=--a_b", "run_dir", "--a_b"),
+        ("--dropout None --max-grad-norm 1 --max-grad-norm None", "max_grad_norm", None),
+        ("--shard-proportions=1 2e0", "shard_proportions", (1.0, 2.0)),
+        ("--shard-proportions 1 2 --shard-proportions None", "shard_proportions", None),
+        ("--seed 1 --", "seed", 1),
+    ],
+)
+def test_forms_of_options(argv: str, name: str, expected: object) -> None:
+    assert dict(leaves(parse(argv.split())))[name] == expected
+
+
 def test_option_over_file_over_default(tmp_path: Path) -> None:
     file = tmp_path / "settings.yaml"
     file.write_text("seed: 5\nlasgd: {tau_max: 3, elastic_alpha: 0.5}\noptimizer: {nesterov: false}\n")
@@ -53,7 +71,7 @@ def test_option_over_file_over_default(tmp_path: Path) -> None:
     assert parse(["--settings", str(file), "--nesterov"]).optimizer.nesterov
 
 
-def test_an_option_may_complete_what_the_file_begins(tmp_path: Path) -> None:
+def test_options_and_file_are_checked_together(tmp_path: Path) -> None:
     file = tmp_path / "settings.yaml"
     file.write_text("optimizer: {schedule: step}\n")
     assert parse(["--settings", str(file), "--decay-epochs", "1", "2"]).optimizer.decay_epochs == (1.0, 2.0)
@@ -68,7 +86,7 @@ def test_resume_begins_with_the_settings_of_the_run(tmp_path: Path) -> None:
     )
 
 
-def test_a_traced_run_goes_on_without_its_trace(tmp_path: Path) -> None:
+def test_a_traced_run_resumes_without_its_trace(tmp_path: Path) -> None:
     (tmp_path / "settings.yaml").write_text(to_yaml(replace(run_settings(), trace=True)))
     with pytest.raises(SettingsError, match="--no-trace"):
         parse(["--resume", "--run-dir", str(tmp_path)])
@@ -76,7 +94,7 @@ def test_a_traced_run_goes_on_without_its_trace(tmp_path: Path) -> None:
     assert not parse(["--evaluate", str(tmp_path / "model.pt")]).trace
 
 
-def test_what_cannot_be_a_file_is_a_mistake(tmp_path: Path) -> None:
+def test_impossible_paths_are_refused(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"model\.pt"):
         parse(["--evaluate", "."])
     with pytest.raises(SettingsError, match=r"--run-dir .* cannot be printed"):
@@ -95,18 +113,22 @@ def test_evaluate_takes_the_settings_beside_the_model_if_there_are_any(tmp_path:
 @pytest.mark.parametrize(
     ("argv", "expected"),
     [
-        ("--tau-mx 5", "Unrecognized options: --tau-mx, 5: did you mean --tau-max?"),
+        ("--tau-mx 5", "unknown option --tau-mx: did you mean --tau-max?"),
+        ("--epo 3", "unknown option --epo"),
+        ("--weight-decay -1e-3", "--weight-decay is -0.001"),
+        ("--adam-betas 0.9", "--adam-betas: expected 2 arguments"),
+        ("--seed None", "'None' is not a whole number"),
         ("--lr 5", "--lr"),
-        ("5", "Unrecognized options: 5"),
-        ("--epochs many", "--epochs: could not convert string to float: 'many'"),
-        ("--epochs", "Missing value for argument '--epochs'"),
+        ("5", "unexpected argument '5'"),
+        ("--epochs many", "--epochs: 'many' is not a number"),
+        ("--epochs", "--epochs: expected one argument"),
         ("--seed 1.5", "--seed"),
         ("--seed -1", "--seed is -1: it must lie in [0, 4294967296)"),
-        ("--algorithm sgd", "'allreduce', 'lasgd'"),
+        ("--algorithm sgd", "'sgd' is not one of allreduce, lasgd"),
         ("--decay-epochs 1 x", "--decay-epochs"),
         ("--resume", "add --run-dir"),
         ("--resume --run-dir nowhere", "nowhere holds no run"),
-        ("--run-dir=~/run", "--run-dir ~/run: only a shell knows ~"),
+        ("--run-dir=~/run", "--run-dir ~/run: the shell has not expanded the ~"),
         ("--resume --run-dir x --settings y", "remove --settings"),
         ("--settings nowhere.yaml", "nowhere.yaml cannot be read: No such file"),
         ("--worker host --algorithm allreduce", "leave it at process"),
@@ -126,7 +148,7 @@ def test_mistakes_in_the_file_name_the_file(tmp_path: Path) -> None:
     assert "Is a directory" in error_of(["--settings", str(tmp_path)])
 
 
-def test_messages_keep_to_stderr_free_of_boxes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_parsing_prints_no_message_itself(capsys: pytest.CaptureFixture[str]) -> None:
     error_of(["--tau-mx", "5"])
     assert capsys.readouterr() == ("", "")
 

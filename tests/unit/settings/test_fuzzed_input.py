@@ -1,7 +1,7 @@
-"""Whatever a file or a command line holds, the answer is a run or one line: no traceback, no hang, no code that runs.
+"""Any file or command line gives either a run or a one-line error, and never a traceback, a hang or executed code.
 
-In process, as a rank meets it: `agree` makes one line for all ranks of what is raised. `--hypothesis-profile many`
-tries 2 870 cases.
+The tests run in this process and use `agree`, which turns an exception into one line for all ranks.
+`--hypothesis-profile many` tries 2,870 cases.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ NAMES = [name for name, _ in leaves(run_settings())]
 
 @pytest.fixture(autouse=True, scope="module")
 def environment() -> Iterator[None]:
-    """As it was, after all."""
+    """The input turned out to be undamaged."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CACHE_HOME", "")
         yield
@@ -52,7 +52,7 @@ def environment() -> Iterator[None]:
 
 @st.composite
 def damaged(draw: st.DrawFn, content: bytes) -> bytes:
-    """`content` with a few bytes changed, left out, repeated or put in, or cut off."""
+    """Returns `content` with a few bytes changed, removed, repeated or inserted, or with its end cut off."""
     damage = bytearray(content)
     for _ in range(draw(st.integers(1, 3))):
         start = draw(st.integers(0, len(damage)))
@@ -65,7 +65,7 @@ def damaged(draw: st.DrawFn, content: bytes) -> bytes:
 
 
 def refused(read: Callable[[], object]) -> str | None:
-    """What a rank is told where `read` refuses its input: one line."""
+    """Checks that `read` either accepts its input or gives the rank a one-line error."""
     (outcome,) = outcomes_of(1, lambda communicator: build_on_all(communicator, read) and None)
     if outcome is None:
         return None
@@ -82,7 +82,7 @@ def assert_understood_or_refused(read: Callable[[], object]) -> None:
         read()
     except SettingsError as error:
         message = str(error)
-    except SystemExit as ending:  # after --help
+    except SystemExit as ending:  # --help exits.
         message = "" if ending.code else "helped"
     assert message
     assert "\n" not in message
@@ -129,11 +129,11 @@ words = st.one_of(
     st.sampled_from(
         ["0", "1", "-1", "1e999", "nan", "None", "sgp", "lasgd", "true", "", "--", "=", "-h", "../x", "/"]
     ),
-    st.text(st.characters(exclude_characters="\0"), max_size=6),  # which no argument can have
+    st.text(st.characters(exclude_characters="\0"), max_size=6),  # No argument can contain a NUL.
 )
 
 
-@settings(max_examples=-(-settings().max_examples // 5))  # each takes a tenth of a second
+@settings(max_examples=-(-settings().max_examples // 5))  # Each example builds a whole parser.
 @given(argv=st.lists(words, max_size=5))
 def test_command_lines(argv: list[str]) -> None:
     assert_understood_or_refused(lambda: parse(argv))
@@ -161,7 +161,7 @@ def shards(directory: Path) -> tuple[DataSettings, object]:
                 member = tarfile.TarInfo(name)
                 member.size = len(content)
                 archive.addfile(member, io.BytesIO(content))
-    os.environ["XDG_CACHE_HOME"] = str(directory)  # where the shards' index is kept
+    os.environ["XDG_CACHE_HOME"] = str(directory)  # The index of the shards is cached there.
     of_data, own = DataSettings(dataset="webdataset", batch_size_per_rank=2), ImageSettings(image_size=8)
     build_workload(replace(of_data, data_dir=str(directory)), own, seed=0, rank=0, size=1)
     return of_data, own
@@ -198,7 +198,7 @@ def test_data_sets(
     data: st.DataObject,
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
-    """Also the first batches of what has been opened."""
+    """It also reads the first batches of a data set that opens."""
     directory = tmp_path_factory.mktemp("data")
     of_data, own = make(directory)
     path = data.draw(
@@ -227,7 +227,7 @@ def run() -> None:
 
 
 class Runs:
-    """Calls `run` where it is unpickled."""
+    """Calls `run` when it is unpickled."""
 
     def __reduce__(self) -> tuple[object, ...]:
         return run, ()
@@ -261,7 +261,7 @@ def test_files_of_states_and_models(content: bytes, tmp_path_factory: pytest.Tem
 
 @given(data=st.data())
 def test_sealed_json(data: st.DataObject, tmp_path_factory: pytest.TempPathFactory) -> None:
-    """What has another content than before is refused."""
+    """A file whose content has changed is refused."""
     path = tmp_path_factory.getbasetemp() / "fuzzed.json"
     whole = {"step": 7, "facts": {"seconds": 1.5, "names": ["a", "b"]}}
     write_sealed_json(path, whole)
@@ -275,7 +275,7 @@ def test_sealed_json(data: st.DataObject, tmp_path_factory: pytest.TempPathFacto
 def test_a_shard_that_leads_back_to_its_beginning_ends(tmp_path: Path) -> None:
     of_data, own = shards(tmp_path)
     content = bytearray((tmp_path / "train-0.tar").read_bytes())
-    content[124:136] = b"\xff" * 10 + b"\xfc\x00"  # minus two blocks, in GNU's form
+    content[124:136] = b"\xff" * 10 + b"\xfc\x00"  # This is minus two blocks, in GNU's format.
     content[148:156] = b"%06o\0 " % (sum(content[:148]) + 8 * ord(" ") + sum(content[156:512]))
     (tmp_path / "train-0.tar").write_bytes(content)
     message = refused(
@@ -285,7 +285,7 @@ def test_a_shard_that_leads_back_to_its_beginning_ends(tmp_path: Path) -> None:
 
 
 def test_a_value_that_is_endless_in_print_is_refused_at_once(tmp_path: Path) -> None:
-    """Each list holds the one before ten times."""
+    """Each list holds the previous one ten times."""
     lists = ["&a0 [1]", *(f"&a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 30))]
     (tmp_path / "laughs.yaml").write_text(f"seed: [{', '.join(lists)}]")
     with pytest.raises(SettingsError, match="seed must be a whole number"):

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from pushreduce import algorithms
 from pushreduce.settings.file import dataclass_from_yaml, to_yaml
-from pushreduce.settings.section import SettingsError, leaves, sections
+from pushreduce.settings.section import SettingsError, documented_option, leaves, sections
 from pushreduce.training.settings.run import Settings, all_rules, check, run_settings, settings_class
 
 
@@ -43,7 +43,7 @@ def any_value(annotation: Any) -> st.SearchStrategy[Any]:
 
 
 def with_values(**values: Any) -> Settings:
-    """Defaults, with some settings replaced, whatever section they are in."""
+    """Returns the defaults with some settings replaced, in whichever section they are."""
     settings = run_settings()
     for section in fields(settings):
         inner = getattr(settings, section.name)
@@ -199,10 +199,9 @@ def test_numbers_out_of_range_are_refused(name: str) -> None:
             check(with_values(**{name: value}))
         except SettingsError as error:
             messages = [str(error)]
-        # A value in range may still be refused, for what it is combined with.
-        refused = any(
-            re.fullmatch(f"--{name.replace('_', '-')} is .*: it must lie in .*", m) for m in messages
-        )
+        # A value in range may still be refused because of other settings.
+        flag = documented_option(run_settings(), name)
+        refused = any(re.fullmatch(f"{flag} is .*: it must lie in .*", m) for m in messages)
         assert refused != inside
 
 
@@ -251,7 +250,7 @@ OTHER_VALUES = {
     "outer_momentum": 0.9,
 }
 NEEDED = {"biased": {"tau": 1}}
-"""What a setting has no effect without, beside the rules."""
+"""The further settings that a setting needs in order to have an effect, beyond those of the rules."""
 
 
 @pytest.mark.parametrize(("name", "condition", "allowed"), USES)
@@ -288,8 +287,8 @@ def test_a_setting_that_would_be_ignored_is_refused(
         ({"algorithm": "sgp", "biased": True}, "add --tau 1"),
         ({"wire_dtype": "bfloat16", "elastic_alpha": 0.5}, "leave --elastic-alpha and --elastic-beta at 1"),
         ({"gradient_point": 0.5, "elastic_beta": 0.5}, "leave --elastic-alpha and --elastic-beta at 1"),
-        ({"algorithm": "localsgd", "delay_steps": 9}, "take at most --local-steps, 8"),
-        ({"algorithm": "localsgd", "local_steps": 2, "num_fragments": 3}, "take at most --local-steps, 2"),
+        ({"algorithm": "localsgd", "delay_steps": 9}, "give at most --local-steps, 8"),
+        ({"algorithm": "localsgd", "local_steps": 2, "num_fragments": 3}, "give at most --local-steps, 2"),
     ],
 )
 def test_contradictions_are_refused(values: dict[str, Any], expected: str) -> None:
