@@ -44,7 +44,7 @@ NAMES = [name for name, _ in leaves(run_settings())]
 
 @pytest.fixture(autouse=True, scope="module")
 def environment() -> Iterator[None]:
-    """The input turned out to be undamaged."""
+    """Restores the environment variables after the tests of this module."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CACHE_HOME", "")
         yield

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from pushreduce import algorithms
 from pushreduce.settings.file import dataclass_from_yaml, to_yaml
-from pushreduce.settings.section import SettingsError, documented_option, leaves, sections
+from pushreduce.settings.section import SettingsError, documented_option, leaves, option, sections
 from pushreduce.training.settings.run import Settings, all_rules, check, run_settings, settings_class
 
 
@@ -259,6 +259,8 @@ def test_a_setting_that_would_be_ignored_is_refused(
 ) -> None:
     default = DEFAULTS[name]
     other = OTHER_VALUES[name] if name in OTHER_VALUES else default + 7
+    is_documented = documented_option(run_settings(), name) == option(name)
+    subject = option(name) if is_documented else f"the setting {name}"
     conditions = {each: values[0] for setting, each, values in USES if setting == name and each != condition}
     for value in get_args(HINTS[condition]):
         if value in allowed:
@@ -268,7 +270,7 @@ def test_a_setting_that_would_be_ignored_is_refused(
             independent = {
                 each: needed for each, needed in conditions.items() if (each, condition) not in PAIRS
             }
-            with pytest.raises(SettingsError, match=f"^--{name.replace('_', '-')} has an effect only with"):
+            with pytest.raises(SettingsError, match=f"^{subject} has an effect only with"):
                 check(with_values(**{**independent, condition: value, name: other}))
 
 
