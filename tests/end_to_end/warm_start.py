@@ -1,16 +1,16 @@
-"""Starts programs as forks of a server that has imported third-party libraries, but neither pushreduce nor MPI.
+"""Starts programs in forks of one process that has imported other people's libraries, of ours none, and no MPI.
 
-Importing torch and the other libraries takes three to six CPU seconds in every rank of every test. The launcher
-therefore starts a small client, which passes its arguments, environment and file descriptors to the server and exits
-as the fork does. From the first import of pushreduce on, including MPI and Horovod, the fork behaves like a program
-that was started cold. The exception is state that is read at start-up: all forks share the server's string hashing and
-its OMP_NUM_THREADS.
+Importing torch and the rest takes three to six seconds of a processor, in every rank of every test. What the launcher
+starts instead is a small client, which hands its arguments, environment and file descriptors to that process and ends
+as the fork ends. From our first import on, MPI and Horovod included, all is as in a program that was started cold, but
+for what Python and libraries read when they start: all forks hash strings alike, and have the server's OMP_NUM_THREADS.
 
-    python warm_start.py serve SOCKET                    serves until its standard input is closed
-    python -I -S warm_start.py run SOCKET PROGRAM ...    is the client
+    python warm_start.py serve SOCKET                    until its standard input ends
+    python -I -S warm_start.py run SOCKET PROGRAM ...    the client
 
-If a client runs in a host of an emulated cluster, its fork joins the namespaces of that host. The server kills a fork
-whose client is gone.
+A client may run in a host of an emulated cluster; its fork then joins the namespaces of that host.
+
+Owns the processes that it forks: one whose client is gone is killed.
 """
 
 from __future__ import annotations
@@ -36,27 +36,27 @@ from typing import Any
 
 IMPORTED = (
     "torch._dynamo torch.utils.tensorboard torch.utils.data torchvision sklearn.datasets scipy.stats matplotlib.pyplot "
-    "tqdm yaml PIL.Image psutil"
+    "tyro tqdm yaml PIL.Image psutil"
 ).split()
 """None of them loads MPI or starts a thread."""
 COLD = "PUSHREDUCE_TEST_COLD"
-"""The environment variable that turns warm starts off."""
+"""An environment variable: where it is set, no start is warm."""
 
 
 def are_possible() -> bool:
-    """Returns whether warm starts work here. With a GPU, an import may initialise CUDA, which a fork cannot use."""
+    """Not where there is a GPU: CUDA may begin at an import, and is lost to a fork."""
     import torch
 
     return COLD not in os.environ and not torch.cuda.is_available()
 
 
 def warm(program: Sequence[str]) -> list[str]:
-    """Returns the command that runs a Python program, given as its file and arguments, from a warm start."""
+    """The command that runs the Python program `program` (its file, its arguments) from a warm start."""
     return [sys.executable, "-I", "-S", __file__, "run", _server(), *program]
 
 
 def warm_path(folder: Path) -> str:
-    """Returns a PATH on which `python` and `python3`, written to `folder`, run a file from a warm start."""
+    """A PATH by which a shell finds `python` and `python3` that run a file from a warm start; both lie in `folder`."""
     if are_possible():
         folder.mkdir(exist_ok=True)
         for name in ("python", "python3"):
@@ -72,7 +72,7 @@ def warm_path(folder: Path) -> str:
 
 @cache
 def _server() -> str:
-    """Starts the server once and returns its address. The server exits with this process."""
+    """Starts the process that is forked, once; where it listens. It ends with this process."""
     folder = tempfile.mkdtemp(prefix="warm-")
     address = os.path.join(folder, "socket")
     variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
@@ -104,9 +104,9 @@ def _server() -> str:
 
 
 def client(address: str, program: Sequence[str]) -> None:
-    """Has a fork run `program`, and exits with the same code or signal as that fork."""
+    """Ends as the fork that runs `program`, by the same signal if by one."""
     files = [0, 1, 2]
-    if "PMI_FD" in os.environ:  # This descriptor connects the rank to MPICH's launcher.
+    if "PMI_FD" in os.environ:  # the way to MPICH's launcher
         files.append(int(os.environ["PMI_FD"]))
     ignored = [number for number in signal.valid_signals() if signal.getsignal(number) == signal.SIG_IGN]
     request = {
@@ -119,31 +119,31 @@ def client(address: str, program: Sequence[str]) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         connection.connect(address)
         socket.send_fds(connection, [json.dumps(request).encode()], files)
-        for file in files:  # A process that waits for these files to close then waits for the fork.
+        for file in files:  # who waits for their end waits for the fork
             os.close(file)
         code = int(connection.recv(16) or b"1")
     if code < 0:
-        with contextlib.suppress(OSError):  # SIGKILL has no handler to reset.
+        with contextlib.suppress(OSError):  # SIGKILL has nothing to be set
             signal.signal(-code, signal.SIG_DFL)
         os.kill(os.getpid(), -code)
     os._exit(code)
 
 
 def serve(address: str) -> tuple[dict[str, Any], list[int]]:
-    """Forks for every request. It returns only in the forks, with the request and its file descriptors."""
+    """Forks at every request; returns in the forks only, with the request and the file descriptors that came along."""
     _heed_signals()
     for name in IMPORTED:
         importlib.import_module(name)
     assert len(os.listdir("/proc/self/task")) == 1, "a fork has none of the other threads"
     assert "libmpi" not in Path("/proc/self/maps").read_text()
-    gc.freeze()  # Otherwise every fork would spend a second at exit on searching these objects for garbage.
+    gc.freeze()  # else every fork searches all of it for garbage as it ends, for a second
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     listener.bind(address)
     listener.listen(64)
     selector = selectors.DefaultSelector()
     selector.register(0, selectors.EVENT_READ)
     selector.register(listener, selectors.EVENT_READ)
-    forks: dict[int, tuple[socket.socket, int]] = {}  # It maps a process id to its client and pidfd.
+    forks: dict[int, tuple[socket.socket, int]] = {}  # client and pidfd by process id
     os.write(1, b"ready\n")
     while True:
         for key, _ in selector.select():
@@ -169,11 +169,11 @@ def serve(address: str) -> tuple[dict[str, Any], list[int]]:
                 forks[pid] = connection, os.pidfd_open(pid)
                 for end in forks[pid]:
                     selector.register(end, selectors.EVENT_READ, pid)
-            elif key.data in forks:  # It may be gone if its other end was ready at the same time.
+            elif key.data in forks:  # else its other end was ready as well
                 connection, ended = forks.pop(key.data)
                 selector.unregister(connection)
                 selector.unregister(ended)
-                if key.fileobj is connection:  # The client is gone.
+                if key.fileobj is connection:  # the client is gone
                     _kill(key.data)
                 _, status = os.waitpid(key.data, 0)
                 with contextlib.suppress(OSError):
@@ -183,8 +183,8 @@ def serve(address: str) -> tuple[dict[str, Any], list[int]]:
 
 
 def _heed_signals() -> None:
-    """Resets the signal handlers. The server may have inherited ignored signals that its clients do not ignore."""
-    for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}:  # Python itself ignores these.
+    """A shell's background ignores some, and who asks for a fork may not."""
+    for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}:  # Python itself ignores those
         if signal.getsignal(number) == signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
 
@@ -195,7 +195,7 @@ def _own_group(pid: int) -> None:
 
 
 def _kill(pid: int) -> None:
-    """Kills a fork and the loader processes that it has started."""
+    """A fork, and the loader processes that it has started."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(pid, signal.SIGKILL)
 
@@ -203,7 +203,7 @@ def _kill(pid: int) -> None:
 def _parent(pid: int) -> int:
     try:
         return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-    except OSError:  # It has exited, and this process will too.
+    except OSError:  # it has ended, and so will this process
         return 1
 
 
@@ -222,7 +222,7 @@ def _join_namespaces(pid: int) -> None:
 
 
 def become(request: dict[str, Any], files: Sequence[int]) -> None:
-    """Gives a fork the files, environment and other state of its client."""
+    """Takes over what the client had, in a fork."""
     import multiprocessing.process
 
     import numpy
@@ -238,14 +238,14 @@ def become(request: dict[str, Any], files: Sequence[int]) -> None:
         os.set_inheritable(files[3], True)
     for number in request["ignored_signals"]:
         signal.signal(number, signal.SIG_IGN)
-    os.getppid = lambda: _parent(request["client"])  # A rank watches for the exit of the launcher's process.
+    os.getppid = lambda: _parent(request["client"])  # the launcher's process, whose end a rank looks for
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(request["cwd"])
     multiprocessing.process.ORIGINAL_DIR = request["cwd"]  # type: ignore[attr-defined]
     program = request["program"]
     sys.argv[:] = program
-    numpy.random.seed()  # Otherwise all ranks would draw the same numbers.
+    numpy.random.seed()  # else all ranks would draw the same
     own_paths = [path for path in environment.get("PYTHONPATH", "").split(os.pathsep) if path]
     sys.path[:1] = [os.path.dirname(os.path.realpath(program[0])), *own_paths]
 

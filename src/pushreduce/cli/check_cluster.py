@@ -15,7 +15,7 @@ from pathlib import Path
 from pushreduce.cli.entry import clean_exit
 from pushreduce.cluster.check.report import report_on_hosts
 from pushreduce.settings.command_line import Parser
-from pushreduce.settings.error_text import BAD_INPUT
+from pushreduce.settings.section import BAD_INPUT
 
 
 def build_parser() -> Parser:

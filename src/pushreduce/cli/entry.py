@@ -15,7 +15,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import NoReturn
 
-from pushreduce.settings.error_text import BAD_INPUT, in_one_line
+from pushreduce.settings.error_text import in_one_line
+from pushreduce.settings.section import BAD_INPUT
 
 CLOSED_PIPE = 128 + signal.SIGPIPE
 """The exit code after the output pipe was closed. A shell reports the same for a program that SIGPIPE ended."""

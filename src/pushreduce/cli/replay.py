@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from pushreduce.settings.command_line import Parser
-from pushreduce.settings.error_text import BAD_INPUT
+from pushreduce.settings.section import BAD_INPUT
 from pushreduce.training.settings.run import load
 from pushreduce.workloads import build_workload
 

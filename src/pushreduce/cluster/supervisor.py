@@ -15,7 +15,7 @@ import psutil
 from pushreduce.cluster.job_command import JobCommand
 from pushreduce.cluster.launch import unreachable
 from pushreduce.cluster.launcher import Launcher
-from pushreduce.settings.error_text import BAD_INPUT
+from pushreduce.settings.section import BAD_INPUT
 from pushreduce.training.checkpointing.names import complete_checkpoints
 
 _MARK = "PUSHREDUCE_SUPERVISOR"

@@ -19,9 +19,8 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, Literal, NoReturn, TypeVar, Union, get_args, get_origin, get_type_hints
 
-from pushreduce.settings.error_text import BAD_INPUT
 from pushreduce.settings.help_text import help_of, title_of
-from pushreduce.settings.section import SettingsError, is_hidden, option
+from pushreduce.settings.section import BAD_INPUT, SettingsError, is_hidden, option
 
 T = TypeVar("T")
 

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-BAD_INPUT = 2
-"""The exit code after a mistake that the user can correct."""
-
 
 def in_one_line(error: ValueError | OSError) -> str:
     """Returns the error's message. For an error of the system, it returns the file, the reason and a remedy."""

@@ -13,6 +13,9 @@ from typing import Any, ClassVar, NamedTuple
 
 from pushreduce.settings.error_text import without_breaks
 
+BAD_INPUT = 2
+"""The exit code after a mistake that the user can correct."""
+
 
 class SettingsError(ValueError):
     """A mistake in the settings. The message is one line with the cause and the remedy."""

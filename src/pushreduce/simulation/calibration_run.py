@@ -12,7 +12,7 @@ from tqdm import tqdm
 from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.mpi.collectives.plain_mpi import PlainMPI
-from pushreduce.settings.error_text import BAD_INPUT
+from pushreduce.settings.section import BAD_INPUT
 from pushreduce.simulation import measurement
 from pushreduce.simulation.calibration import Calibration, StepTimes, fit, fit_steps
 from pushreduce.training.model import initial_model

@@ -120,7 +120,7 @@ def main() -> None:
     mean = communicator.average(torch.full((_PAYLOAD_BYTES // 4,), float(rank)), "check_cluster")
     if not all(communicator.allgather(bool((mean == (size - 1) / 2).all()))):
         shutdown.exit_with_bad_input(
-            "Horovod's averages are wrong: build it again with `pushreduce install-horovod`"
+            "Horovod's averages are wrong: build it again with `pushreduce install-horovod --replace`"
         )
     tell("Horovod", True)
     tell("links", measure_links(communicator, PlainMPI(communicator)))
