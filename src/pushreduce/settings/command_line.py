@@ -41,6 +41,10 @@ class Parser(argparse.ArgumentParser):
         """Raises a SettingsError instead of exiting, so that the ranks of a job can report it once."""
         raise SettingsError(f"{message}; see `{self.prog} --help`")
 
+    def print_help(self, file: Any = None) -> None:
+        """Prints the help. Unlike argparse, it lets the error of a closed pipe reach the caller."""
+        print(self.format_help(), end="", file=file)
+
     def parse_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
         """Returns the parsed arguments. After a mistake, it prints one line and exits with code 2."""
         try:
@@ -124,7 +128,7 @@ def add_settings(parser: Parser, settings: Any, *, title: str = "", positional: 
     Args:
         settings: an instance, whose values the help shows as the defaults.
         title: the heading of the group. The default is the first paragraph of the class's docstring.
-        positional: the name of a field that becomes a required positional argument.
+        positional: the name of a field that becomes a positional argument.
     """
     group = parser.add_argument_group(title or title_of(type(settings)))
     annotations = get_type_hints(type(settings))
@@ -135,7 +139,7 @@ def add_settings(parser: Parser, settings: Any, *, title: str = "", positional: 
             continue
         how = _how_to_read(annotations[name])
         if name == positional:
-            how |= {"metavar": name.upper(), **({"nargs": "+"} if "nargs" in how else {})}
+            how["metavar"] = name.upper()
             group.add_argument(name, help=help_of(settings, name, with_default=False), **how)
         else:
             text = argparse.SUPPRESS if is_hidden(type(settings), name) else help_of(settings, name)

@@ -77,8 +77,8 @@ BAD_INPUT = {
         "--num-workers 4 -- --dataset imagefolder --num-loader-workers 2",
         ["--num-loader-workers", "leave it out"],
     ),
-    "evaluate": ("--num-workers 4 -- --evaluate model.pt", ["--evaluate", "src/train.py"]),
-    "real-run": ("-- --run-dir real --resume", ["real was not simulated", "src/train.py"]),
+    "evaluate": ("--num-workers 4 -- --evaluate model.pt", ["--evaluate", "pushreduce train"]),
+    "real-run": ("-- --run-dir real --resume", ["real was not simulated", "pushreduce train"]),
     "other-cluster": ("--cluster good.yaml -- --run-dir virtual --resume", ["another cluster", "--cluster"]),
 }
 
