@@ -1,5 +1,5 @@
-"""One loop for all algorithms and workloads, and what surrounds it: schedule, evaluation, checkpoints, records, views.
+"""The training loop and its parts: learning-rate schedule, evaluation, checkpointing and reporting.
 
-Names neither an algorithm nor a data set: it shows and saves what they declare. What only a program needs is in
-`programs`.
+This package names no algorithm and no data set. It displays and saves the quantities that they declare. Argument
+parsing and exit codes are in `pushreduce.cli`.
 """

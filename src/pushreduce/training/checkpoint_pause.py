@@ -1,7 +1,7 @@
-"""What a run does for a checkpoint while it stands still, and what a disk that fails means for it.
+"""Pauses training for a checkpoint, records the length of the pause, and handles disk failures.
 
-Owns `--background-checkpoints` and `--disk-failure`, and the record of the pause. Does not own when a checkpoint is due
-(`loop.py`), what is in it (`run_state.py`) or how it is written (`checkpoint.py`).
+This module implements `--background-checkpoints` and `--disk-failure`. `loop.py` decides when a checkpoint is due,
+`run_state.py` collects its contents, and `checkpointing/` writes it.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ logger = logging.getLogger(__name__)
 
 
 def save_checkpoint(run: Run, record: MetricsRecord) -> bool:
-    """Saves a checkpoint of the drained run, when the one before is complete. Collective.
+    """Waits for the previous checkpoint and saves a new one. Call it on all ranks, after `algorithm.finish()`.
 
-    It is written in the background, but for the last one of this process, and for one that a run cannot go on without
-    since the one before has failed.
+    If background checkpoints are enabled, the call returns before the files are written. There are two exceptions: the
+    last checkpoint of this process, and the retry after a failed one with `--disk-failure stop`.
 
     Returns:
-        Whether it makes up for one that has failed: the run may go on.
+        Whether this checkpoint was a successful retry, in which case training may continue.
 
     Raises:
-        CheckpointError: on all ranks alike, where the run is not to go on without one.
+        CheckpointError: The checkpoint failed and the run must not continue without it. All ranks raise the error.
     """
     clock, progress = run.communicator.clock, run.algorithm.progress
     start = clock.now()
     is_last = run.milestones.ended or progress.stop_requested
-    record.flush()  # a run resumed here finds all its lines
+    record.flush()  # A run that resumes from this checkpoint must find all earlier metrics.
     is_second_try = False
     try:
         run.checkpoints.settle()
@@ -43,7 +43,7 @@ def save_checkpoint(run: Run, record: MetricsRecord) -> bool:
             what = "trying once more, since" if is_second_try else "training goes on, but"
             logger.warning("%s %s", what, error)
     in_background = run.settings.training.background_checkpoints and not (is_last or is_second_try)
-    # Who was asked to stop is told that nothing is lost.
+    # After a stop request the user is told that the checkpoint is complete, so a failure must be an error.
     with nullcontext() if progress.stop_requested else _disk_failure_told(run):
         run_state.save(run, in_background=in_background)
     pause = record.checkpoint(
@@ -59,13 +59,13 @@ def save_checkpoint(run: Run, record: MetricsRecord) -> bool:
 
 
 def is_stopped_by_disk(run: Run) -> bool:
-    """Whether this rank could not write its part of the checkpoint under way, and that ends the run."""
+    """Returns whether the run must stop because this rank failed to write its part of the pending checkpoint."""
     return run.checkpoints.has_failed and run.settings.training.disk_failure == "stop"
 
 
 @contextmanager
 def _disk_failure_told(run: Run) -> Iterator[None]:
-    """Around what saves a checkpoint: all ranks go on without it, if they are to."""
+    """Turns a failed checkpoint into a warning, unless the run has `--disk-failure stop`."""
     try:
         yield
     except CheckpointError as error:

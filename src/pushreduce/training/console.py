@@ -1,6 +1,6 @@
-"""What rank 0 says at the beginning and at the end of a run, on the terminal and in `log.txt`.
+"""The messages that rank 0 prints at the start and the end of a run, on the terminal and in `log.txt`.
 
-Everything that is logged anywhere in the package goes to both; what the other ranks log goes to the terminal only.
+On rank 0, every log message of the package goes to both. Other ranks log to the terminal only.
 """
 
 from __future__ import annotations
@@ -33,16 +33,17 @@ logger = logging.getLogger(__name__)
 
 
 class _BesideProgressBar(logging.StreamHandler):
-    """Writes lines above a progress bar that is on display."""
+    """A log handler that writes above the progress bar, if one is displayed."""
 
     def emit(self, record: logging.LogRecord) -> None:
         with tqdm.external_write_mode(file=sys.stderr):
-            sys.stderr.write(self.format(record) + "\n")  # at once: launchers label every piece that they get
+            # Write the line in one call, because launchers prefix every piece of output with the rank.
+            sys.stderr.write(self.format(record) + "\n")
             sys.stderr.flush()
 
 
 class _LogFile(logging.Handler):
-    """Python's own prints a traceback where the disk is full."""
+    """A log handler for `log.txt`. It replaces `logging.FileHandler`, which prints a traceback if the disk is full."""
 
     def __init__(self, path: Path, on_failure: OnFailure | None) -> None:
         super().__init__()
@@ -56,7 +57,7 @@ class _LogFile(logging.Handler):
 def open_log(
     run_directory: RunDirectory, communicator: Communicator, on_failure: OnFailure | None = None
 ) -> None:
-    """Sends the package's log to the terminal and, on rank 0, to `log.txt`; `on_failure` as of `AppendOnlyFile`."""
+    """Sends the package's log to the terminal and, on rank 0, to `log.txt`. See `AppendOnlyFile` for `on_failure`."""
     package = logging.getLogger("pushreduce")
     package.setLevel(logging.INFO if communicator.rank == 0 else logging.WARNING)
     terminal = _BesideProgressBar()
@@ -69,10 +70,12 @@ def open_log(
 
 
 def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) -> None:
-    """The run on disk and in a few lines, before its first step; from then on `run` is shown. On rank 0.
+    """Saves the run's settings and environment, opens `run.view` and logs a short description of the run.
+
+    Call it on rank 0 before the first step.
 
     Args:
-        environment: of every rank, as from `describe_environment`.
+        environment: The result of `describe_environment` on each rank, in rank order.
     """
     run_directory = run.run_directory
     write_environment(run_directory, environment, run.algorithm.worker_of_rank)
@@ -86,7 +89,8 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         resumed_from_samples=run.resumed_from_samples,
         on_failure=run.on_disk_failure,
     )
-    # Of a resumed run with the options given now. It keeps its defaults where it goes on with other workers.
+    # A resumed run saves the options given this time. Defaults that depend on the number of workers are saved as
+    # values, so that the run keeps them if it is resumed with a different number.
     run_directory.save_settings(settings.for_workers(run.algorithm.progress.size))
     workload = run.workload
     num_parameters = run.algorithm.parameters.num_elements
@@ -131,7 +135,10 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
 
 
 def about_warm_up(run: Run) -> list[str]:
-    """A warning where the learning rate never reaches its peak; no error, since recipes are tried out so."""
+    """Returns a warning if the run ends before the learning rate reaches its peak.
+
+    This is not an error, because a short run is the usual way to try out a recipe.
+    """
     rate = run.learning_rate
     if rate.warmup_epochs <= rate.epochs:
         return []
@@ -140,7 +147,7 @@ def about_warm_up(run: Run) -> list[str]:
 
 
 def options_by_default(settings: Settings, num_workers: int) -> list[str]:
-    """Those of the algorithm that so many workers have otherwise than one, each with its value."""
+    """Returns the algorithm's options, with their values, that differ between `num_workers` workers and one."""
     of_one, of_all = (settings.for_workers(count).of_algorithm for count in (1, num_workers))
     if of_one == of_all:
         return []
@@ -148,7 +155,10 @@ def options_by_default(settings: Settings, num_workers: int) -> list[str]:
 
 
 def model_sizes(settings: Settings, algorithm: Algorithm) -> tuple[float, float]:
-    """What a worker sends at a time, and its memory beside model, gradients and optimizer, as its room declares."""
+    """Returns the size of a worker's message and the worker's extra memory, both as multiples of the model's size.
+
+    The extra memory excludes the model, the gradients and the optimizer state. The algorithm's spec declares both.
+    """
     spec, own = (
         algorithms.spec(settings.algorithm),
         settings.for_workers(algorithm.progress.size).of_algorithm,
@@ -159,7 +169,7 @@ def model_sizes(settings: Settings, algorithm: Algorithm) -> tuple[float, float]
 
 
 def about_emulated_hosts(settings: Settings, by_rank: list[dict[str, Any]]) -> list[str]:
-    """What to bear in mind when reading this run's times, or why they mean nothing; nothing on real hosts."""
+    """Returns a note on how to read the timings of a run on an emulated cluster, or an empty list on real hosts."""
     time_stretch = by_rank[0]["time_stretch"]
     slowness = {each["host"]["name"]: each["host"]["slowness"] for each in by_rank}
     slow = [f"{name} computes {factor:g} times as long" for name, factor in slowness.items() if factor != 1]
@@ -181,7 +191,7 @@ def about_emulated_hosts(settings: Settings, by_rank: list[dict[str, Any]]) -> l
 def write_environment(
     run_directory: RunDirectory, by_rank: list[dict[str, Any]], worker_of_rank: list[int]
 ) -> None:
-    """`environment.json`: that of rank 0, the worker that each rank belongs to, and every host with its ranks."""
+    """Writes `environment.json` with rank 0's environment, the worker of each rank, and the ranks of each host."""
     hosts: dict[str, dict[str, Any]] = {}
     for rank, environment in enumerate(by_rank):
         host = environment["host"]
@@ -193,18 +203,18 @@ def write_environment(
 
 
 def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, **facts: Any) -> None:
-    """Summary, curves and what to do next. On rank 0.
+    """Writes the summary and the plot, and logs how to resume or extend the run. Call it on rank 0.
 
     Args:
-        ended: whether the run reached its end.
-        start_command: what a person would type before the options, to go on with the run.
-        facts: further entries of the summary, `commit` (of the program) and `num_skipped_files` (corrupt ones, that all
-            ranks have skipped since this process started) among them.
+        ended: Whether the run reached its end. If it did not, neither the summary nor the plot is written.
+        start_command: The command that starts this program, without its options.
+        facts: Further entries of the summary. They include `commit` (the program's git commit) and
+            `num_skipped_files` (the corrupt files that all ranks have skipped since this process started).
     """
     num_ranks = run.communicator.size
     directory = run.run_directory
     payload, memory = model_sizes(settings, run.algorithm)
-    # Of many ranks and steps it takes minutes, which who was asked to stop may not have.
+    # Reading the metrics of many ranks can take minutes, and a job that was asked to stop may not have that long.
     others = [rank for rank in run.recorded_ranks if rank > 0] if ended else []
     summary = summarise(
         read_records(directory.metrics(0)),
@@ -238,17 +248,17 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
 
 
 def launcher_command(communicator: Communicator) -> str:
-    """What a person types before the options, to start this program on as many ranks."""
+    """Returns the command, without options, that starts this program on the same number of ranks."""
     size, local_size = communicator.size, communicator.local_size
     launcher = f"mpirun -np {size} " if size > 1 else ""
-    if local_size < size:  # how the hosts were given is known to the launcher only
+    if local_size < size:  # Only the launcher knows how the hosts were specified.
         launcher = f"scripts/launch -np {size} --hostfile FILE "
     return f"{launcher}python {shlex.quote(sys.argv[0])}"
 
 
 def resume_options(run: Run) -> str:
-    """The options that go on with the run from its newest checkpoint."""
+    """Returns the options that resume the run from its newest checkpoint."""
     options = f"--run-dir {shlex.quote(str(run.run_directory.path))} --resume"
     if run.settings.trace:
-        options += " --no-trace"  # a trace cannot go on
+        options += " --no-trace"  # A trace cannot be resumed.
     return options

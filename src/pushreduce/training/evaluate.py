@@ -1,6 +1,7 @@
-"""Evaluation: of the consensus model on the whole validation set, split over ranks, and of every worker's own model.
+"""Evaluates the consensus model on the whole validation set, and each worker's own model on its part of that set.
 
-Sums and counts are reduced, not means of means, and every validation sample is counted once.
+The validation set is split over the ranks. They reduce sums and counts instead of means, so that every sample counts
+exactly once.
 """
 
 from __future__ import annotations
@@ -28,22 +29,23 @@ _NUM_SHOWN_SAMPLES = 16
 
 
 class EvaluationStoppedError(AgreedError):
-    """A rank was asked to stop while it evaluated: there is no result. Raised on all ranks alike."""
+    """A rank was asked to stop during an evaluation, so there is no result. All ranks raise the error."""
 
 
 @dataclass(frozen=True)
 class Evaluation:
-    """Results; all but `samples` are equal on all ranks."""
+    """The results of an evaluation. All fields except `samples` are equal on all ranks."""
 
     measured: dict[str, float]
-    """`validation_loss` and the workload's metrics, of the consensus model, or its moving average, on the whole
-    validation set."""
+    """`validation_loss` and the workload's metrics for the consensus model (or its moving average) on the whole
+    validation set.
+    """
     headline_by_rank: list[float | None]
-    """The headline metric of each rank's own model, on its own part of the validation set; None: it has no samples."""
+    """The headline metric of each rank's own model on its own validation samples, or None if it has no samples."""
     consensus_distance: float
-    """sqrt(mean_i ||x_i - consensus||^2) over the workers' parameters, each where its next gradient is taken."""
+    """sqrt(mean_i ||x_i - consensus||^2), where worker i computes its next gradient at the parameters x_i."""
     samples: Samples | None
-    """Rank 0: some samples and what the consensus model makes of them."""
+    """A few samples with the consensus model's predictions. Only rank 0 has them."""
 
 
 def evaluate(
@@ -55,19 +57,19 @@ def evaluate(
     moving_average: MovingAverage | None = None,
     stop_wanted: Callable[[], bool] = lambda: False,
 ) -> Evaluation:
-    """Evaluates the consensus of all workers, and what each was before they were drained. Collective.
+    """Evaluates the consensus model, and each worker's model as it was before `algorithm.finish()`.
 
-    Call it after `algorithm.finish()`, with no step in between.
+    Call it on all ranks after `algorithm.finish()` and before the next step.
 
     Args:
-        own: payload with this worker's parameters before it entered `finish()`; overwritten.
+        own: A flat copy of this worker's parameters from before `finish()`. It is overwritten.
         batch_norm: "mean" or "reestimate", as in the settings.
-        moving_average: what is measured in place of the consensus model.
-        stop_wanted: asked between validation batches.
+        moving_average: If given, it is evaluated instead of the consensus model.
+        stop_wanted: Returns whether to stop. It is called between validation batches.
 
     Raises:
-        AgreedError: a validation sample cannot be read.
-        EvaluationStoppedError: a rank's `stop_wanted` said so; the workers are as they were.
+        AgreedError: A validation sample cannot be read.
+        EvaluationStoppedError: `stop_wanted` returned True on some rank. The workers' models are unchanged.
     """
     model, communicator = algorithm.model, algorithm.communicator
     algorithm.parameters.swap(own)
@@ -82,7 +84,7 @@ def evaluate(
                 reestimate_batch_norm(model, workload, communicator)
             measured, batch = score_together(model, workload, communicator, stop_wanted)
             samples = None
-            # Of a model that has diverged there is nothing to show, and what draws from its distribution would fail.
+            # A diverged model has no useful predictions, and sampling from its output distribution would fail.
             if communicator.rank == 0 and batch is not None and math.isfinite(measured["validation_loss"]):
                 model.eval()
                 samples = workload.samples(model, batch, _NUM_SHOWN_SAMPLES)
@@ -103,13 +105,14 @@ def score_together(
     communicator: Communicator,
     stop_wanted: Callable[[], bool] = lambda: False,
 ) -> tuple[dict[str, float], Batch | None]:
-    """What the workload measures of a model that all ranks hold, on the whole validation set; this rank's first batch.
+    """Evaluates a model that is the same on all ranks on the whole validation set. Call it on all ranks.
 
-    Collective.
+    Returns:
+        The workload's metrics, and this rank's first validation batch.
 
     Raises:
-        AgreedError: a validation sample cannot be read, or all are skipped.
-        EvaluationStoppedError: as in `evaluate`.
+        AgreedError: A validation sample cannot be read, or all samples were skipped.
+        EvaluationStoppedError: See `evaluate`.
     """
     first: list[Batch | None] = []
 
@@ -119,7 +122,8 @@ def score_together(
         return sums
 
     gathered = agree(communicator, score_own_part)
-    names = dict.fromkeys(name for sums in gathered for name in sums)  # a rank without samples has none
+    # A rank without samples reports no names.
+    names = dict.fromkeys(name for sums in gathered for name in sums)
     measured = workload.measure({name: sum(sums.get(name, 0.0) for sums in gathered) for name in names})
     if not measured:
         raise AgreedError("no validation sample can be read: replace the corrupt files")
@@ -130,11 +134,11 @@ def score_together(
 def score(
     model: nn.Module, workload: Workload, stop_wanted: Callable[[], bool] = lambda: False
 ) -> tuple[dict[str, float], Batch | None]:
-    """The workload's sums over this rank's part of the validation set, and its first batch.
+    """Returns the workload's sums over this rank's part of the validation set, and the first batch of that part.
 
     Raises:
-        ValueError: a sample cannot be read.
-        EvaluationStoppedError: `stop_wanted` said so before a batch; on this rank only.
+        ValueError: A sample cannot be read.
+        EvaluationStoppedError: `stop_wanted` returned True before a batch. Only this rank raises the error.
     """
     was_training = model.training
     model.eval()
@@ -155,10 +159,10 @@ def score(
 
 
 def reestimate_batch_norm(model: nn.Module, workload: Workload, communicator: Communicator) -> None:
-    """BatchNorm's running statistics from the first batches of every shard, in place of what they were. Collective.
+    """Recomputes BatchNorm's running statistics from the first batches of every shard. Call it on all ranks.
 
     Raises:
-        AgreedError: a training sample cannot be read.
+        AgreedError: A training sample cannot be read.
     """
     like = next(model.parameters())
     batches = islice(workload.train_batches(), _REESTIMATION_BATCHES)

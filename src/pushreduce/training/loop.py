@@ -1,11 +1,12 @@
-"""The training loop: the same for every algorithm, on a real, an emulated and a simulated cluster.
+"""The training loop, which is the same for every algorithm on a real, an emulated or a simulated cluster.
 
-Owns the order of a run: steps until a milestone, then what is due there (evaluation, checkpoint, end). Knows no
-algorithm by name, no launcher and no signal; the entry point (`cli/train.py`) hands it those.
+The loop takes steps until it reaches a milestone, and then evaluates, saves a checkpoint or ends. It names no
+algorithm, launcher or signal. The entry point (`cli/train.py`) passes those in.
 
-Milestones are counts of global samples. A rank leaves its steps when *it* believes that one is reached and enters
-`algorithm.finish()`, which returns when all ranks have. All act there on what they know alike: a request to stop, or
-the milestone.
+A milestone is a count of global samples, that is, of the samples processed by all ranks together. Each rank stops
+stepping when its *own estimate* of that count reaches the milestone. It then calls `algorithm.finish()`, which returns
+once all ranks have called it. At that point the ranks agree on the count and on any stop request, so they all take the
+same action.
 """
 
 from __future__ import annotations
@@ -38,17 +39,20 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_SMALLEST_SCALE = 2.0**-24  # float16's smallest number: 40 steps left out in a row, or more
+# The smallest positive float16. The loss scale falls below it only after at least 40 consecutive skipped steps.
+_SMALLEST_SCALE = 2.0**-24
 
 
 class TrainingLoop(Run):
-    """One rank's run from its set-up to its end.
+    """Runs the training on one rank.
 
-    Args: those of `Run`, and
-        stop_signal: what asks for a stop, or None.
+    It takes the arguments of `Run` and one more.
+
+    Args:
+        stop_signal: Returns the number of a signal that has requested a stop, or None.
 
     Raises:
-        ValueError: settings that do not fit the data or the checkpoint; on all ranks alike.
+        ValueError: The settings do not fit the data or the checkpoint. All ranks raise the error.
     """
 
     def __init__(
@@ -66,7 +70,7 @@ class TrainingLoop(Run):
         self.clock = communicator.clock
         self.stop_signal = stop_signal
         self._clock_started = 0.0
-        self._loading_seconds = 0.0  # of the step under way
+        self._loading_seconds = 0.0  # Time spent loading data in the current step.
         if settings.resume:
             self.resumed_from_samples = run_state.restore(self)
         self.record = MetricsRecord(
@@ -84,7 +88,7 @@ class TrainingLoop(Run):
             self.trace.save_initial(self.algorithm.parameters.parameters)
 
     def run(self) -> bool:
-        """Trains to the end, or until asked to stop. Returns whether the end was reached. Collective."""
+        """Trains until the end or a stop request, and returns whether the end was reached. Call it on all ranks."""
         progress = self.algorithm.progress
         self.model.train()
         try:
@@ -106,28 +110,29 @@ class TrainingLoop(Run):
                         return False
                     self.algorithm.withdraw_stop()
                 if progress.samples <= self.milestones.next - self.global_batch_size:
-                    continue  # the estimate of a rank that is ahead of the others ran ahead, too
+                    continue  # A fast rank overestimated the global count, and the milestone is still ahead.
                 self._act_on_milestone(own)
             run_state.save_final_model(self)
             self.record.close()
             return True
-        except OSError as error:  # a full disk or an unreadable file, met by this rank alone
+        except OSError as error:  # Only this rank has met the full disk or the unreadable file.
             self._abort(
                 f"{error.filename or self.run_directory.path}: {error.strerror or error}; put that right, then add "
                 "--resume"
             )
         except Exception:
-            # Who ends first may take the others along, before their part of a checkpoint is written.
+            # A rank that exits may terminate the others before they have written their part of a checkpoint.
             self.checkpoints.await_others(self.settings.training.grace_seconds)
             raise
         finally:
             self._profile.close()
-            with suppress(OSError):  # closed already, but where another error is to be told
+            # The file is still open only after an error, and that error is the one to report.
+            with suppress(OSError):
                 self.record.close()
             if self.trace:
                 self.trace.close(self.algorithm.parameters.parameters)
 
-    # -- one step --------------------------------------------------------------------------------------------------
+    # One training step
 
     def _step(self) -> None:
         clock, stats = self.clock, self.algorithm.stats
@@ -141,8 +146,9 @@ class TrainingLoop(Run):
             group["lr"] = learning_rate
         loss, num_samples = self._forward_backward()
         computed = clock.now()
-        in_backward = stats.communication_seconds - before[1]  # SGD-AR posts from inside backward()
-        elsewhere = in_backward + self._loading_seconds  # loading is the loop's own, no part of compute
+        # SGD-AR starts its all-reduces during backward().
+        in_backward = stats.communication_seconds - before[1]
+        elsewhere = in_backward + self._loading_seconds  # Neither counts as compute time.
         with self._non_finite_aborts(), phase("algorithm_step"), self._last_update_measured(samples_before):
             self.algorithm.step(num_samples, loss_divisor=self.samples_per_step)
         if self.moving_average is not None:
@@ -169,14 +175,15 @@ class TrainingLoop(Run):
             self._fetch_losses()
 
     def _last_update_measured(self, samples: int) -> AbstractContextManager[None]:
-        """Around the step after `samples`, which this rank may believe to be the last before an evaluation."""
+        """Returns a context that measures the update if this rank expects the step to be the last before an evaluation.
+        """
         is_last = samples + self.global_batch_size >= self.milestones.next
         if is_last and "evaluate" in self.milestones.next_actions:
             return self._update_size.measuring()
         return nullcontext()
 
     def _fetch_losses(self, *, all_of_them: bool = False) -> None:
-        """Steps whose losses have come from the device become records; none is shown that is not finite."""
+        """Records the steps whose losses have arrived from the device, and aborts the run if a loss is not finite."""
         try:
             if all_of_them:
                 self._losses.fetch_all()
@@ -191,10 +198,12 @@ class TrainingLoop(Run):
             self.view.step(record)
 
     def _forward_backward(self) -> tuple[torch.Tensor, int]:
-        """Leaves in `.grad` the gradient of the samples' summed losses by `samples_per_step`.
+        """Runs the forward and backward passes of one step.
+
+        Afterwards, `.grad` holds the gradient of the summed per-sample losses divided by `samples_per_step`.
 
         Returns:
-            The mean loss, on the device, and this rank's samples.
+            The mean loss as a tensor on the device, and the number of samples that this rank processed.
         """
         num_passes = self.settings.optimizer.accumulation_steps
         self.optimizer.zero_grad()
@@ -221,7 +230,7 @@ class TrainingLoop(Run):
         try:
             with phase("load"):
                 what = read()
-        except ValueError as error:  # an unreadable file, met by this rank alone
+        except ValueError as error:  # Only this rank has met the unreadable file.
             self._abort(str(error))
         self._loading_seconds += self.clock.now() - start
         return what
@@ -232,7 +241,8 @@ class TrainingLoop(Run):
         return own
 
     def _refuse_non_finite(self) -> None:
-        """Where the last update before a milestone diverged, no loss has shown it, and it must not be saved."""
+        """Aborts a diverged run before it is saved. No loss reveals a divergence in the last step before a milestone.
+        """
         if self.scaler is not None and self.scaler.get_scale() < _SMALLEST_SCALE:
             self._abort(
                 f"step after step was left out up to step {self.num_steps}, since no gradient was finite however small "
@@ -243,7 +253,7 @@ class TrainingLoop(Run):
 
     @contextmanager
     def _non_finite_aborts(self) -> Iterator[None]:
-        """An algorithm that receives, or would send, weights that are not finite says so."""
+        """Aborts the run if the algorithm reports that it received, or was about to send, non-finite weights."""
         try:
             yield
         except FloatingPointError as error:
@@ -253,8 +263,8 @@ class TrainingLoop(Run):
         self._abort(f"{what}: lower --base-lr, add --warmup-epochs or --max-grad-norm")
 
     def _abort(self, message: str) -> NoReturn:
-        """Ends all ranks for a reason that this one alone knows; what is on disk stays as it is."""
-        with suppress(OSError):  # where the disk is full, the reason to tell is already known
+        """Terminates all ranks because of an error that only this rank has seen. Existing files stay as they are."""
+        with suppress(OSError):  # If the disk is full, `message` is still the error to report.
             self.record.close()
         self.checkpoints.await_others(self.settings.training.grace_seconds)
         self.communicator.abort(
@@ -268,7 +278,7 @@ class TrainingLoop(Run):
         yield
         self.wall_seconds += self.clock.now() - self._clock_started
 
-    # -- milestones ------------------------------------------------------------------------------------------------
+    # Milestones
 
     def _act_on_milestone(self, own: torch.Tensor | None) -> None:
         due = self.milestones.next_actions
@@ -278,7 +288,7 @@ class TrainingLoop(Run):
             try:
                 self._evaluate(own)
             except EvaluationStoppedError:
-                # It may outlast the grace: the checkpoint first, the evaluation after a resume.
+                # The evaluation could outlast the grace period, so save a checkpoint first and evaluate after resuming.
                 self.algorithm.request_stop()
                 return
         self.milestones.pass_next()

@@ -1,4 +1,4 @@
-"""The counts of global samples at which something is due in a run: evaluation, checkpoint, end."""
+"""The global sample counts at which a run evaluates, saves a checkpoint or ends."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from pushreduce.training.settings.training import TrainingSettings
 
 
 class Milestones:
-    """Where the run is among its milestones. All ranks pass the same ones in the same order.
+    """Tracks the run's next milestone. All ranks pass the same milestones in the same order.
 
     Args:
-        settings: the intervals and the length, in epochs.
-        num_train_samples: samples of an epoch.
-        global_batch_size: samples of a step of all ranks. No interval is shorter: nothing would have changed in it.
+        settings: The intervals and the length of the run, in epochs.
+        num_train_samples: The samples in one epoch.
+        global_batch_size: The samples in one step of all ranks. This is the shortest interval, because the model does
+            not change within a step.
     """
 
     def __init__(self, settings: TrainingSettings, num_train_samples: int, global_batch_size: int) -> None:
@@ -22,7 +23,7 @@ class Milestones:
             "checkpoint": max(global_batch_size, settings.checkpoint_every_epochs * num_train_samples),
         }
         self._end = max(1, round(settings.epochs * num_train_samples))
-        self._here = 0  # the last milestone passed, in global samples
+        self._here = 0  # The last milestone passed, in global samples.
 
     @property
     def ended(self) -> bool:
@@ -30,12 +31,12 @@ class Milestones:
 
     @property
     def next(self) -> int:
-        """Global samples of the next milestone."""
+        """The global sample count of the next milestone."""
         return min(map(self._next_of, self._intervals))
 
     @property
     def next_actions(self) -> list[str]:
-        """What is due at the next milestone: of "evaluate" and "checkpoint"; at the end both."""
+        """The actions due at the next milestone: "evaluate", "checkpoint" or both. Both are due at the end."""
         return [action for action in self._intervals if self._next_of(action) == self.next]
 
     def pass_next(self) -> None:
@@ -48,10 +49,10 @@ class Milestones:
         self._here = state["samples"]
 
     def _next_of(self, action: str) -> int:
-        """The first multiple of the action's interval beyond here, in whole samples, or the end."""
+        """Returns the next multiple of the action's interval in whole samples, or the end if that comes first."""
         interval = self._intervals[action]
         multiple = math.floor(self._here / interval)
-        # Whole samples make multiples of different intervals that should coincide do so.
+        # Rounding to whole samples keeps floating-point error from separating milestones that should coincide.
         while round(multiple * interval) <= self._here:
             multiple += 1
         return min(round(multiple * interval), self._end)

@@ -1,4 +1,4 @@
-"""The model of a run: as it begins, and as a file brings it back."""
+"""Builds a run's initial model, and loads a trained model from a file."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.
 
 
 def initial_model(settings: Settings, workload: Workload, device: torch.device) -> nn.Module:
-    """The model that a run begins with: the same for a seed, whatever the number of ranks.
+    """Returns the initial model. Its weights depend on the seed but not on the number of ranks.
 
     Raises:
-        ValueError: the model does not fit the data, or --channels-last has no effect on it.
+        ValueError: The model does not fit the data, or --channels-last would have no effect on it.
     """
     torch.manual_seed(settings.seed)
     model = workload.build_model().to(device, DTYPES[settings.training.dtype])
@@ -34,10 +34,10 @@ def initial_model(settings: Settings, workload: Workload, device: torch.device) 
 
 
 def compile_model(model: nn.Module) -> None:
-    """Has `model` compile itself when it is first called; names and parameters stay as they are.
+    """Compiles `model` in place on its first call. Its parameters and their names do not change.
 
     Raises:
-        ValueError: there is no C++ compiler, which torch.compile needs for processors and GPUs.
+        ValueError: There is no C++ compiler, which `torch.compile` needs for both CPUs and GPUs.
     """
     if shutil.which(os.environ.get("CXX", "g++")) is None:
         raise ValueError(
@@ -47,12 +47,12 @@ def compile_model(model: nn.Module) -> None:
 
 
 def refuse_batch_of_one(model: nn.Module, workload: Workload) -> None:
-    """Where a rank takes one sample a step, tries whether `model` can be trained so; it stays as it is.
+    """Checks that `model` can be trained if the batch size per rank is 1. The model is not modified.
 
-    BatchNorm has nothing to normalise with where that sample leaves it one value a channel.
+    BatchNorm cannot compute statistics if the single sample gives it only one value per channel.
 
     Raises:
-        ValueError: it cannot.
+        ValueError: The model cannot be trained with a batch of one sample.
     """
     if workload.batch_size_per_rank > 1:
         return
@@ -69,10 +69,10 @@ def refuse_batch_of_one(model: nn.Module, workload: Workload) -> None:
 
 
 def refuse_other_files(workload: Workload, directory: Path) -> None:
-    """Compares what the workload's model means nothing without with what is kept in `directory`, if it is.
+    """Checks that the files the model depends on, such as its vocabulary, match any copies saved in `directory`.
 
     Raises:
-        ValueError: a file there has another content.
+        ValueError: A saved file differs from the workload's current one.
     """
     for name, content in workload.files_of_model().items():
         path = directory / name
@@ -84,10 +84,10 @@ def refuse_other_files(workload: Workload, directory: Path) -> None:
 
 
 def load_model(settings: Settings, workload: Workload, device: torch.device) -> nn.Module:
-    """The workload's model with the weights of the file `settings.evaluate`.
+    """Returns the workload's model with the weights from the file `settings.evaluate`.
 
     Raises:
-        ValueError: as `load_weights` and `refuse_other_files`.
+        ValueError: See `load_weights` and `refuse_other_files`.
     """
     path = Path(settings.evaluate or "")
     refuse_other_files(workload, path.parent)
@@ -97,10 +97,10 @@ def load_model(settings: Settings, workload: Workload, device: torch.device) -> 
 
 
 def load_weights(model: nn.Module, path: Path, name: str) -> None:
-    """Gives `model`, for people `name`, the weights in the file at `path`, a plain state_dict.
+    """Loads the state dict at `path` into `model`. Error messages refer to the model as `name`.
 
     Raises:
-        ValueError: no such file, no state_dict, or one of another model.
+        ValueError: The file is missing, is not a state dict, or belongs to a different model.
     """
     try:
         weights = torch.load(path, map_location="cpu", weights_only=True)
@@ -108,7 +108,7 @@ def load_weights(model: nn.Module, path: Path, name: str) -> None:
         raise ValueError(
             f"{path} cannot be read ({error.strerror or error}): give a run's model.pt"
         ) from error
-    except Exception as error:  # torch.load raises whatever a foreign file leads it to
+    except Exception as error:  # torch.load can raise any exception on an unknown file.
         raise ValueError(
             f"{path} is no model file ({type(error).__name__}): give a run's model.pt"
         ) from error

@@ -1,13 +1,16 @@
-"""The exponential moving average of the consensus model, which a run with `--ema-decay` evaluates and saves.
+"""The exponential moving average (EMA) of the consensus model, which a run with `--ema-decay` evaluates and saves.
 
-An average over time is linear, as the mean over workers is: so every rank averages its own parameters, without a
-message, and only where the average is looked at is the mean taken. Time is counted in global samples, since workers'
-steps differ: a slow worker's fewer steps weigh more, and the average reaches back as many epochs whatever the batch.
+Averaging over time and averaging over workers are both linear, so their order does not matter. Each rank averages its
+own parameters without communicating, and the mean over workers is taken only when the EMA is needed.
 
-It has no memory of the initial model: after few steps it is nearly their plain mean, as if divided by 1 - decay^t.
+Time is counted in global samples, because workers take different numbers of steps. Each step of a slow worker therefore
+has more weight, and the EMA spans the same number of epochs at any batch size.
 
-BatchNorm's running statistics are averaged with the weights that they belong to. With `--batch-norm reestimate` they
-are measured anew, which is exact.
+The EMA is bias-corrected, as if divided by 1 - decay^t. The initial model has no weight in it, and after a few steps
+it is close to the plain mean of those steps.
+
+BatchNorm's running statistics are averaged along with the weights. With `--batch-norm reestimate` they are recomputed
+for the averaged weights instead, which is exact.
 """
 
 from __future__ import annotations
@@ -25,12 +28,13 @@ from pushreduce.algorithms.base.progress import Timed
 
 
 class MovingAverage:
-    """One rank's part; memory: a float32 copy of the parameters, and another one inside `in_place`.
+    """One rank's part of the EMA. It keeps a float32 copy of the parameters, and a second one inside `in_place`.
 
     Args:
-        algorithm: whose model is averaged, where the next gradient is taken (of SGP the de-biased z).
-        decay: what is kept of the average after `samples`.
-        samples: of all ranks together.
+        algorithm: The algorithm whose model is averaged. The EMA uses the parameters at which the next gradient is
+            computed, which for SGP are the de-biased parameters z.
+        decay: The factor by which the old average decays every `samples` samples.
+        samples: The period of the decay, in global samples.
     """
 
     def __init__(self, algorithm: Algorithm, *, decay: float, samples: int) -> None:
@@ -45,17 +49,18 @@ class MovingAverage:
         self.begin()
 
     def begin(self) -> None:
-        """Anew, with the present model."""
+        """Resets the average to the current model."""
         self._algorithm.parameters.copy_to(self._parameters)
         _copy(self._of_model, self._buffers)
         self._samples = self._algorithm.progress.samples
-        self._weight = 0.0  # of all steps so far, as if the average had begun at nought
+        self._weight = 0.0  # The total weight of all steps so far, for the bias correction.
 
     @torch.no_grad()
     def update(self) -> None:
-        """Takes the model in; after every step."""
+        """Adds the current model to the average. Call it after every step."""
         samples = self._algorithm.progress.samples
-        if samples <= self._samples:  # what this rank had believed ran ahead of what all have agreed on
+        # This rank's earlier estimate was above the count that the ranks have since agreed on.
+        if samples <= self._samples:
             return
         with Timed(self._algorithm.stats, "local_update_seconds", self._algorithm.communicator.clock):
             new = -math.expm1(self._decay_rate * (self._samples - samples))
@@ -70,14 +75,14 @@ class MovingAverage:
 
     @contextmanager
     def in_place(self) -> Iterator[None]:
-        """The mean of all workers' averages in the model, inside `algorithm.consensus()`, which restores buffers.
+        """Temporarily loads the mean of all workers' EMAs into the model.
 
-        Collective.
+        Enter it on all ranks and inside `algorithm.consensus()`, which restores the buffers afterwards.
         """
         algorithm, communicator = self._algorithm, self._algorithm.communicator
         workers = algorithm.worker_of_rank
         ranks_of_worker = workers.count(workers[communicator.rank])
-        # 1, unless hosts are unequal workers.
+        # This factor weights all workers equally. It is 1 unless the workers are hosts with different numbers of ranks.
         equal_share = communicator.size / (len(set(workers)) * ranks_of_worker)
         mean = self._parameters * equal_share
         communicator.average(mean, "moving_average", out=mean)

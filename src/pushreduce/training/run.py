@@ -1,6 +1,6 @@
-"""What a run is made of on one rank: everything that the loop turns, a checkpoint holds and the console tells of.
+"""The objects that make up a run on one rank, built in the order that they depend on each other.
 
-Owns the order of set-up. Does not own what happens when (`loop.py`), nor which of it is saved (`run_state.py`).
+`loop.py` drives these objects, and `run_state.py` saves and restores their state.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ from pushreduce.workloads.interface import Workload
 
 
 class Run:
-    """One rank's run, set up and not begun.
+    """One rank's part of a run, set up but not yet started.
 
     Args:
-        settings: resolved and checked.
-        communicator: this rank's.
-        workload: this rank's.
-        model: to be trained, on `device`; see `model.py`.
-        run_directory: where everything is written.
-        device: where the model lives.
-        recorded_ranks: whose metrics are kept; default: those of all.
+        settings: The resolved and validated settings.
+        communicator: This rank's communicator.
+        workload: This rank's workload.
+        model: The model to train, already on `device` (see `model.py`).
+        run_directory: The directory for all output.
+        device: The device of the model.
+        recorded_ranks: The ranks that write a metrics file. By default all ranks do.
 
     Raises:
-        ValueError: settings that do not fit the data; on all ranks alike.
+        ValueError: The settings do not fit the data. All ranks raise the error.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Run:
         self.workload = workload
         self.run_directory = run_directory
         self.device, self.dtype = device, next(model.parameters()).dtype
-        self.view: RunView | None = None  # what rank 0 shows while the run goes on
+        self.view: RunView | None = None  # Only rank 0 has a view.
         self.on_disk_failure = on_failure_of(settings.training.disk_failure)
         self.recorded_ranks = range(communicator.size) if recorded_ranks is None else recorded_ranks
 
@@ -70,10 +70,10 @@ class Run:
         self.scaler = torch.amp.GradScaler(device.type) if is_scaled else None
         self.optimizer = build_optimizer(settings.optimizer, model, takes_scaler=is_scaled)
         self.trace: Trace | None = None
-        if settings.trace:  # a host may not be able to write
+        if settings.trace:  # Opening the file may fail on only some hosts, so the ranks agree on the outcome.
             make_trace = partial(Trace, run_directory, communicator.rank, communicator.size)
             self.trace = build_on_all(communicator, make_trace)
-        self.emulated_compute = EmulatedCompute(  # before the algorithm, whose hooks must come second
+        self.emulated_compute = EmulatedCompute(  # Built first, so that its hooks run before the algorithm's.
             settings.emulation,
             model,
             communicator,
@@ -102,13 +102,13 @@ class Run:
             )
         if settings.training.compile:
             compile_model(model)
-        torch.manual_seed(settings.seed * 100_003 + communicator.rank + 1)  # dropout differs by rank
+        torch.manual_seed(settings.seed * 100_003 + communicator.rank + 1)  # Dropout differs by rank.
         channels_last = settings.training.channels_last
         self.batches = DeviceBatches(
             workload.train_batches(), device, self.dtype, channels_last=channels_last
         )
         self.samples_per_step = workload.batch_size_per_rank * settings.optimizer.accumulation_steps
-        """Of a rank, at most; the same on all."""
+        """The maximum number of samples that one rank processes in a step. It is the same on all ranks."""
         self.global_batch_size = self.samples_per_step * communicator.size
         self.learning_rate = LearningRate(
             settings.optimizer,
@@ -127,5 +127,5 @@ class Run:
             workload.metrics, algorithms.spec(settings.algorithm).shows, workload.sample_noun
         )
         self.num_steps = 0
-        self.wall_seconds = 0.0  # training only: evaluation and checkpoints are outside the clock
+        self.wall_seconds = 0.0  # Counts training only, without evaluations and checkpoints.
         self.resumed_from_samples = 0

@@ -1,8 +1,7 @@
-"""The directory of a run: its name and the paths in it.
+"""Creates and locks a run's directory, and defines the paths in it.
 
-Owns where things lie and who makes the directory. Does not own what the files contain (`metrics.py`,
-`checkpoint.py`, ...), apart from `settings.yaml`, whose presence says that the directory holds a run; nor how
-they are written whole (`atomic_file.py`).
+The only file written here is `settings.yaml`, whose presence marks the directory as holding a run. The modules in
+`reporting/` and `checkpointing/` write the others.
 """
 
 from __future__ import annotations
@@ -25,14 +24,16 @@ from pushreduce.settings.file import to_yaml
 from pushreduce.training.settings.run import Settings
 
 _SECONDS_TO_BE_FREE = 120.0
-"""Of a run that is to go on: its last job may still save a checkpoint, and NFS keeps a dead host's lock for 90 s."""
+"""How long a resumed run waits for the lock. The previous job may still be saving a checkpoint, and NFS keeps the lock
+of a dead host for 90 s.
+"""
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
-"""What file systems without locks say: NFS 3 without its lock daemon, Lustre mounted without `flock`."""
-_locks: list[TextIO] = []  # of this process's runs; closing one would give it up
+"""The errors from file systems without locks, such as NFS 3 without its lock daemon or Lustre without `flock`."""
+_locks: list[TextIO] = []  # The lock files stay open, because closing one releases its lock.
 
 
 class RunDirectory:
-    """Paths of one run. `create` makes the directory; the constructor only names it."""
+    """The paths of one run. The constructor does not touch the disk. Use `create` to make the directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -53,26 +54,26 @@ class RunDirectory:
         return self.path / f"trace.rank{rank}.jsonl"
 
     def save_settings(self, settings: Settings) -> None:
-        """Writes `settings.yaml`, from which on the directory holds a run; call it on rank 0 only, last in set-up.
+        """Writes `settings.yaml`, which marks the directory as holding a run. Call it on rank 0 at the end of set-up.
 
-        Without `run_dir` and `resume`, which say where a run lies and not what it is: so the file can be
-        given to `--settings` for another run, and the directory can be moved.
+        The file omits `run_dir` and `resume`, so that it can be passed to `--settings` for another run and the
+        directory can be moved.
         """
         text = to_yaml(replace(settings, run_dir=None, resume=False), versioned=True)
         write_atomically(self.settings_yaml, text.encode())
 
     @classmethod
     def create(cls, settings: Settings, communicator: Communicator) -> RunDirectory:
-        """The run's directory, the same on all ranks, made where it is new. Collective.
+        """Returns the run's directory, creating it if necessary. Call it on all ranks.
 
-        From here to its end the process has it for itself.
+        The directory stays locked against other jobs until this process exits.
 
         Raises:
-            ValueError: on all ranks alike, nothing left behind: the directory already holds a run (or, to
-                resume, none), cannot be written, or is not on a file system that all ranks share.
+            ValueError: The directory already holds a run (or holds none to resume), is in use, cannot be written, or is
+                not on a file system that all ranks share. All ranks raise the error, and no files are left behind.
         """
         token, is_new = agree_with_root(communicator, lambda: _claim(settings))
-        # By name, not by listing: a network file system may have cached the directory as it was.
+        # Open the token by name instead of listing the directory, because a network file system may cache listings.
         blind = [rank for rank, seen in enumerate(communicator.allgather(_reads(token))) if not seen]
         patience_seconds = _SECONDS_TO_BE_FREE if settings.resume else 0.0
         agree_with_root(communicator, lambda: _settle(token, is_new, blind, patience_seconds))
@@ -80,12 +81,12 @@ class RunDirectory:
 
 
 def _claim(settings: Settings) -> tuple[Path, bool]:
-    """A token file in the directory, and whether that is new."""
+    """Writes a token file into the run directory. Returns the token's path and whether the directory is new."""
     try:
         path, is_new = _place(settings)
     except OSError as error:
         raise _unwritable(Path(settings.run_dir or "runs").absolute(), error) from error
-    # The name is the content, so that no other file can be mistaken for it.
+    # The token contains its own name, so that no other file can be mistaken for it.
     token = path / f".tmp-shared-{secrets.token_hex(8)}"
     try:
         write_atomically(token, token.name.encode())
@@ -96,7 +97,7 @@ def _claim(settings: Settings) -> tuple[Path, bool]:
 
 
 def _place(settings: Settings) -> tuple[Path, bool]:
-    """The directory, made if need be, and whether it was."""
+    """Returns the run directory and whether this call created it."""
     if settings.run_dir is None:
         return _make_unused(settings), True
     path = Path(settings.run_dir).absolute()
@@ -112,7 +113,7 @@ def _place(settings: Settings) -> tuple[Path, bool]:
 
 
 def _settle(token: Path, is_new: bool, blind: list[int], patience_seconds: float) -> None:
-    """Removes the token and takes the directory for this process, or removes both and says what is wrong."""
+    """Removes the token and locks the directory. Raises ValueError if it is not shared or cannot be locked."""
     path = token.parent
     if blind:
         _take_back(token, is_new)
@@ -133,12 +134,12 @@ def _take_back(token: Path, is_new: bool) -> None:
     token.unlink(missing_ok=True)
     if is_new:
         (token.parent / ".lock").unlink(missing_ok=True)
-        with suppress(OSError):  # another job has meanwhile put something there: it stays
+        with suppress(OSError):  # The directory stays if another job has written to it meanwhile.
             token.parent.rmdir()
 
 
 def _lock(path: Path, patience_seconds: float) -> bool:
-    """Takes the directory for this process until it ends, however it ends; False where another process keeps it."""
+    """Locks the directory until this process exits for any reason. Returns False if another process keeps the lock."""
     file = (path / ".lock").open("w")
     deadline, is_told = time.monotonic() + patience_seconds, False
     while True:
@@ -176,7 +177,7 @@ def _reads(token: Path) -> bool:
 
 
 def _make_unused(settings: Settings) -> Path:
-    """Makes runs/DATASET-ALGORITHM-TIME below the working directory, with -2, -3, ... where that exists."""
+    """Creates runs/DATASET-ALGORITHM-TIME in the working directory, adding -2, -3, ... if that name is taken."""
     stem = f"{settings.data.dataset}-{settings.algorithm}-{time.strftime('%Y%m%d-%H%M%S')}"
     for number in itertools.count(1):
         path = Path("runs").absolute() / (stem if number == 1 else f"{stem}-{number}")
@@ -184,7 +185,7 @@ def _make_unused(settings: Settings) -> Path:
             path.mkdir(parents=True)
             return path
         except FileExistsError:
-            # Another job's of the same second; where `runs` itself is a file, no number helps.
+            # Usually another job took the name in the same second. If `runs` itself is a file, no other name helps.
             if not path.exists():
                 raise
     raise AssertionError

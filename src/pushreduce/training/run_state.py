@@ -1,6 +1,6 @@
-"""What of a run is in a checkpoint, how it comes back, and the final model.
+"""Saves a run's state to a checkpoint, restores it, and writes the final model.
 
-Owns which state is saved; not when (`run.py`), nor how files are kept whole (`checkpoint.py`).
+`loop.py` decides when to save, and `checkpointing/` writes and verifies the files.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ logger = logging.getLogger(__name__)
 
 
 def save(run: Run, *, in_background: bool = False) -> Path:
-    """Saves a checkpoint of the drained run and returns its directory. Collective; see `Checkpoints.save`."""
+    """Saves a checkpoint and returns its directory. Call it on all ranks, after `algorithm.finish()`.
+
+    See `Checkpoints.save` for `in_background`.
+    """
     samples = run.algorithm.progress.samples
     with run.algorithm.consensus():
         consensus = _weights(run.model) if run.communicator.rank == 0 else None
@@ -56,7 +59,7 @@ def save(run: Run, *, in_background: bool = False) -> Path:
 
 
 def _what_states_depend_on(settings: Settings) -> dict[str, str | bool]:
-    """Settings that cannot change while a run goes on: which states there are, and the order of what is in them."""
+    """Returns the settings that a resumed run must keep, because they determine the contents and order of its state."""
     return {
         "algorithm": settings.algorithm,
         "optimizer": settings.optimizer.optimizer,
@@ -66,7 +69,10 @@ def _what_states_depend_on(settings: Settings) -> dict[str, str | bool]:
 
 
 def restore(run: Run) -> int:
-    """Loads the newest intact checkpoint, if there is one. Returns its global samples. Collective."""
+    """Loads the newest intact checkpoint and returns its global sample count, or 0 if there is none.
+
+    Call it on all ranks.
+    """
     loaded = run.checkpoints.load_newest(fingerprint(run.model.state_dict()))
     if loaded is None:
         return 0
@@ -101,7 +107,7 @@ def restore(run: Run) -> int:
 
 
 def describe_workers(num_workers: int, num_ranks: int) -> str:
-    """ "4 ranks", or "2 workers of 4 ranks" where they are fewer."""
+    """Returns a phrase such as "4 ranks", or "2 workers on 4 ranks" if there are fewer workers than ranks."""
     ranks = f"{num_ranks} ranks" if num_ranks > 1 else "1 rank"
     if num_workers == num_ranks:
         return ranks
@@ -112,14 +118,15 @@ def _restore_own(run: Run, state: dict[str, Any]) -> None:
     run.model.load_state_dict(state["model"])
     asked = [{k: v for k, v in g.items() if k != "params"} for g in run.optimizer.param_groups]
     for group, hyperparameters in zip(state["optimizer"]["param_groups"], asked, strict=True):
-        group.update(hyperparameters)  # the settings' own, which may have been changed for the resumed run
+        # The current settings take precedence, because the user may have changed them to resume.
+        group.update(hyperparameters)
     run.optimizer.load_state_dict(state["optimizer"])
     if run.scaler is not None and state.get("scaler") is not None:
         run.scaler.load_state_dict(state["scaler"])
     run.algorithm.load_state_dict(state["algorithm"])
     if run.moving_average is not None:
         if state.get("moving_average") is None:
-            run.moving_average.begin()  # it was not asked for before
+            run.moving_average.begin()  # The saved run had no moving average.
         else:
             run.moving_average.load_state_dict(state["moving_average"])
     run.batches.load_state_dict(state["batches"])
@@ -129,7 +136,7 @@ def _restore_own(run: Run, state: dict[str, Any]) -> None:
 
 
 def save_final_model(run: Run) -> None:
-    """Writes `model.pt`, the consensus weights or their moving average. Collective."""
+    """Writes the consensus model's weights, or their moving average, to `model.pt`. Call it on all ranks."""
     average = run.moving_average
     with run.algorithm.consensus(), nullcontext() if average is None else average.in_place():
         if run.settings.training.batch_norm == "reestimate":
@@ -149,5 +156,5 @@ def _write_model(run: Run) -> None:
 
 
 def _weights(model: nn.Module) -> dict[str, torch.Tensor]:
-    """A plain state_dict on the CPU, each tensor with its own memory (the model's own are views of one buffer)."""
+    """Returns a state dict of independent CPU tensors. The model's own tensors are views of one flat buffer."""
     return {name: tensor.detach().cpu().clone() for name, tensor in model.state_dict().items()}

@@ -1,7 +1,8 @@
-"""The learning rate as a function of global samples, which all algorithms share since their workers' steps differ.
+"""The learning-rate schedule and the local optimizer.
 
-The rate for the run's global batch is base_lr x global batch / reference batch (linear scaling, Goyal et al. 2017),
-where the global batch is what all *ranks* compute between two updates of one worker.
+The learning rate is a function of the global sample count, because workers may take different numbers of steps. Its
+peak is base_lr x global batch size / reference batch size (the linear scaling rule of Goyal et al. 2017). The global
+batch is the samples that all *ranks* process between two updates of one worker.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from pushreduce.training.settings.optimizer import OptimizerSettings
 
 
 class LearningRate:
-    """Learning rate by global samples: linear warm-up, then constant, steps, cosine or inverse square root.
+    """A linear warm-up followed by a constant, step, cosine or inverse-square-root schedule.
 
     Args:
-        settings: rates, schedule and their epochs.
-        global_batch_size: samples of one step of all ranks, accumulation included.
-        num_train_samples: samples of one epoch.
-        epochs: length of the run; the cosine ends there.
+        settings: The base learning rate, the schedule and its epochs.
+        global_batch_size: The samples in one step of all ranks, including gradient accumulation.
+        num_train_samples: The samples in one epoch.
+        epochs: The length of the run. The cosine schedule ends there.
     """
 
     def __init__(
@@ -32,7 +33,7 @@ class LearningRate:
         self.num_train_samples = num_train_samples
         self.epochs = epochs
         self.peak = settings.base_lr * global_batch_size / settings.reference_batch_size
-        # Not by the peak: 0.1 x 96 / 96 is more than 0.1.
+        # Compare the batch sizes and not the learning rates, because 0.1 * 96 / 96 > 0.1 in floating point.
         is_raised = global_batch_size > settings.reference_batch_size
         self.start = settings.base_lr if is_raised else 0.0
         self.warmup_epochs = (
@@ -40,7 +41,7 @@ class LearningRate:
         )
 
     def __call__(self, samples: int) -> float:
-        """The rate of the step that begins when all ranks together have seen `samples`."""
+        """Returns the learning rate for the step that starts after `samples` global samples."""
         epoch = samples / self.num_train_samples
         warmup = self.warmup_epochs
         if epoch < warmup:
@@ -63,11 +64,11 @@ class LearningRate:
 def build_optimizer(
     settings: OptimizerSettings, model: nn.Module, *, takes_scaler: bool = False
 ) -> torch.optim.Optimizer:
-    """The local optimizer; its learning rate is set before every step by `LearningRate`.
+    """Returns the local optimizer. The loop sets its learning rate before every step.
 
     Args:
-        takes_scaler: its step is left out where a GradScaler has found an overflow, on the device: the fused forms do
-            so without the processor's hearing of it. For the others it would wait for an accelerator in every step.
+        takes_scaler: Whether a `GradScaler` is used. If so, the optimizer is fused, because fused optimizers skip a
+            step that overflowed on the device. The others would synchronise with the device in every step.
     """
     fused = True if takes_scaler else None
     groups = _parameter_groups(settings, model)
@@ -82,8 +83,9 @@ def build_optimizer(
                 fused=fused,
             )
             if takes_scaler and settings.momentum > 0:
-                # torch 2.14's fused form makes them when it is first called, and leaves them as memory happens to be
-                # where that step is left out, which the first ones of a scaled run mostly are. 0 is where they begin.
+                # The fused SGD of torch 2.14 allocates momentum buffers in its first step and leaves them uninitialised
+                # if that step is skipped, as the first steps with loss scaling usually are. Zero is their correct
+                # initial value.
                 for parameter in model.parameters():
                     if parameter.requires_grad:
                         sgd.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
@@ -100,7 +102,7 @@ def build_optimizer(
 
 
 def _parameter_groups(settings: OptimizerSettings, model: nn.Module) -> list[dict[str, Any]]:
-    """All parameters, or those that decay, and those of one dimension, which do not."""
+    """Returns the parameter groups. Norms and biases get a group without weight decay if the settings ask for it."""
     parameters = list(model.parameters())
     if settings.decay_norms_and_biases:
         return [{"params": parameters}]

@@ -1,16 +1,18 @@
-"""Checkpoints: one directory each, complete or invisible, checked by SHA-256 before anything in it is used.
+"""Saves and loads checkpoints on all ranks together.
 
-Owns the manifest, the agreement of the ranks and which checkpoint counts as the newest. Does not own how one is written
-(`checkpoint_draft.py`), how one file is verified (`verified_files.py`), nor what a rank's state contains or when it is
-saved (`loop.py`); the caller must have drained the algorithm (`finish()`) before.
+Each checkpoint is a directory that becomes visible only when it is complete. Its files are verified with SHA-256
+before they are used.
 
-    checkpoints/0007-step-1200/rank0.pt ... rankN.pt    each rank's own state
-                               consensus.pt             the consensus model's state_dict
-                               manifest.json            whose they are
-                               rank0.json ...           SHA-256 and size of the file of that name
+    checkpoints/0007-step-1200/rank0.pt ... rankN.pt    the state of each rank
+                               consensus.pt             the state dict of the consensus model
+                               manifest.json            a description of the run, its workers and its model
+                               rank0.json ...           the SHA-256 and size of the .pt file of the same name
 
-A checkpoint's number counts checkpoints, not steps: a run that went back to an earlier step, because the
-newest checkpoint was damaged, writes newer ones that must outrank it.
+The leading number counts checkpoints, not steps. If the newest checkpoint is damaged, the run resumes from an earlier
+step, and the checkpoints that it then writes must still sort after the damaged one.
+
+`draft.py` writes the files, `verified_files.py` verifies them, and `training/run_state.py` collects a rank's state.
+The caller must complete all in-flight communication with `algorithm.finish()` before it saves.
 """
 
 from __future__ import annotations
@@ -51,21 +53,21 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class LoadedCheckpoint:
-    """A checkpoint whose files are what was saved; tensors on the CPU."""
+    """A checkpoint whose files have passed verification. Its tensors are on the CPU."""
 
     path: Path
     facts: dict[str, Any]
-    """What `save` was given as `facts`, and `step`, `num_ranks`, `num_workers`."""
+    """The `facts` that were passed to `save`, plus `step`, `num_ranks` and `num_workers`."""
     same_layout: bool
-    """Whether it is of as many ranks as there are now, and those are the same workers."""
+    """Whether the checkpoint has the current number of ranks and the same assignment of ranks to workers."""
     own_state: dict[str, Any] | None
-    """What this rank saved; only where `same_layout`."""
+    """The state that this rank saved, or None if the layout differs."""
     consensus_state: dict[str, Any] | None
-    """The consensus model's state_dict, on every rank; only where not `same_layout`."""
+    """The consensus model's state dict on every rank if the layout differs, and None otherwise."""
 
 
 def fingerprint(model_state: Mapping[str, Any]) -> dict[str, str]:
-    """Name -> type and shape ("float32[3, 4]") of every tensor in a model's state_dict."""
+    """Maps the name of each tensor in a state dict to its dtype and shape, such as "float32[3, 4]"."""
     return {
         name: f"{str(value.dtype).removeprefix('torch.')}{list(value.shape)}"
         for name, value in model_state.items()
@@ -74,13 +76,15 @@ def fingerprint(model_state: Mapping[str, Any]) -> dict[str, str]:
 
 
 class Checkpoints:
-    """The checkpoints of one run. Methods are collective, but for `await_others`; properties are what this rank knows.
+    """The checkpoints of one run.
+
+    All ranks must call `save`, `settle` and `load_newest` together. `await_others` and the properties are local.
 
     Args:
-        directory: on a file system that all ranks share; made when needed.
-        communicator: the ranks that save and load together.
-        keep: complete checkpoints that are kept; older ones are removed after each save.
-        worker_of_rank: the worker that each rank belongs to; default: every rank is one.
+        directory: A directory on a file system that all ranks share. It is created when needed.
+        communicator: The ranks that save and load together.
+        keep: The number of complete checkpoints to keep. Older ones are removed after each save.
+        worker_of_rank: The worker that each rank belongs to. By default, each rank is its own worker.
     """
 
     def __init__(
@@ -97,7 +101,7 @@ class Checkpoints:
         self._communicator = communicator
         self._keep = keep
         self._draft: Draft | None = None
-        self._written: Future[bool] = Future()  # of the draft
+        self._written: Future[bool] = Future()  # The result of this rank's `Draft.write`.
         self._newest: Path | None = None
 
     @property
@@ -108,7 +112,7 @@ class Checkpoints:
 
     @property
     def has_failed(self) -> bool:
-        """Whether this rank could not write its part of the checkpoint under way; `settle` says why."""
+        """Whether this rank failed to write its part of the pending checkpoint. `settle` raises the error."""
         return self._draft is not None and self._written.done() and self._written.exception() is not None
 
     def save(
@@ -120,20 +124,20 @@ class Checkpoints:
         *,
         in_background: bool = False,
     ) -> Path:
-        """Saves one checkpoint and returns its directory; the one before must be settled.
+        """Saves a checkpoint and returns its directory. Call `settle` first if the previous one is still pending.
 
-        Rank 0's `step`, `consensus_state` and `facts` count.
+        Only rank 0's `step`, `consensus_state` and `facts` are used.
 
         Args:
-            step: names the checkpoint, for people.
-            own_state: this rank's; plain, as `verified_files.is_plain` has it.
-            consensus_state: the consensus model's state_dict, on rank 0; not to be changed.
-            facts: what JSON can hold (samples, algorithm, ...); kept in the manifest.
-            in_background: return when `own_state` has been copied and may change, and write while training goes on;
-                it becomes visible when the last rank has written, and `settle` waits for that.
+            step: The step number for the directory's name. It is only for display.
+            own_state: This rank's state. It must satisfy `verified_files.is_plain`.
+            consensus_state: The consensus model's state dict. The caller must not modify it afterwards.
+            facts: JSON-serialisable values for the manifest, such as the sample count and the algorithm.
+            in_background: If True, the call returns once `own_state` has been copied, and a thread writes the files.
+                The checkpoint becomes visible when the last rank has written its part. `settle` waits for that.
 
         Raises:
-            CheckpointError: on all ranks alike, if any cannot write; the earlier checkpoints are untouched.
+            CheckpointError: A rank cannot write. All ranks raise the error, and earlier checkpoints are untouched.
         """
         assert self._draft is None
         communicator, rank = self._communicator, self._communicator.rank
@@ -153,13 +157,14 @@ class Checkpoints:
 
         def begin_writing() -> Future[bool]:
             states[f"rank{rank}"] = copy_state(own_state) if in_background else own_state
-            # Not a daemon's thread: where the run ends otherwise, the process still waits for it.
+            # This is not a daemon thread, so the process waits for it even if the run ends with an error.
             thread = ThreadPoolExecutor(1, thread_name_prefix="checkpoint")
             written = thread.submit(draft.write, rank, states, manifest)
             thread.shutdown(wait=False)
             return written
 
-        # Who goes on training knows that all are writing: `await_others` would wait in vain for one that never began.
+        # A rank resumes training only once all ranks have started writing. Otherwise `await_others` could wait for a
+        # rank that never started.
         self._written = build_on_all(communicator, begin_writing) if in_background else begin_writing()
         self._draft = draft
         if not in_background:
@@ -167,14 +172,14 @@ class Checkpoints:
         return draft.final
 
     def settle(self) -> None:
-        """Returns when the checkpoint under way, if there is one, is complete; CheckpointError as in `save`."""
+        """Waits until the pending checkpoint, if any, is complete. Raises `CheckpointError` as `save` does."""
         draft, self._draft = self._draft, None
         if draft is None:
             return
         try:
             has_published = agree(self._communicator, self._written.result)
             if not any(has_published):
-                # A network's file system may have shown the last ones less than there was.
+                # On a network file system, the last ranks to finish may not have seen each other's files yet.
                 agree_with_root(self._communicator, partial(_publish, draft))
         except CheckpointError:
             if self._communicator.rank == 0:
@@ -183,20 +188,21 @@ class Checkpoints:
         self._newest = draft.final
 
     def await_others(self, seconds: float) -> None:
-        """Gives the checkpoint under way so long to become complete, where this rank alone is about to end all."""
+        """Waits up to `seconds` for the pending checkpoint. A rank calls this before it terminates the whole job."""
         deadline = time.monotonic() + seconds
         while self._draft and not (self.has_failed or self._draft.is_decided) and time.monotonic() < deadline:
-            time.sleep(0.01)  # the disk's time is real also where the ranks' is not
+            time.sleep(0.01)  # The disk works in real time even if the ranks run in virtual time.
             self._communicator.clock.sleep(0.01)
 
     def load_newest(self, model_fingerprint: Mapping[str, str]) -> LoadedCheckpoint | None:
-        """The newest checkpoint that is whole on all ranks; None where the run has saved none.
+        """Loads the newest checkpoint that is intact on all ranks. Returns None if the run has saved none.
 
-        Damaged ones are passed over with a warning that names the file. Removes what interrupted saves left.
+        A damaged checkpoint is skipped with a warning that names the file. Leftovers of interrupted saves are removed.
+        All ranks raise the same errors.
 
         Raises:
-            CheckpointError: on all ranks alike: there are checkpoints, and all are damaged.
-            ValueError: on all ranks alike: it is of another model (the first difference is named), or a newer
+            CheckpointError: There are checkpoints, but all of them are damaged.
+            ValueError: The checkpoint belongs to a different model (the message names the first difference), or a newer
                 release wrote it.
         """
         names = agree_with_root(self._communicator, self._tidy)
@@ -220,7 +226,7 @@ class Checkpoints:
         return None
 
     def _find_damage(self, path: Path, manifest: dict[str, Any]) -> str | None:
-        """What any rank finds wrong with a file that is needed; the same on all ranks."""
+        """Returns the first problem that any rank finds in a file it needs, or None. All ranks get the same result."""
         rank = self._communicator.rank
         same_layout = manifest["worker_of_rank"] == self._worker_of_rank
         wanted = [f"rank{rank}.pt"] if same_layout else []
@@ -242,7 +248,7 @@ class Checkpoints:
         )
 
     def _tidy(self) -> list[str]:
-        """Removes what interrupted saves left; complete checkpoints, oldest first."""
+        """Removes the leftovers of interrupted saves and returns the names of complete checkpoints, oldest first."""
         if not self._directory.is_dir():
             return []
         try:
@@ -263,7 +269,7 @@ def _publish(draft: Draft) -> None:
 
 
 def damage_of_state(state: Path, manifest: dict[str, Any]) -> str | None:
-    """What is wrong with a file of the checkpoint that `manifest` is of; None: nothing."""
+    """Returns a description of the damage to the checkpoint file `state`, or None if it is intact."""
     if "files" in manifest:  # Format 1 kept all checksums in the manifest.
         return damage_of(state, manifest["files"][state.name])
     seal, damage = read_sealed_json(seal_of(state))

@@ -1,8 +1,8 @@
-"""A checkpoint while it is written: each rank its own files, in a thread, and who is last makes it visible.
+"""A checkpoint that is still being written.
 
-Owns what one rank does to the directory, without a word to the others, who may be training: that all have written is
-seen by the seal of each, which is there only when its state is on disk. Knows no communicator; what ranks agree on is
-`checkpoint.py`'s.
+Each rank writes its own files in a thread, and the last rank to finish makes the checkpoint visible. The ranks may be
+training meanwhile, so this module does not communicate. Instead, each rank writes a checksum file (its "seal") once its
+state is on disk, and the checkpoint is complete when all seals exist. `checkpoint.py` has the collective operations.
 """
 
 from __future__ import annotations
@@ -24,36 +24,36 @@ from pushreduce.training.checkpointing.verified_files import save_state, write_s
 
 MANIFEST = "manifest.json"
 _FAILED = "failed"
-"""In a draft: a rank could not write its part."""
+"""The name of a marker file that a rank creates in the draft if it cannot write its part."""
 
 
 class CheckpointError(AgreedError):
-    """A checkpoint cannot be saved, or none can be restored: one line, with the remedy."""
+    """A checkpoint cannot be saved, or none can be restored. The message is one line and includes the remedy."""
 
 
 def seal_of(state: Path) -> Path:
-    """Where the SHA-256 and size of the file `state` are kept."""
+    """Returns the path of the file that holds the SHA-256 and size of the file `state`."""
     return state.with_suffix(".json")
 
 
 @dataclass(frozen=True)
 class Draft:
-    """A checkpoint that nobody sees yet."""
+    """A checkpoint in a temporary directory, where a resuming run does not look for it."""
 
     temporary: Path
     final: Path
-    """Where it will be."""
+    """The path of the checkpoint once it is complete."""
     num_ranks: int
     keep: int
-    """Complete checkpoints that are kept, this one included."""
+    """The number of complete checkpoints to keep, including this one."""
     mark: str
-    """In the manifest and in every seal: files of different checkpoints do not make one."""
+    """A random ID stored in the manifest and in every seal, which exposes files mixed from different checkpoints."""
 
     @classmethod
     def begin(cls, directory: Path, step: int, *, num_ranks: int, keep: int) -> Draft:
-        """Makes the directory to write to. On one rank; CheckpointError where it cannot be made."""
+        """Creates the temporary directory, or raises `CheckpointError`. Call it on one rank only."""
         try:
-            # Not what it lies in: where a run has vanished, half of one is no help.
+            # Do not create the parents. If the run directory has been deleted, a checkpoint without it is useless.
             directory.mkdir(exist_ok=True)
             names = complete_checkpoints(directory)
             number = int(names[-1].split("-")[0]) + 1 if names else 1
@@ -67,17 +67,18 @@ class Draft:
         return cls(temporary, final, num_ranks, keep, mark=secrets.token_hex(8))
 
     def write(self, rank: int, states: Mapping[str, dict[str, Any]], manifest: dict[str, Any] | None) -> bool:
-        """Writes the files of `rank`, and publishes the checkpoint if no other rank's are missing.
+        """Writes the files of `rank`, and publishes the checkpoint if all other ranks have written theirs.
 
         Args:
-            states: by file name without ending; that of the rank itself last, since others wait for its seal.
-            manifest: on one rank.
+            states: The states by file name without the extension. The rank's own state must come last, because its seal
+                tells the other ranks that this rank has finished.
+            manifest: The manifest on one rank, and None on the others.
 
         Returns:
-            Whether this rank has published it.
+            Whether this rank published the checkpoint.
 
         Raises:
-            CheckpointError: a file cannot be written, or an old checkpoint not be removed.
+            CheckpointError: A file cannot be written, or an old checkpoint cannot be removed.
         """
         name = MANIFEST
         try:
@@ -88,13 +89,14 @@ class Draft:
                 record = save_state(self.temporary / name, state)
                 unfinished = self.temporary / f".tmp-{stem}.json"
                 write_sealed_json(unfinished, {"mark": self.mark, **record})
-                # On disk before it has its name: from then on another rank may move the directory.
+                # Rename the seal only once it is on disk, because another rank may then move the directory at any time.
                 os.replace(unfinished, seal_of(self.temporary / name))
         except OSError as error:
-            with suppress(OSError):  # room for what else is written, until `discard`
+            with suppress(OSError):  # Free space for other output until `discard` runs.
                 (self.temporary / name).unlink(missing_ok=True)
                 (self.temporary / _FAILED).touch()
-            # Whoever keeps the error would keep the state, too: a copy as large as the model and its optimizer.
+            # The traceback would otherwise keep the state alive, which is as large as the model and its optimizer
+            # state.
             clear_frames(error.__traceback__)
             states = state = {}
             raise cannot_save(rank, self.final / name, error) from error
@@ -102,7 +104,7 @@ class Draft:
             return False
         try:
             self.publish()
-        except FileNotFoundError:  # two were last, and the other was faster
+        except FileNotFoundError:  # Two ranks finished together, and the other one published first.
             return False
         except OSError as error:
             raise cannot_save(rank, self.final, error) from error
@@ -111,23 +113,23 @@ class Draft:
 
     @property
     def is_decided(self) -> bool:
-        """Whether it is complete, or a rank has said that it will never be."""
+        """Whether the checkpoint is complete or a rank has marked it as failed."""
         return self.final.is_dir() or (self.temporary / _FAILED).exists()
 
     def publish(self) -> None:
-        """Makes it visible; OSError as from any renaming."""
+        """Makes the checkpoint visible by renaming its directory. Raises OSError if that fails."""
         sync_directory(self.temporary)
         os.replace(self.temporary, self.final)
         sync_directory(self.final.parent)
 
     def discard(self) -> None:
-        """Removes what has been written. What cannot be removed now is invisible, and goes when the run is resumed."""
+        """Removes the draft. Files that cannot be removed stay hidden and are removed when the run is resumed."""
         shutil.rmtree(self.temporary, ignore_errors=True)
 
     def _remove_old_ones(self) -> None:
         directory = self.final.parent
         for name in complete_checkpoints(directory)[: -self.keep]:
-            # Out of sight first: a removal that is interrupted must not leave half a checkpoint visible.
+            # Hide the checkpoint first, so that an interrupted removal does not leave half of it visible.
             doomed = directory / f".tmp-{name}"
             try:
                 os.replace(directory / name, doomed)

@@ -1,4 +1,4 @@
-"""Which checkpoints of a run are complete, by their names alone: without torch, so that the supervisor can ask, too."""
+"""Finds a run's complete checkpoints by name. The supervisor uses this module, so it does not import torch."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ _NAME = re.compile(r"(\d{4,})-step-\d+")
 
 
 def complete_checkpoints(directory: Path) -> list[str]:
-    """Names of those in `directory`, oldest first."""
+    """Returns the names of the complete checkpoints in `directory`, oldest first."""
     found = [path.name for path in directory.iterdir() if _NAME.fullmatch(path.name)]
     return sorted(found, key=lambda name: int(name.split("-")[0]))

@@ -1,7 +1,6 @@
-"""Files of a checkpoint that tell whether they are still what was written: torch states and sealed JSON.
+"""Writes and reads single checkpoint files (torch states and JSON), with SHA-256 checksums that detect damage.
 
-Owns one file at a time, its SHA-256 and what may be in it. Does not own directories or agreement between
-ranks (`checkpoint.py`).
+`checkpoint.py` manages the directories and coordinates the ranks.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ SEAL = "sha256_of_the_rest"
 
 
 def is_plain(value: Any) -> bool:
-    """Whether `value` is made of what torch.load(weights_only=True) reads back as it was."""
+    """Returns whether `value` has only types that `torch.load(weights_only=True)` restores unchanged."""
     if type(value) in (dict, OrderedDict):
         return all(is_plain(key) and is_plain(item) for key, item in value.items())
     if type(value) in (list, tuple):
@@ -30,7 +29,8 @@ def is_plain(value: Any) -> bool:
 
 
 def copy_state(state: dict[str, Any]) -> dict[str, Any]:
-    """`state` (plain) as it is now, tensors on the CPU; those that share memory share their copies' likewise."""
+    """Returns a CPU copy of a state that satisfies `is_plain`. Tensors that share storage still share it in the copy.
+    """
     storages: dict[tuple[torch.device, int, int], torch.UntypedStorage] = {}
 
     def copy(value: Any) -> Any:
@@ -51,10 +51,13 @@ def copy_state(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def save_state(path: Path, state: dict[str, Any]) -> dict[str, Any]:
-    """Writes `state` (plain) to `path`, on disk on return; its SHA-256 and size, for `damage_of`.
+    """Writes `state` to `path` and syncs it to disk. The state must satisfy `is_plain`.
+
+    Returns:
+        The file's SHA-256 and size, to be passed to `damage_of`.
 
     Raises:
-        OSError: it cannot be written; a part of it may be there.
+        OSError: The file cannot be written. A partial file may remain.
     """
     assert is_plain(state), f"{path.name} would hold a type that torch.load(weights_only=True) refuses"
     with open(path, "wb") as file:
@@ -65,7 +68,10 @@ def save_state(path: Path, state: dict[str, Any]) -> dict[str, Any]:
 
 
 def write_state(file: IO[bytes], state: dict[str, Any]) -> dict[str, Any]:
-    """As `save_state`, to an open file. torch.save alone tells of a full disk by a RuntimeError without the reason."""
+    """Writes `state` to an open file, and returns its SHA-256 and size.
+
+    A full disk raises OSError here, whereas `torch.save` raises a RuntimeError that omits the cause.
+    """
     hashing = _HashingFile(file)
     try:
         torch.save(state, cast(IO[bytes], hashing))
@@ -78,14 +84,14 @@ def write_state(file: IO[bytes], state: dict[str, Any]) -> dict[str, Any]:
 
 
 def load_state(path: Path) -> dict[str, Any]:
-    """What `save_state` wrote, tensors on the CPU; runs no code from the file.
+    """Loads a state written by `save_state` onto the CPU, without executing any code from the file.
 
     Raises:
-        ValueError: it holds something else, such as a state of another version of torch.
+        ValueError: The file holds something else, such as a state from another version of torch.
     """
     try:
         return cast(dict[str, Any], torch.load(path, map_location="cpu", weights_only=True))
-    except Exception as error:  # torch.load raises whatever a foreign file leads it to
+    except Exception as error:  # torch.load can raise any exception on an unknown file.
         raise ValueError(
             f"{path} is no state of this program ({type(error).__name__}): remove its checkpoint, and an earlier one "
             "is used"
@@ -93,7 +99,7 @@ def load_state(path: Path) -> dict[str, Any]:
 
 
 def damage_of(path: Path, record: dict[str, Any]) -> str | None:
-    """How the file at `path` differs from what `save_state` returned `record` for; None: not at all."""
+    """Returns how the file at `path` differs from the `record` that `save_state` returned, or None if it matches."""
     digest = hashlib.sha256()
     try:
         num_bytes = path.stat().st_size
@@ -108,15 +114,15 @@ def damage_of(path: Path, record: dict[str, Any]) -> str | None:
 
 
 def write_sealed_json(path: Path, content: dict[str, Any]) -> None:
-    """Writes `content` and its checksum to `path`, whole and on disk on return. OSError if it cannot."""
-    # As it will be read: JSON makes lists of tuples and strings of keys.
+    """Writes `content` and its checksum to `path` atomically and syncs it to disk. Raises OSError on failure."""
+    # Hash the content as it will be read back, because JSON turns tuples into lists and keys into strings.
     content = json.loads(json.dumps(content))
     sealed = {SEAL: _digest(content), **content}
     write_atomically(path, json.dumps(sealed, indent=1).encode())
 
 
 def read_sealed_json(path: Path) -> tuple[dict[str, Any] | None, str | None]:
-    """What `write_sealed_json` wrote and None, or None and what is wrong with the file."""
+    """Reads a file from `write_sealed_json`. Returns (content, None), or (None, a description of the damage)."""
     try:
         content = json.loads(path.read_bytes())
     except OSError as error:
@@ -133,9 +139,9 @@ def _digest(content: dict[str, Any]) -> str:
 
 
 class _HashingFile:
-    """What torch.save writes to: hashes on the way to the disk, so that a large file is not read again.
+    """A file wrapper that hashes the bytes from `torch.save` as they are written, so they need not be read again.
 
-    Keeps the OSError of a failed write, since torch reports it as a RuntimeError without the reason.
+    It also keeps the OSError of a failed write, because torch replaces that with a RuntimeError that omits the cause.
     """
 
     def __init__(self, file: IO[bytes]) -> None:

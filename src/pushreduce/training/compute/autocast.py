@@ -1,7 +1,8 @@
-"""Forward passes in 16 bits (`--autocast`), also on processors that have no instructions for them.
+"""Mixed-precision forward passes (`--autocast`), including on CPUs without 16-bit instructions.
 
-There torch multiplies such matrices by plain loops, many times as slowly as those of float32. Hardware that has the
-instructions multiplies rounded numbers, sums in float32 and rounds the sum: so can the kernels of float32.
+On such CPUs, torch multiplies 16-bit matrices with plain loops, many times slower than float32 matrices. Hardware with
+the instructions multiplies the rounded inputs, accumulates in float32 and rounds the result. `RoundedProducts` does the
+same with the float32 kernels.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _PRODUCTS = (functional.linear, functional.conv2d, functional.scaled_dot_product
 
 @contextmanager
 def autocast(device: torch.device, precision: str) -> Iterator[None]:
-    """Around a forward pass of a float32 model; `precision` is "none", "bfloat16" or "float16"."""
+    """Runs a float32 model's forward pass in `precision`, which is "none", "bfloat16" or "float16"."""
     if precision == "none":
         yield
         return
@@ -38,13 +39,15 @@ def _processor_multiplies(dtype: torch.dtype) -> bool:
 
 
 class RoundedProducts(TorchFunctionMode):
-    """Linear layers, convolutions and attention of arguments rounded to autocast's type, by float32's kernels.
+    """Runs linear layers, convolutions and attention with float32 kernels on inputs rounded to the autocast dtype.
 
-    Results have that type. Gradients pass the same casts backward, and are rounded where autocast's are. Only inside
-    attention is less rounded: its weights stay float32. What backward needs is kept in float32: no memory is saved.
+    The results have the autocast dtype. Gradients flow back through the same casts, so they are rounded at the same
+    points as under autocast. The one difference is that the attention weights stay in float32. Tensors saved for the
+    backward pass are float32, so this mode saves no memory.
 
-    Left to torch are compiled models, from which the compiler would drop the casts, and `nn.MultiheadAttention`, into
-    which a mode does not see.
+    Two cases are left to torch: compiled models, because the compiler would drop the casts, and
+    `nn.MultiheadAttention`,
+    because a `TorchFunctionMode` does not see the calls inside it.
     """
 
     def __torch_function__(
@@ -66,6 +69,6 @@ class RoundedProducts(TorchFunctionMode):
 
 
 def _is_cast(*arguments: Any) -> bool:
-    """Whether autocast would cast them here."""
+    """Returns whether autocast would cast these arguments in the current context."""
     has_float64 = any(getattr(each, "dtype", None) == torch.float64 for each in arguments)
     return torch.is_autocast_enabled("cpu") and not has_float64

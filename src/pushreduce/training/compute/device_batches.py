@@ -1,6 +1,7 @@
-"""A rank's training batches where its model lives: a GPU gets the next one while it computes with the present one.
+"""Moves a rank's training batches to the model's device.
 
-Owns the copy and its stream. The order of samples and the reading of them are `workloads/batches.py`'s.
+On a GPU, the next batch is copied on a separate CUDA stream while the current one is processed. `workloads/batches.py`
+orders and reads the samples.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from pushreduce.workloads.batches import Batch, TrainBatches
 
 
 class DeviceBatches:
-    """Endless batches on `device`; on the processor they are handed on as they are, none ahead of time.
+    """An endless iterator over batches on `device`. It does not prefetch on the CPU.
 
     Args:
-        batches: of this rank.
-        device: where they are wanted.
-        dtype: of floating-point inputs.
-        channels_last: whether images have their channels last in memory.
+        batches: This rank's training batches.
+        device: The target device.
+        dtype: The dtype for floating-point inputs.
+        channels_last: Whether to convert images to the channels-last memory format.
     """
 
     def __init__(
@@ -31,7 +32,7 @@ class DeviceBatches:
         self.read_ahead = self._stream is not None
         """Whether `prefetch` does anything."""
         self._ahead: Batch | None = None
-        self._state_before: dict[str, Any] | None = None  # without the one ahead
+        self._state_before: dict[str, Any] | None = None  # The state before the prefetched batch was read.
 
     def __iter__(self) -> DeviceBatches:
         return self
@@ -43,22 +44,22 @@ class DeviceBatches:
         assert self._ahead is not None
         batch, self._ahead = self._ahead, None
         computing = torch.cuda.current_stream(self._device)
-        computing.wait_stream(self._stream)  # the GPU waits for the copy, the processor does not
+        computing.wait_stream(self._stream)  # The GPU waits for the copy, but the CPU does not.
         for tensor in (batch.inputs, batch.targets):
-            tensor.record_stream(computing)  # the copies' stream takes its memory again only after that
+            tensor.record_stream(computing)  # Keeps the copy stream from reusing the memory too early.
         return batch
 
     def prefetch(self) -> None:
-        """Reads the next batch and begins its copy, unless it is under way; to be called while the GPU computes.
+        """Reads the next batch and starts copying it, unless one is already prefetched. Call it while the GPU is busy.
 
         Raises:
-            ValueError: as reading a batch does.
+            ValueError: The batch cannot be read.
         """
         if self._stream is None or self._ahead is not None:
             return
         self._state_before = self._batches.state_dict()
         batch = next(self._batches)
-        # Else the copy waits for the GPU.
+        # Without pinned memory, the copy would wait for the GPU.
         pinned = batch._replace(inputs=batch.inputs.pin_memory(), targets=batch.targets.pin_memory())
         with torch.cuda.stream(self._stream):
             self._ahead = self._on_device(pinned)
@@ -70,7 +71,7 @@ class DeviceBatches:
         return batch
 
     def state_dict(self) -> dict[str, Any]:
-        """As `TrainBatches.state_dict`, of the next batch to be handed on."""
+        """Returns the `TrainBatches` state. A batch that was prefetched but not yet returned counts as unread."""
         if self._ahead is None:
             return self._batches.state_dict()
         assert self._state_before is not None

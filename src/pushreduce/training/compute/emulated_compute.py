@@ -1,14 +1,13 @@
-"""Time of a bigger model or a slower machine, spent beside the real computation (`--emulated-step-seconds`).
+"""Emulates the compute time of a larger model or a slower machine by sleeping (`--emulated-step-seconds`).
 
-Owns how long a step takes on this rank and where in it the time passes: a third while the model goes forward, two
-thirds while it goes backward, in equal shares of its layers. So a gradient is there no earlier than it would be, and
-an algorithm that sends it from inside `backward()` overlaps as much as it really could. Time is spent asleep: the
-processor is free for communication, as it is where an accelerator computes.
+A third of the time passes in the forward pass and two thirds in the backward pass, split equally among the layers. No
+gradient is ready earlier than it would really be, so an algorithm that sends gradients during `backward()` gets a
+realistic overlap. Sleeping leaves the CPU free for communication, as it is while an accelerator computes.
 
-On a slow host of an emulated cluster, and where such a cluster stretches time, it takes longer by those factors.
+On an emulated cluster, the time is multiplied by the host's slowness and by the cluster's time stretch.
 
-The schedule holds points in time, not pauses: the real computation is part of the given time, and only what is longer
-than that makes a step longer. What an algorithm's own hooks take in between is not computation and comes on top.
+Each layer sleeps until a deadline, not for a fixed duration. The real computation therefore counts towards the emulated
+time, and it lengthens a step only if it exceeds that time. Time spent in an algorithm's hooks is added on top.
 """
 
 from __future__ import annotations
@@ -27,21 +26,21 @@ from pushreduce.training.settings.emulation import EmulationSettings
 
 
 class EmulatedCompute:
-    """Slows down this rank's forward and backward passes; does nothing where the time is 0.
+    """Slows down this rank's forward and backward passes. It does nothing if the emulated time is 0.
 
-    To be made before the algorithm: hooks run in the order in which they were registered, and those of a layer must
-    have waited before the algorithm's may send its gradient.
+    Create it before the algorithm. Hooks run in the order of their registration, and a layer's sleep must end before
+    the algorithm's hook sends that layer's gradient.
 
     Args:
-        settings: time, jitter and slowness.
-        model: the one that is trained.
-        communicator: whose clock is slept on.
-        seed: with the rank and the number of the step, decides the jitter.
-        passes_per_step: forward and backward passes that the time of a step is divided over.
-        communication_seconds: a counter of what the algorithm has spent in its hooks so far.
+        settings: The step time, its jitter and the slowness of each rank.
+        model: The model being trained.
+        communicator: The communicator whose clock is used for sleeping.
+        seed: Determines the jitter, together with the rank and the step number.
+        passes_per_step: The number of forward and backward passes that share the time of one step.
+        communication_seconds: Returns the total time that the algorithm has spent in its hooks so far.
 
     Raises:
-        ValueError: not one slowness a rank; on all ranks alike.
+        ValueError: There is not exactly one slowness factor per rank. All ranks raise the error.
     """
 
     def __init__(
@@ -65,13 +64,14 @@ class EmulatedCompute:
             host.slowness * host.time_stretch * (1.0 if slowness is None else slowness[communicator.rank])
         )
         self._mean_seconds = settings.emulated_step_seconds * factor / passes_per_step
-        # A lognormal time of mean 1 and this standard deviation: never negative, and late more often than early.
+        # The jitter is a lognormal factor with mean 1 and the given standard deviation. It is never negative and has a
+        # long tail of slow steps.
         self._sigma = math.sqrt(math.log1p(settings.emulated_jitter**2))
         self._seed, self._rank = seed, communicator.rank
         self._clock = communicator.clock
         self._communication_seconds = communication_seconds
         self._waits_in_backward = communicator.can_wait_in_backward
-        self._seconds: float | None = None  # of the pass under way; None: between passes
+        self._seconds: float | None = None  # The duration of the current pass, or None between passes.
         self._start = self._communicated_before = 0.0
         self._num_forward = 0
         self._layers_backward: set[int] = set()
@@ -80,7 +80,7 @@ class EmulatedCompute:
             self._register_hooks(model)
 
     def pass_seconds(self, step: int) -> float:
-        """How long each forward and backward pass of a step, counted from 0, takes on this rank."""
+        """Returns the duration of each forward and backward pass on this rank in `step`, which counts from 0."""
         if self._sigma == 0.0:
             return self._mean_seconds
         generator = random.Random(f"{self._seed} {self._rank} {step}")
@@ -88,10 +88,10 @@ class EmulatedCompute:
 
     @contextmanager
     def spending(self, step: int) -> Iterator[None]:
-        """Around one forward and backward pass of a step. Leaves when its time is over.
+        """Wraps one forward and backward pass, and exits when the pass's emulated time has elapsed.
 
-        Where a rank cannot wait inside `backward()` (in virtual time, where computation takes none of its own), all
-        of it is spent before: gradients are then sent together, at the end of the computation.
+        In virtual time, real computation takes no time and a rank cannot wait inside `backward()`. The whole time then
+        passes before the forward pass, and all gradients are sent together at the end of the computation.
         """
         if self._mean_seconds == 0.0:
             yield
@@ -104,7 +104,7 @@ class EmulatedCompute:
             if not self._waits_in_backward:
                 self._sleep_until(1.0)
             yield
-            self._sleep_until(1.0)  # also for layers that took no part
+            self._sleep_until(1.0)  # This covers layers that were not used in the pass.
         finally:
             self._seconds = None
 
@@ -121,18 +121,18 @@ class EmulatedCompute:
             self._num_layers += 1
 
     def _after_forward(self) -> None:
-        """A layer has its output. One that is used several times has no more than the share of the others."""
+        """Sleeps after a layer's forward pass. Layers that are called repeatedly do not add to the total time."""
         self._num_forward = min(self._num_forward + 1, self._num_layers)
         self._sleep_until(FORWARD_SHARE * self._num_forward / self._num_layers)
 
     def _after_backward(self, layer: int) -> None:
-        """A parameter has its gradient; the first of a layer waits for all of the layer's."""
+        """Sleeps when a parameter's gradient is ready. A layer's first gradient waits for the whole layer's time."""
         self._layers_backward.add(layer)
         done = len(self._layers_backward) / self._num_layers
         self._sleep_until(FORWARD_SHARE + (1 - FORWARD_SHARE) * done)
 
     def _sleep_until(self, share: float) -> None:
-        if self._seconds is None:  # not in training: an evaluation
+        if self._seconds is None:  # The model was called outside a training step, as in an evaluation.
             return
         communicated = self._communication_seconds() - self._communicated_before
         computed = self._clock.now() - self._start - communicated

@@ -1,7 +1,7 @@
-"""A file that a run appends to for days: its record, its log, its events for TensorBoard.
+"""An append-only file for a run's metrics, log and TensorBoard events.
 
-Owns that every byte gets there once and in order, also where the disk is full for a while. What a run does about such a
-disk is its `--disk-failure`.
+Every byte is written exactly once and in order, even if the disk is full for a while. `--disk-failure` determines
+whether the run stops or continues in that case.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ OnFailure = Callable[[OSError], None]
 
 
 def on_failure_of(disk_failure: str) -> OnFailure | None:
-    """What the files of a run with that `--disk-failure` are given as `on_failure`."""
+    """Returns the `on_failure` argument of `AppendOnlyFile` for a value of `--disk-failure`."""
     return None if disk_failure == "stop" else _warn
 
 
@@ -30,44 +30,45 @@ class AppendOnlyFile:
     """Appends to the file at `path`.
 
     Args:
-        path: made where it is missing.
-        on_failure: told when writing begins to fail; what has not been written stays in memory, and every `flush` tries
-            again. None: the OSError is raised, likewise without loss.
+        path: The file, which is created if it is missing.
+        on_failure: Called when writes start to fail. If it is None, the OSError is raised instead. In both cases the
+            unwritten data stays in memory, and every `flush` tries again.
 
     Raises:
-        OSError: it cannot be opened.
+        OSError: The file cannot be opened.
     """
 
     def __init__(self, path: Path, *, on_failure: OnFailure | None = None) -> None:
-        # Unbuffered: of a buffer that could not be emptied nobody can tell how much has been written.
+        # The file is unbuffered, because a buffered file does not report how much of a failed flush was written.
         self._file = open(path, "ab", buffering=0)  # noqa: SIM115
         self._path = path
         self._on_failure = on_failure
-        self._unwritten = bytearray()  # grows in place: a disk may be full for hours
+        # A bytearray grows in place, which matters if the disk is full for hours.
+        self._unwritten = bytearray()
         self._is_failing = False
 
     def write(self, data: bytes) -> None:
-        """Takes note of it; `flush` writes it."""
+        """Buffers `data` until the next `flush`."""
         self._unwritten += data
 
     def flush(self) -> None:
-        """Hands everything to the operating system."""
+        """Passes all buffered data to the operating system."""
         try:
             self._write_out()
         except OSError as error:
             if self._on_failure is None:
                 raise
             if not self._is_failing:
-                self._is_failing = True  # before it is told: that may be logged, in this very file
+                self._is_failing = True  # Set this first, because the callback may log to this same file.
                 self._on_failure(error)
         else:
             self._is_failing = False
 
     def close(self) -> None:
-        """Writes what is left and closes; may be called again.
+        """Writes the remaining data and closes the file. It is safe to call this again.
 
         Raises:
-            OSError: it cannot be written, whatever `on_failure` is: there is no later.
+            OSError: The data cannot be written. This ignores `on_failure`, because there is no later attempt.
         """
         if not self._file.closed:
             with self._file:

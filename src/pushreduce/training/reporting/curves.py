@@ -1,7 +1,6 @@
-"""Curves of one or several runs as a PNG: loss and headline metric, by epoch and by wall clock.
+"""Plots the loss and the headline metric of one or more runs against epochs and wall-clock time.
 
-Owns the figures that are drawn from run directories. Does not choose or label runs for comparison
-(`scripts/compare`), and does not compute the numbers of a summary (`summary.py`).
+`pushreduce compare` chooses and labels the runs of a comparison, and `summary.py` computes their iteration times.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from pushreduce.training.reporting.metrics import read_metadata, read_records
 from pushreduce.training.reporting.run_metadata import RunMetadata
 from pushreduce.training.reporting.summary import PHASES, Summary
 
-# Okabe and Ito's palette: told apart by colour-blind readers too.
+# Colour-blind readers can distinguish the colours of Okabe and Ito's palette.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#999999")
 _PHASE_COLOURS = {
     "loading": "#CC79A7",
@@ -53,10 +52,10 @@ _MIN_STEPS_PER_POINT = 8
 
 @dataclass
 class _Curves:
-    """Arrays over points; time as (epochs, wall-clock seconds)."""
+    """The plotted data of one run. The `_at` arrays have one row of epochs and one of wall-clock seconds."""
 
     loss_at: np.ndarray  # [2, points]
-    loss: np.ndarray  # [3, points]: mean, and the 10th and 90th percentile of the steps that make a point
+    loss: np.ndarray  # [3, points]: the mean, 10th and 90th percentile of the steps in each point
     evaluated_at: np.ndarray  # [2, evaluations]
     validation_loss: np.ndarray  # [evaluations]
     headline: np.ndarray  # [evaluations]
@@ -65,16 +64,16 @@ class _Curves:
 
 
 def draw_curves(run_dirs: Path | Sequence[Path], png: Path, labels: Sequence[str] | None = None) -> None:
-    """Draws loss and headline metric, by epoch and by wall clock, from the records of rank 0.
+    """Plots the loss and the headline metric against epochs and wall-clock time, from the metrics of rank 0.
 
     Args:
-        run_dirs: one run, or several to be compared; finished or not.
-        png: the file to write.
-        labels: one for each run; the default is the directories' names.
+        run_dirs: One run directory, or several to compare. The runs need not have finished.
+        png: The file to write.
+        labels: One label per run. The default is the directories' names.
 
     Raises:
-        ValueError: a record is damaged, or the runs have different headline metrics.
-        FileNotFoundError: a run directory has no record.
+        ValueError: A metrics file is damaged, or the runs have different headline metrics.
+        FileNotFoundError: A run directory has no metrics file.
     """
     runs = [run_dirs] if isinstance(run_dirs, Path) else run_dirs
     with matplotlib.rc_context(STYLE):
@@ -87,7 +86,7 @@ def draw_curves(run_dirs: Path | Sequence[Path], png: Path, labels: Sequence[str
 def draw_comparison(
     run_dirs: Sequence[Path], summaries: Sequence[Summary], labels: Sequence[str], png: Path
 ) -> None:
-    """Draws what `draw_curves` does and, below, a bar a run: the mean iteration and what it is made of."""
+    """Draws the plots of `draw_curves` and, below them, one bar per run with the phases of its mean iteration."""
     with matplotlib.rc_context(STYLE):
         height = 0.9 + 0.32 * len(run_dirs)
         figure = plt.figure(figsize=(9, 6.2 + height))
@@ -100,7 +99,7 @@ def draw_comparison(
 
 
 def use_logarithmic_scale(axis: Axes) -> None:
-    """Of a loss, upwards; with numbers on it also where no power of ten is in sight."""
+    """Makes the y-axis logarithmic, with tick labels even if its range contains no power of ten."""
     axis.set_yscale("log")
     axis.yaxis.set_major_formatter(StrMethodFormatter("{x:g}"))
     axis.yaxis.set_minor_formatter(LogFormatter(minor_thresholds=(1.5, 0.5)))
@@ -157,7 +156,7 @@ def _draw_runs(axes: np.ndarray, run_dirs: Sequence[Path], labels: Sequence[str]
             )
     clock = " or ".join(sorted({"virtual time" if _is_simulated(run) else "wall clock" for run in run_dirs}))
     for column, x_label in enumerate(("epoch", f"{clock} ({unit})")):
-        # Else there is nothing a logarithm can show.
+        # A logarithmic axis needs at least one positive value.
         if any((curves.loss > 0).any() for curves in all_curves):
             use_logarithmic_scale(axes[0, column])
         axes[1, column].xaxis.set_major_locator(MaxNLocator("auto", steps=(1, 2, 5, 10)))
@@ -180,7 +179,7 @@ def _draw_iterations(axis: Axes, summaries: Sequence[Summary], labels: Sequence[
         axis.barh(labels, milliseconds, left=left, height=0.65, color=_PHASE_COLOURS[phase], label=name)
         left += milliseconds
     for row, end in enumerate(left):
-        length = f"{end:#.3g}".rstrip(".")  # three digits, also of 1.20, but not "542."
+        length = f"{end:#.3g}".rstrip(".")  # Keep three digits, as in "1.20", but drop the point from "542.".
         axis.annotate(f"{length} ms", (end, row), xytext=(3, 0), textcoords="offset points", va="center")
     axis.margins(x=0.12)
     axis.set_xlim(left=0)

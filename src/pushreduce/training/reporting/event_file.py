@@ -1,4 +1,4 @@
-"""What TensorBoard reads: written so that a full disk is an error like any other, and cut when a run goes on."""
+"""Writes TensorBoard event files so that a full disk is an ordinary error, and truncates them when a run resumes."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ _FLUSH_SECONDS = 5.0
 
 
 def open_events(directory: Path, on_failure: OnFailure | None) -> SummaryWriter:
-    """A writer of a new file in `directory`.
+    """Returns a `SummaryWriter` for a new event file in `directory`.
 
-    TensorBoard's own writes in a thread that ends where the disk is full, by a traceback and with all that is still to
-    come. So it only begins the file.
+    TensorBoard's own writer uses a thread that dies with a traceback if the disk is full, which loses all later events.
+    It is therefore used only to start the file, and an `AppendOnlyFile` writes the events.
     """
-    # Imported here as it costs a second, and only one rank of many needs it.
+    # The import takes a second, and only rank 0 needs it.
     from torch.utils.tensorboard import SummaryWriter
 
     writer = SummaryWriter(str(directory))
@@ -34,7 +34,7 @@ def open_events(directory: Path, on_failure: OnFailure | None) -> SummaryWriter:
 
 
 class _EventWriter:
-    """What a `FileWriter` needs of TensorBoard's `EventFileWriter`."""
+    """A replacement for TensorBoard's `EventFileWriter` with the methods that `FileWriter` calls."""
 
     def __init__(self, path: Path, on_failure: OnFailure | None) -> None:
         from tensorboard.summary.writer.record_writer import RecordWriter  # type: ignore[import-untyped]
@@ -57,11 +57,12 @@ class _EventWriter:
 
 
 def cut_events(directory: Path, samples: int) -> None:
-    """Shortens the files in `directory`, whose events are in order of time, to those up to `samples`."""
+    """Removes the events after `samples` global samples from the files in `directory`, which are in time order."""
     for number, path in enumerate(sorted(directory.glob(_NAME.format("*")))):
         _cut(path, samples)
-        # TensorBoard reads in order of names, which are a time, a host and a process: of a host whose clock is behind,
-        # or of the same second, what is shown from here on could come before what was shown.
+        # TensorBoard reads files in the order of their names, which consist of a time, a host and a process ID. Without
+        # the rename, the resumed run's file could sort first if its host's clock is behind or it starts in the same
+        # second.
         path.rename(directory / _NAME.format(f"{number:010d}.before-resume"))
 
 
@@ -79,6 +80,6 @@ def _cut(path: Path, samples: int) -> None:
             tags = [value.tag for value in event.summary.value]
             if event.step > samples and not all(tag.endswith("ms") for tag in tags):
                 break
-            # The earlier end of the run is none any more.
+            # Drop the final results of the earlier process, because the run continues.
             if not any(tag.startswith(("_hparams_/", "summary/")) for tag in tags):
                 writer.write(raw)

@@ -1,10 +1,9 @@
-"""The record of one rank, `metrics.rankN.jsonl`: one JSON object a line, one line a step or evaluation.
+"""Writes and reads a rank's metrics file, `metrics.rankN.jsonl`.
 
-The first line has the format version and what the run's algorithm and workload declare (`declared.py`), so that a
-record explains itself.
+Each line is one JSON record of a step, an evaluation or a checkpoint. The first line holds the format version and the
+run's metadata (`run_metadata.py`), so that the file can be interpreted on its own.
 
-Owns the file's format, its repair when a run is resumed, and reading it back. Does not interpret the numbers
-(`summary.py`), show them (`tensorboard_view.py`, `progress_bar.py`) or draw them (`curves.py`).
+`summary.py`, `tensorboard_view.py`, `progress_bar.py` and `curves.py` summarise and display the records.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from pushreduce.settings.atomic_file import atomic_file
 from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
 from pushreduce.training.reporting.run_metadata import RunMetadata
 
-if TYPE_CHECKING:  # it imports torch
+if TYPE_CHECKING:  # That module imports torch.
     from pushreduce.training.reporting.pending_losses import StepFacts
 
 Record = dict[str, Any]
@@ -34,22 +33,22 @@ _encode = json.JSONEncoder(allow_nan=False, separators=(",", ":")).encode
 
 
 class MetricsRecord:
-    """Appends the steps and evaluations of one rank to its record.
+    """Appends one rank's steps, evaluations and checkpoints to its metrics file.
 
-    Lines are buffered; they reach the operating system at least every `FLUSH_INTERVAL_SECONDS` as long as
-    steps are recorded, and at every evaluation, `flush()` and `close()`.
+    Lines are buffered. They are flushed every `FLUSH_INTERVAL_SECONDS` while steps are being recorded, after every
+    evaluation, and by `flush()` and `close()`.
 
     Args:
-        path: the file, normally `<run>/metrics.rank<N>.jsonl`; None: nothing is kept.
-        declared: what the evaluations will hold.
-        keep_until_step: None: a new file. Otherwise the run goes on from a checkpoint of that step: what an
-            earlier process recorded beyond it, and a line torn by its death, is dropped first (in one
-            rename); a file that is missing (more ranks than before) begins empty.
-        on_failure: see `AppendOnlyFile`.
+        path: The file, normally `RUN_DIR/metrics.rankN.jsonl`. If it is None, nothing is written.
+        run_metadata: The metrics and quantities that the evaluations will contain.
+        keep_until_step: The step of the checkpoint that the run resumes from, or None for a new file. Later records and
+            an incomplete last line are removed atomically. A missing file starts empty, which happens when the run
+            resumes with more ranks.
+        on_failure: See `AppendOnlyFile`.
 
     Raises:
-        ValueError: a new file was asked for and there is another run's, or the file to go on with is damaged elsewhere
-            than in its last line.
+        ValueError: A new file would overwrite another run's file, or the file to resume is damaged before its last
+            line.
     """
 
     def __init__(
@@ -68,9 +67,10 @@ class MetricsRecord:
             elif path.exists() and path.stat().st_size > 0:
                 raise ValueError(f"{path} is another run's record: remove it, or change --run-dir")
             self._file = AppendOnlyFile(path, on_failure=on_failure)
-        self._pending: list[Record] = []  # encoded many at a time: once a step it would find the caches cold
+        # Records are encoded in batches, because once per step would run with cold CPU caches.
+        self._pending: list[Record] = []
         self._last_flush = time.monotonic()
-        # Perhaps there is one, of a run that was killed before it wrote anything.
+        # The file may exist but be empty if an earlier run was killed before it wrote anything.
         if path is not None and path.stat().st_size == 0:
             self._append(header)
 
@@ -78,11 +78,11 @@ class MetricsRecord:
         """Records one local step.
 
         Args:
-            loss: mean training loss of the step's samples.
-            facts: all else.
+            loss: The mean training loss over the step's samples.
+            facts: The other fields of the record.
 
         Returns:
-            The record as it reads back; NaN and infinity have become None.
+            The record as it will be read back, with None in place of NaN and infinity.
         """
         record = self._append({"kind": "step", "loss": loss, **facts})
         if time.monotonic() - self._last_flush >= FLUSH_INTERVAL_SECONDS:
@@ -102,20 +102,21 @@ class MetricsRecord:
         update_norm: float | None,
         shown: Mapping[str, Any],
     ) -> Record:
-        """Records one evaluation, and flushes.
+        """Records one evaluation and flushes the file.
 
         Args:
-            step, samples, epoch, wall_seconds: when, as in `StepFacts`; `wall_seconds` after the evaluation.
-            measured: `validation_loss` and the workload's metrics by name, of the consensus model on the whole
-                validation set; each becomes an entry of its own.
-            headline_by_rank: the headline metric of each worker's own model, in rank order.
-            consensus_distance: root mean square over workers of the distance to the consensus model.
-            update_norm: of the workers' mean update in the step before; None: not measured. What is recorded is
-                `consensus_distance_updates`, the distance in such updates.
-            shown: what the algorithm declares, by name, of this rank since this process started.
+            step, samples, epoch, wall_seconds: The position in the run, as in `StepFacts`. `wall_seconds` is read after
+                the evaluation.
+            measured: `validation_loss` and the workload's metrics for the consensus model on the whole validation set.
+                Each becomes a field of the record.
+            headline_by_rank: The headline metric of each worker's own model, in rank order.
+            consensus_distance: The root mean square of the workers' distances to the consensus model.
+            update_norm: The norm of the workers' mean update in the last step, or None if it was not measured. The
+                record stores `consensus_distance / update_norm` as `consensus_distance_updates`.
+            shown: The algorithm's quantities by name, measured on this rank since this process started.
 
         Returns:
-            The record as it reads back; NaN and infinity have become None.
+            The record as it will be read back, with None in place of NaN and infinity.
         """
         record = {
             "kind": "evaluation",
@@ -136,14 +137,15 @@ class MetricsRecord:
     def checkpoint(
         self, *, step: int, samples: int, epoch: float, wall_seconds: float, pause_seconds: float
     ) -> Record:
-        """Records that a checkpoint was begun, and for how long training stood still.
+        """Records that a checkpoint was started, and how long training paused for it.
 
         Args:
-            step, samples, epoch, wall_seconds: when, as in `StepFacts`.
-            pause_seconds: for agreeing, copying and, where nothing is written in the background, writing.
+            step, samples, epoch, wall_seconds: The position in the run, as in `StepFacts`.
+            pause_seconds: The time to synchronise the ranks and copy the state. It includes writing the files unless
+                they are written in the background.
 
         Returns:
-            The record as it reads back.
+            The record as it will be read back.
         """
         return self._append(
             {
@@ -157,14 +159,14 @@ class MetricsRecord:
         )
 
     def flush(self) -> None:
-        """Hands all lines to the operating system; call it before a checkpoint that a run may go on from."""
+        """Passes all lines to the operating system. Call it before saving a checkpoint."""
         self._last_flush = time.monotonic()
         if self._file is not None:
             self._encode_pending(self._file)
             self._file.flush()
 
     def close(self) -> None:
-        """Writes all lines and closes; may be called again. OSError where they cannot be written."""
+        """Writes all lines and closes the file, or raises OSError. It is safe to call this again."""
         if self._file is not None:
             self._encode_pending(self._file)
             self._file.close()
@@ -182,22 +184,22 @@ class MetricsRecord:
 
 
 def read_records(path: Path) -> Iterator[Record]:
-    """The records of a file in the order of writing, as `MetricsRecord` returned them.
+    """Yields the records of a file in the order of writing, as `MetricsRecord` returned them.
 
-    A last line torn by the death of the run is left out. Records of earlier releases are migrated.
+    An incomplete last line, which a killed run may leave, is skipped. Records of earlier releases are migrated.
 
     Raises:
-        ValueError: a line other than the last is damaged, or a newer release wrote the file.
+        ValueError: A line other than the last is damaged, or a newer release wrote the file.
     """
     with path.open("rb") as file:
         yield from migrate_records(_whole_lines(file, path), path)
 
 
 def read_metadata(path: Path) -> RunMetadata:
-    """What the run of the record at `path` declared.
+    """Returns the run's metadata from the first line of the metrics file at `path`.
 
     Raises:
-        ValueError: the record is empty, or as in `read_records`.
+        ValueError: The file is empty, or `read_records` rejects it.
     """
     first = next(read_records(path), None)
     if first is None:
@@ -232,7 +234,7 @@ def _decode(line: bytes) -> Record:
 
 
 def _restore_integer_keys(values: dict[str, Any]) -> None:
-    """JSON turns the keys of a distribution into strings. This turns them back, at any depth."""
+    """Converts the keys of distributions, which JSON stores as strings, back to integers at any depth."""
     for name, value in values.items():
         if isinstance(value, dict):
             if all(key.removeprefix("-").isdecimal() for key in value):
@@ -242,7 +244,7 @@ def _restore_integer_keys(values: dict[str, Any]) -> None:
 
 
 def _keep_until(path: Path, step: int, header: Record) -> None:
-    """Rewrites the record in the current format, under `header` and without the lines after `step`."""
+    """Rewrites the file in the current format, with `header` as its first line and without the lines after `step`."""
     if not path.exists():
         return
     with atomic_file(path) as new:

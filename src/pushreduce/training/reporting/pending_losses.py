@@ -1,7 +1,6 @@
-"""Losses that are still on the device: reading one would make the processor wait for all that it has asked for.
+"""Fetches losses from the device several at a time, because reading each one would synchronise the CPU with the device.
 
-Owns when they are fetched, many at once, and that none that is not finite is passed on. What is done with them is the
-loop's.
+A loss that is not finite raises an error instead of being passed on to the training loop.
 """
 
 from __future__ import annotations
@@ -16,39 +15,40 @@ from pushreduce.communication.interface.host_copy import HostCopy
 
 _INTERVAL_SECONDS = 0.1
 _MAX_STEPS = 8
-"""A loss that is not finite is found so many steps later at most, and before anything is saved; on an accelerator twice
-as many, since its losses come to the processor while it computes on."""
+"""A non-finite loss is detected within this many steps, and always before anything is saved. On an accelerator it can
+take twice as many, because the losses are copied to the CPU asynchronously.
+"""
 
 
 class StepFacts(TypedDict):
-    """What a record of a step has beside its loss."""
+    """The fields of a step's record other than the loss."""
 
     step: int
-    """Local steps of this rank so far, this one included; continues over resumed runs."""
+    """The number of local steps on this rank, including this one. The count continues when a run is resumed."""
     samples: int
-    """Global samples so far, as this rank knows them."""
+    """This rank's estimate of the global sample count so far."""
     epoch: float
-    """`samples` in passes over the training set."""
+    """`samples` divided by the size of the training set."""
     wall_seconds: float
-    """Since the run began, earlier processes of a resumed run included."""
+    """The training time since the run started, including the time before it was resumed."""
     learning_rate: float
     num_samples: int
-    """This rank's, of this step."""
+    """The number of samples that this rank processed in this step."""
     loading_seconds: float
-    """Spent waiting for this step's batches."""
+    """The time spent waiting for this step's batches."""
     compute_seconds: float
     local_update_seconds: float
     communication_seconds: float
     blocked_seconds: float
     bytes_sent: int
-    """Payload of this step."""
+    """The payload bytes sent in this step."""
 
 
 class PendingLosses:
-    """Steps in their order, until their losses are fetched.
+    """A queue of steps whose losses have not been fetched from the device yet.
 
     Args:
-        show: called for every step with its loss, a number, in order.
+        show: Called for every step, in order, with the loss as a float and the step's other fields.
     """
 
     def __init__(self, show: Callable[[float, StepFacts], None]) -> None:
@@ -58,7 +58,7 @@ class PendingLosses:
         self._in_flight: tuple[HostCopy, list[StepFacts]] | None = None
 
     def add(self, loss: torch.Tensor, facts: StepFacts) -> None:
-        """Takes note of a step and its loss, a detached scalar; does not wait for the device."""
+        """Queues a step and its loss, which is a detached scalar tensor. It does not wait for the device."""
         self._losses.append(loss)
         self._facts.append(facts)
 
@@ -71,10 +71,12 @@ class PendingLosses:
         return len(self._facts) >= _MAX_STEPS or waited >= _INTERVAL_SECONDS
 
     def fetch(self) -> None:
-        """Hands on what has come to the processor; an accelerator's newest losses set out, and are there next time.
+        """Passes on the losses that have reached the CPU, and starts copying the newer ones.
+
+        Losses from an accelerator are passed on by the next call.
 
         Raises:
-            FloatingPointError: a loss is not finite; the steps before it have been handed on.
+            FloatingPointError: A loss is not finite. The steps before it have been passed on.
         """
         self._hand_on()
         if not self._facts:
@@ -85,10 +87,10 @@ class PendingLosses:
             self._hand_on()
 
     def fetch_all(self) -> None:
-        """Hands on every step so far; waits for the device.
+        """Waits for the device and passes on all queued steps.
 
         Raises:
-            FloatingPointError: as `fetch`.
+            FloatingPointError: See `fetch`.
         """
         self.fetch()
         self._hand_on()

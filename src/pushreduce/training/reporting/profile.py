@@ -1,6 +1,7 @@
-"""A trace of some steps by torch's profiler: RUN_DIR/profile, for Perfetto, Chrome or TensorBoard's profiler plugin.
+"""Profiles a few steps with `torch.profiler` and writes the trace to RUN_DIR/profile.
 
-Owns which steps are traced. Their phases have names where they are, in the loop and in algorithms (`phases.py`).
+Perfetto, Chrome and TensorBoard's profiler plugin can open the trace. The loop and the algorithms label the phases of a
+step with `algorithms/base/phases.py`.
 """
 
 from __future__ import annotations
@@ -17,17 +18,17 @@ NUM_WARM_UP_STEPS = 5
 
 
 class StepProfile:
-    """Traces steps 6 to 5 + num_steps of this process; without any it does nothing.
+    """Profiles the steps that follow the first `NUM_WARM_UP_STEPS` of this process.
 
     Args:
-        num_steps: 0: none.
-        directory: of the trace; made when it is written.
-        device: where the model lives.
+        num_steps: The number of steps to profile. If it is 0, the profiler is not started.
+        directory: The directory for the trace. It is created when the trace is written.
+        device: The device of the model.
     """
 
     def __init__(self, num_steps: int, directory: Path, device: torch.device) -> None:
         self._num_left = num_steps + NUM_WARM_UP_STEPS if num_steps else 0
-        self._path = directory / "rank0.pt.trace.json.gz"  # a name that the plugin looks for
+        self._path = directory / "rank0.pt.trace.json.gz"  # TensorBoard's plugin looks for this suffix.
         self._profile: profile | None = None
         self._is_written = False
         if num_steps:
@@ -42,7 +43,7 @@ class StepProfile:
             self._profile.start()
 
     def end_step(self) -> None:
-        """To be called after every step."""
+        """Advances the profiler. Call it after every step."""
         if self._profile is None:
             return
         self._profile.step()
@@ -51,7 +52,7 @@ class StepProfile:
             self.close()
 
     def close(self) -> None:
-        """Writes what has been traced, where the run ends before its last step was; may be called again."""
+        """Stops the profiler and writes the steps profiled so far. It is safe to call this again."""
         if self._profile is not None:
             self._profile.stop()
             self._profile = None

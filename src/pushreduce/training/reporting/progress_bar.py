@@ -1,6 +1,6 @@
-"""The progress of a run for the person who watches it: a bar on a terminal, sparse lines in a log file.
+"""Displays a run's progress on rank 0, as a bar on a terminal and as occasional lines in a log file.
 
-Owns what is printed while training, on rank 0. Does not measure: it is given the records of `metrics.py`.
+The values come from the records of `metrics.py`.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from pushreduce.training.reporting.summary import PHASES
 
 _PARTS = tuple(f"{phase}_seconds" for phase in PHASES)
 _LINE_FORMAT = "{percentage:3.0f}% {n_fmt}/{total_fmt}{unit} [{elapsed}<{remaining}, {rate_fmt}{postfix}]"
-# Smoothed over about this many steps, so that neither a single batch nor a single wait makes the display
-# jump, and the first steps are forgotten also in a short run.
+# Values are smoothed over about this many steps. A single batch or wait then does not make the display jump, and even a
+# short run forgets its first steps.
 _SMOOTHING_STEPS = 20
 
 
 class _Smoothed:
-    """The mean of the first values, then a moving one."""
+    """A running mean that becomes an exponential moving average after the first `_SMOOTHING_STEPS` values."""
 
     def __init__(self) -> None:
         self.value, self.num_values = 0.0, 0
@@ -35,14 +35,14 @@ class _Smoothed:
 
 
 class ProgressBar:
-    """Global samples done of all, the time left, the loss, the headline metric and the share of time spent blocked.
+    """Shows the global sample count, the time left, the loss, the headline metric and the share of time blocked.
 
     Args:
-        total_samples: global samples at which the run ends.
-        declared: what a sample is, and the headline metric.
-        initial_samples: global samples at which this process began (a resumed run).
-        stream: default: standard error.
-        now: seconds from an arbitrary start, for the spacing of lines and the time left.
+        total_samples: The global sample count at which the run ends.
+        run_metadata: Provides the noun for samples and the headline metric.
+        initial_samples: The global sample count at which a resumed run starts.
+        stream: The output stream, which defaults to standard error.
+        now: A clock in seconds, used to space the lines and to estimate the time left.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class ProgressBar:
             )
 
     def step(self, record: Record) -> None:
-        """Takes note of a step; shows it if it is time to."""
+        """Adds a step, and refreshes the display if that is due."""
         self._samples = min(record["samples"], self._total)
         seconds = sum(record[part] for part in _PARTS)
         self._blocked_share.add(record["blocked_seconds"] / seconds if seconds else 0.0)
@@ -84,7 +84,7 @@ class ProgressBar:
             self._show()
 
     def evaluation(self, record: Record) -> None:
-        """Takes note of an evaluation, where samples are exact; the next display has its headline metric."""
+        """Takes the exact sample count and the headline metric from an evaluation, for the next refresh."""
         self._samples = min(record["samples"], self._total)
         self._headline = record[self._run_metadata.headline.name]
 
@@ -98,8 +98,8 @@ class ProgressBar:
         waited = self._now() - self._shown
         if self._bar is not None:
             return waited >= 0.2
-        # A short run is worth a line every 5 %, a long one every 10 s but not more than a hundred; a line
-        # every ten minutes shows that even a very long one is alive.
+        # A short run prints a line every 5 %. A longer one prints a line every 10 s, up to a hundred lines. A very long
+        # one prints a line every ten minutes to show that it is alive.
         share = (self._samples - self._shown_samples) / max(1, self._total)
         return (waited >= 2 and share >= 0.05) or (waited >= 10 and share >= 0.01) or waited >= 600
 
@@ -107,8 +107,7 @@ class ProgressBar:
         self._shown, self._shown_samples = self._now(), self._samples
         if self._bar is not None:
             self._bar.set_postfix_str(self._postfix(), refresh=False)
-            # The agreed count of an asynchronous run may fall back a little; a bar that moves back is no
-            # harm.
+            # An asynchronous run may correct its sample count downwards, so the bar can move back slightly.
             self._bar.n = self._samples
             self._bar.refresh()
             return
@@ -122,7 +121,8 @@ class ProgressBar:
             postfix=self._postfix(),
             bar_format=_LINE_FORMAT,
         )
-        self._stream.write(line + "\n")  # at once: launchers label every piece that they get
+        # Write the line in one call, because launchers prefix every piece of output with the rank.
+        self._stream.write(line + "\n")
         self._stream.flush()
 
     def _postfix(self) -> str:

@@ -1,4 +1,4 @@
-"""What a run's algorithm and workload declared of themselves, as its record keeps it for whoever reads it later."""
+"""The metrics and quantities that a run's workload and algorithm declare, as stored with the run's results."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from pushreduce.workloads.metric import Metric
 
 @dataclass(frozen=True)
 class RunMetadata:
-    """What there is to record, show and compare, beside what every run has."""
+    """Describes the values that a run records in addition to those that every run has."""
 
     metrics: tuple[Metric, ...]
-    """Of the workload; the first is the headline."""
+    """The workload's metrics. The first is the headline metric, by which runs are compared."""
     shows: tuple[Quantity, ...]
-    """Of the algorithm."""
+    """The quantities that the algorithm reports."""
     sample_noun: str
-    """What a sample is, in the plural."""
+    """The plural noun for the samples, such as "images"."""
 
     @property
     def headline(self) -> Metric:
@@ -34,10 +34,10 @@ class RunMetadata:
 
     @classmethod
     def from_json(cls, content: Mapping[str, Any]) -> RunMetadata:
-        """The inverse of `to_json`; more entries are left alone.
+        """Rebuilds the metadata from the output of `to_json`, ignoring additional entries.
 
         Raises:
-            ValueError: it is not what `to_json` made.
+            ValueError: `content` does not have the form that `to_json` returns.
         """
         try:
             return cls(

@@ -1,8 +1,8 @@
-"""Tells, once a run, of a rank that is much slower than the others, and how long those wait meanwhile.
+"""Warns once per run about a rank that is much slower than the others, and says how long they wait.
 
-Owns what a rank's steps have taken lately; ranks compare it at milestones, where they meet. Slow is who spends long on
-a step's own work, or stands still; waiting for others is nobody's slowness. Times are the processor's: how long an
-accelerator takes shows only where the processor waits for it.
+Each rank measures its recent steps, and the ranks compare their times at milestones. A rank's time includes its own
+work and any period in which its process was stalled, but not waiting for other ranks. Times are measured on the CPU,
+so an accelerator's time counts only when the CPU waits for it.
 """
 
 from __future__ import annotations
@@ -16,24 +16,26 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.reporting.pending_losses import StepFacts
 
 _LEAST_FACTOR, _LEAST_SECONDS = 1.5, 2.0
-"""Of the others' time, and beyond it in all: less comes and goes by itself."""
+"""A straggler takes at least this multiple of the others' step time, and this many extra seconds in total. Smaller
+differences are usually transient.
+"""
 _WINDOW_SECONDS = 60.0
-"""After which a rank's time is measured anew, at the next milestone."""
+"""After this much time, the measurement restarts at the next milestone."""
 
 
 @dataclass
 class Pace:
-    """A rank's steps of the last while."""
+    """The timings of a rank's recent steps."""
 
     host: str
     num_steps: int = 0
     own_seconds: float = 0.0
-    """Loading, computing and updating."""
+    """The time spent loading data, computing and updating the parameters."""
     blocked_seconds: float = 0.0
-    """Waiting for other ranks."""
+    """The time spent waiting for other ranks."""
 
     def add(self, facts: StepFacts) -> None:
-        """Counts a step."""
+        """Adds the timings of a step."""
         self.num_steps += 1
         self.own_seconds += (
             facts["loading_seconds"] + facts["compute_seconds"] + facts["local_update_seconds"]
@@ -42,7 +44,7 @@ class Pace:
 
 
 class StragglerDetector:
-    """One rank's part; the same calls on all ranks."""
+    """Measures this rank's steps and compares them with those of the others. All ranks must make the same calls."""
 
     def __init__(self, communicator: Communicator) -> None:
         self._communicator = communicator
@@ -51,7 +53,7 @@ class StragglerDetector:
         self._pace = Pace(socket.gethostname())
 
     def add(self, facts: StepFacts) -> None:
-        """Counts a step, but not the first: a rank may compile in it, or read from a disk, what others find ready."""
+        """Adds a step. The first is ignored, because only some ranks may have to compile or read from disk in it."""
         if self._has_begun:
             self._pace.add(facts)
         else:
@@ -59,7 +61,8 @@ class StragglerDetector:
         self._has_begun = True
 
     def look(self) -> str:
-        """What there is to warn of, or "", the same on all ranks. Collective."""
+        """Returns a warning about a straggler, or "" if there is none. Call it on all ranks, which get the same text.
+        """
         if self._has_warned or self._communicator.size == 1:
             return ""
         stood_still = self._communicator.stood_still_seconds - self._still_before
@@ -75,7 +78,7 @@ class StragglerDetector:
 
 
 def describe_straggler(paces: Sequence[Pace]) -> str:
-    """The slowest of all ranks, two or more, in one line; "": it is not much slower than the others."""
+    """Returns a one-line warning about the slowest of two or more ranks, or "" if it is not much slower."""
     seconds = [pace.own_seconds / max(pace.num_steps, 1) for pace in paces]
     rank = max(range(len(paces)), key=seconds.__getitem__)
     slow, others = paces[rank], [pace for each, pace in enumerate(paces) if each != rank]

@@ -1,7 +1,6 @@
-"""The summary of a run, `summary.json`: the few numbers by which runs are compared.
+"""Computes, saves and prints a run's summary (`summary.json`), the few numbers by which runs are compared.
 
-Owns how they are computed from the records of `metrics.py`, the file, and its table for a terminal. Does not
-draw (`curves.py`) or compare (`scripts/compare`).
+The numbers come from the records of `metrics.py`. `pushreduce compare` compares the summaries of several runs.
 """
 
 from __future__ import annotations
@@ -23,10 +22,10 @@ from pushreduce.training.reporting.metrics import Record
 from pushreduce.training.reporting.run_metadata import RunMetadata
 
 PHASES = ("loading", "compute", "local_update", "communication", "blocked")
-"""The parts of an iteration that the record has. What remains is the loop's own: recording."""
+"""The timed phases of an iteration. The remaining time is the loop's own overhead for recording metrics."""
 
 MAX_WARM_UP_STEPS = 20
-# A short run must keep enough steps to take a median of.
+# A short run must keep enough steps for a median.
 _WARM_UP_SHARE = 0.1
 
 Summary = dict[str, Any]
@@ -37,25 +36,31 @@ def summarise(
 ) -> Summary:
     """Computes the summary of a run.
 
-    Times are of single iterations, pooled over the ranks given, from the end of one step to the end of the
-    next. The first `warm_up_steps` of each rank (a tenth of its steps, at most MAX_WARM_UP_STEPS) are left
-    out, and so are iterations with an evaluation inside. Medians do not add up, and waiting only now and then
-    has a median of nought; so there are means too, whose parts do.
+    An iteration lasts from the end of one step to the end of the next, and the iterations of all given ranks are
+    pooled.
+    The first `warm_up_steps` of each rank (a tenth of its steps, at most `MAX_WARM_UP_STEPS`) are excluded, as are
+    iterations that contain an evaluation. Means are reported beside medians, because the phases' medians do not add up
+    to the total and an occasional wait has a median of zero.
 
     Args:
-        records: of rank 0.
-        other_ranks: records of other ranks, where this process can read them.
-        facts: further entries (algorithm, num_ranks, num_workers, dataset, model, seed, commit ...);
-            they take the place of computed ones of the same name.
+        records: The records of rank 0.
+        other_ranks: The records of any other ranks that this process can read.
+        facts: Further entries, such as algorithm, num_ranks, num_workers, dataset, model, seed and commit. They
+            override computed entries of the same name.
 
     Returns:
-        The facts, and samples, epochs, wall_seconds, num_checkpoints, checkpoint_seconds (training's pauses for
-        them, no part of wall_seconds), steps_per_rank (of the ranks given); of the last evaluation
-        validation_loss, consensus_distance, also `_updates` (in updates of the mean model), the workload's metrics by
-        name (and the first as `headline`, with its name and direction), and what the algorithm shows, of distributions
-        `<name>_mean`; samples_per_second (of all ranks together), also `_first_epoch`, when files come from the disk,
-        and `_later`; loading_percent, the share of time spent waiting for data; for iteration and each of PHASES
-        `<name>_ms_median` and `<name>_ms_mean`; and `run_metadata`. None: too short a run.
+        The `facts` and the entries below. A value is None if the run was too short to measure it.
+
+        - `samples`, `epochs`, `wall_seconds`, and `steps_per_rank` for the given ranks.
+        - `num_checkpoints` and `checkpoint_seconds`, the total pause for them, which `wall_seconds` excludes.
+        - From the last evaluation: `validation_loss`, `consensus_distance`, `consensus_distance_updates` (the distance
+          divided by the norm of one mean update), the workload's metrics, and the algorithm's quantities (`<name>_mean`
+          for a distribution). `headline` has the name, value and direction of the first metric.
+        - `samples_per_second` of all ranks together. `samples_per_second_first_epoch` covers the epoch in which files
+          come from the disk, and `samples_per_second_later` covers the other epochs.
+        - `loading_percent`, the share of time spent waiting for data.
+        - `<name>_ms_median` and `<name>_ms_mean` for "iteration" and for each of `PHASES`.
+        - `declared`, the run's `RunMetadata`.
     """
     ranks = [_Rank(records), *(_Rank(other) for other in other_ranks)]
     first = ranks[0]
@@ -110,19 +115,19 @@ def _of_last_evaluation(rank: _Rank) -> Summary:
 
 
 class _Rank:
-    """What a summary needs of one rank's records."""
+    """The totals and iteration times extracted from one rank's records."""
 
     def __init__(self, records: Iterable[Record]) -> None:
         records = migrate_records(records, "the record")
         self.run_metadata = RunMetadata.from_json(
             next(records, FORMAT_1_DECLARED)
-        )  # An empty record has no header.
+        )
         self.last: Record = {}
         self.last_evaluation: Record = {}
         self.num_steps = self.num_checkpoints = 0
         self.checkpoint_seconds = 0.0
-        # A row an iteration: index of its step, epoch, samples, seconds in all, seconds of each of PHASES. An array,
-        # since there may be millions.
+        # Each iteration adds a row with the step's index, the epoch, the samples, the total seconds and the seconds of
+        # each phase. An array is used because there may be millions of rows.
         rows = array("d")
         for record in records:
             if record["kind"] == "checkpoint":
@@ -148,22 +153,22 @@ class _Rank:
         self.seconds = iterations[:, 3:]
 
     def samples_per_second(self, start: float = 0.0, end: float = np.inf) -> float | None:
-        """In iterations that began in these epochs; None: there are none."""
+        """Returns the throughput of the iterations between the epochs `start` and `end`, or None if there are none."""
         chosen = (start <= self._epochs) & (self._epochs < end)
         seconds = float(self.seconds[chosen, 0].sum())
         return float(self._num_samples[chosen].sum()) / seconds if seconds > 0 else None
 
 
 def write_summary(path: Path, summary: Summary) -> None:
-    """Writes `summary.json`, complete or not at all."""
+    """Writes `summary.json` atomically."""
     write_atomically(path, (json.dumps(summary, indent=2, allow_nan=False) + "\n").encode())
 
 
 def read_summary(run_dir: Path) -> Summary:
-    """The summary of a finished run, migrated if an earlier release wrote it.
+    """Returns the summary of a finished run, migrating it if an earlier release wrote it.
 
     Raises:
-        ValueError: there is none (the run has not finished), or it is damaged, or a newer release wrote it.
+        ValueError: The run has not finished, or its summary is damaged or comes from a newer release.
     """
     path = run_dir / "summary.json"
     if not path.is_file():
@@ -203,7 +208,7 @@ _ROWS = (
 
 
 def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
-    """Prints the summary as a table (default: on standard output)."""
+    """Prints the summary as a table to `stream`, which defaults to standard output."""
     stream = stream or sys.stdout
     run_metadata = RunMetadata.from_json(summary["declared"])
     rows = [(label, _format(form, summary.get(key))) for key, label, form in _ROWS if key in summary]
@@ -232,12 +237,16 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
         middle, mean = (_format("{:.2f}", summary.get(f"{name}_ms_{which}")) for which in ("median", "mean"))
         lines.append(f"  {label:<{width}}  {middle:>9} {mean:>9}")
     lines += [f"  (without the first {summary['warm_up_steps']} steps and the evaluations)", "", ""]
-    stream.write("\n".join(lines))  # at once: horovodrun puts the rank before every piece that it gets
+    # Write the table in one call, because horovodrun prefixes every piece of output with the rank.
+    stream.write("\n".join(lines))
     stream.flush()
 
 
 def shown_rows(summary: Summary, run_metadata: RunMetadata) -> list[tuple[str, float | None]]:
-    """Title and value of what the algorithm shows; of a distribution the mean, and nothing of what never was."""
+    """Returns the title and value of each of the algorithm's quantities.
+
+    A distribution is represented by its mean. Empty distributions and other quantities that are zero are omitted.
+    """
     rows = []
     for quantity in run_metadata.shows:
         is_mean = quantity.kind == "distribution"

@@ -1,9 +1,9 @@
-"""The view of a run in TensorBoard, written on rank 0: `tensorboard --logdir <runs>`.
+"""Writes a run's TensorBoard charts on rank 0. View them with `tensorboard --logdir RUN_DIR`.
 
-Owns tags, charts and how often a point is written. Owns no number: all of them come from the records of
-`metrics.py`, which stay the record of the run.
+This module defines the tags, the chart layout and how often points are written. All values come from the records of
+`metrics.py`, which remain the authoritative data.
 
-Horizontal axes: global samples, except for tags that end in "by wall-clock ms".
+The horizontal axis is the global sample count, except for tags that end in "by wall-clock ms".
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ from pushreduce.training.reporting.run_metadata import RunMetadata
 from pushreduce.training.reporting.summary import PHASES
 from pushreduce.workloads.interface import Samples, TextSamples
 
-# TensorBoard orders groups (before the slash) by name and opens the first two: evaluation and loss. It cuts
-# titles after some thirty characters, and its custom-scalars page draws nothing for a tag with parentheses.
+# TensorBoard sorts groups (the part before the slash) by name and opens the first two, which are evaluation and loss.
+# It truncates titles after about thirty characters, and its Custom Scalars page draws nothing for a tag with
+# parentheses.
 _TRAINING_LOSS_BY_TIME = "loss/training, by wall-clock ms"
 _DISTANCE = "workers/L2 distance to consensus"
 _DISTANCE_IN_UPDATES = "evaluation/workers apart, in updates"
@@ -38,7 +39,7 @@ _CHECKPOINT = "speed/pause for a checkpoint, ms"
 
 
 class _Tags:
-    """The tags that depend on what a run declares."""
+    """The tags that depend on the run's workload and algorithm."""
 
     def __init__(self, run_metadata: RunMetadata) -> None:
         noun, headline = run_metadata.sample_noun, run_metadata.headline
@@ -53,7 +54,8 @@ class _Tags:
         self.shown = {quantity.name: f"workers/{quantity.title}" for quantity in run_metadata.shows}
 
     def layout(self, run_metadata: RunMetadata) -> dict[str, Any]:
-        """The page of custom scalars; TensorBoard takes tags for regular expressions that match at the beginning."""
+        """Returns the layout of the Custom Scalars page. TensorBoard matches its tags as regular-expression prefixes.
+        """
         noun, headline = run_metadata.sample_noun, run_metadata.headline
         overview = {
             f"{metric.axis} of the consensus model, by {noun}": [
@@ -96,8 +98,8 @@ class _Tags:
         }
 
 
-# TensorBoard shows a thousand points of a curve. Five points a second at first, then one each 1/2000 of the
-# time so far: about ten thousand in a day.
+# TensorBoard displays a thousand points per curve. The interval between points starts at 0.2 s and grows to 1/2000 of
+# the elapsed time, which gives about ten thousand points in a day.
 _MIN_INTERVAL_SECONDS = 0.2
 _INTERVAL_SHARE = 1 / 2000
 
@@ -106,11 +108,11 @@ class TensorBoardView:
     """Writes the event file of a run.
 
     Args:
-        directory: of the event files, `<run>/tensorboard`.
-        declared: by the algorithm and the workload.
-        purge_step: None: a new run. Otherwise the global samples from which the run goes on: what was shown
-            beyond them is removed.
-        on_failure: see `AppendOnlyFile`.
+        directory: The directory for event files, `RUN_DIR/tensorboard`.
+        run_metadata: The metrics and quantities that the workload and the algorithm declare.
+        purge_step: The global sample count at which the run resumes, or None for a new run. Existing events after that
+            count are removed.
+        on_failure: See `AppendOnlyFile`.
     """
 
     def __init__(
@@ -122,7 +124,8 @@ class TensorBoardView:
         on_failure: OnFailure | None = None,
     ) -> None:
         if purge_step is not None:
-            # SummaryWriter's own purge_step knows one axis and would cut the tags by time at a number of samples.
+            # SummaryWriter's own purge_step assumes a single axis, so it would cut the wall-clock tags at a sample
+            # count.
             cut_events(directory, purge_step)
         self._writer = open_events(directory, on_failure)
         self._run_metadata, self._tags = run_metadata, _Tags(run_metadata)
@@ -132,8 +135,8 @@ class TensorBoardView:
         self._last_counts: dict[str, Counter[int]] = {}
 
     def step(self, record: Record) -> None:
-        """Takes note of a step; its mean with those since the last point becomes the next one."""
-        if self._shown is None:  # the first step's own length is unknown
+        """Adds a step. Each point in a chart is the mean of the steps since the previous point."""
+        if self._shown is None:  # The duration of the first step is unknown.
             self._shown = record
             self._add(
                 {self._tags.training_loss: record["loss"], _LEARNING_RATE: record["learning_rate"]},
@@ -146,9 +149,9 @@ class TensorBoardView:
             self._show_steps()
 
     def evaluation(self, record: Record) -> None:
-        """Shows an evaluation."""
+        """Writes the results of an evaluation."""
         self._show_steps()
-        self._shown = record  # so that no iteration contains the evaluation
+        self._shown = record  # This keeps the evaluation out of the iteration times.
         samples = record["samples"]
         tags = self._tags
         by_rank = {
@@ -170,7 +173,7 @@ class TensorBoardView:
             self._show_quantity(quantity, record["shown"][quantity.name], samples)
 
     def checkpoint(self, record: Record) -> None:
-        """Shows how long training stood still for a checkpoint."""
+        """Writes how long training paused for a checkpoint."""
         self._add({_CHECKPOINT: 1000 * record["pause_seconds"]}, record["samples"])
 
     def _show_quantity(self, quantity: Quantity, value: Any, samples: int) -> None:
@@ -181,16 +184,16 @@ class TensorBoardView:
                 self._add_histogram(tag, counts - self._last_counts.get(tag, Counter()), samples)
                 self._last_counts[tag] = counts
             case "counter":
-                self._add({tag: value or None}, samples)  # no chart where nothing ever is
+                self._add({tag: value or None}, samples)  # A counter that stays at 0 gets no chart.
             case "gauge":
                 self._add({tag: value}, samples)
 
     def samples(self, samples: Samples, step: int) -> None:
-        """Shows samples and what the model makes of them: images as a grid with captions, text as a table.
+        """Writes samples with the model's predictions, as a captioned grid for images and as a table for text.
 
         Args:
-            samples: images may have any range; each is stretched to the full range of grey.
-            step: global samples so far.
+            samples: The samples. Images may have any value range, because each is rescaled to the full range.
+            step: The global sample count so far.
         """
         tag = f"samples/{samples.title}"
         if isinstance(samples, TextSamples):
@@ -201,17 +204,17 @@ class TensorBoardView:
             self._writer.add_image(each, grid, step, dataformats="HWC")
 
     def close(self, hparams: Mapping[str, Any], final_metrics: Mapping[str, float | None]) -> None:
-        """Adds the hyper-parameters with the final metrics to this same run, and closes the file.
+        """Writes the hyperparameters and the final metrics to the same TensorBoard run, and closes the file.
 
         Args:
-            hparams: nested settings; shown flat, with dots.
-            final_metrics: name with unit -> number; None is left out.
+            hparams: The nested settings. They are flattened to dotted names.
+            final_metrics: The values by name. Values that are None are omitted.
         """
         from torch.utils.tensorboard.summary import hparams as hparam_summaries
 
         self._show_steps()
         metrics = {f"summary/{name}": value for name, value in final_metrics.items() if value is not None}
-        # SummaryWriter.add_hparams would open a run of its own in a subfolder.
+        # SummaryWriter.add_hparams would create a separate run in a subdirectory.
         assert self._writer.file_writer is not None
         for summary in hparam_summaries(hyperparameters_with_old_keys(_flat(hparams)), metrics):
             self._writer.file_writer.add_summary(summary)
@@ -231,7 +234,7 @@ class TensorBoardView:
             _ITERATION: 1000 * seconds / number,
         }
         if seconds > 0:
-            # Never below 0: the count of an asynchronous run is an estimate between agreements.
+            # An asynchronous run estimates its sample count between synchronisations, so the count can decrease.
             values[self._tags.throughput] = max(0.0, (last["samples"] - self._shown["samples"]) / seconds)
         for phase in PHASES:
             total = sum(record[f"{phase}_seconds"] for record in self._pending)
@@ -265,7 +268,7 @@ class TensorBoardView:
 
 
 def _markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Every text as it is, whatever Markdown and HTML would make of it; all white space is a blank."""
+    """Returns a Markdown table that displays each cell literally, with runs of white space collapsed to one space."""
     lines = [[_escape(cell) for cell in row] for row in (headings, *rows)]
     lines.insert(1, ["---"] * len(headings))
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
@@ -290,14 +293,14 @@ def _flat(settings: Mapping[str, Any], prefix: str = "") -> dict[str, bool | int
 
 
 def _draw_grid(images: np.ndarray, captions: Sequence[str]) -> np.ndarray:
-    """Returns uint8 [height, width, 3]. PIL takes milliseconds, matplotlib a second."""
+    """Returns the grid as uint8 [height, width, 3]. PIL draws it in milliseconds, where matplotlib takes a second."""
     import matplotlib
     from PIL import Image, ImageDraw, ImageFont
 
     assert len(images) == len(captions), "one caption an image"
     side, text_height, gap = 144, 32, 14
     font = ImageFont.truetype(Path(matplotlib.get_data_path(), "fonts/ttf/DejaVuSans.ttf"), size=28)
-    # TensorBoard shows the grid at less than half its size: as large as the longest caption allows.
+    # TensorBoard displays the grid at less than half its size, so use the largest font that fits the longest caption.
     longest = max(map(font.getlength, captions), default=0.0)
     font = font.font_variant(size=28 * min(1.0, side / max(longest, 1.0)))
     num_columns = min(4, max(1, len(images)))

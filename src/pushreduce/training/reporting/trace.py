@@ -1,6 +1,6 @@
-"""What `--trace` writes: the events of this rank's algorithm, and the parameters that it begins and ends with.
+"""The output of `--trace`: the events of this rank's algorithm, and its initial and final parameters.
 
-`scripts/replay` holds a run against the independent oracle with it.
+`pushreduce replay` uses the trace to check a run against the algorithm's independent oracle.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from pushreduce.training.run_directory import RunDirectory
 
 
 class Trace:
-    """The trace of one rank; its events go to `trace.rankN.jsonl`, vectors are float64 in model.parameters() order."""
+    """One rank's trace.
+
+    Events go to `trace.rankN.jsonl`. Parameters are saved as one float64 vector in `model.parameters()` order.
+    """
 
     def __init__(self, run_directory: RunDirectory, rank: int, size: int) -> None:
         self._run_directory, self._rank = run_directory, rank
@@ -30,7 +33,7 @@ class Trace:
             torch.save(_vector(parameters), self._run_directory.path / "trace.initial.pt")
 
     def close(self, parameters: list[nn.Parameter]) -> None:
-        """Ends the trace with the parameters as they are now."""
+        """Closes the trace and saves the current parameters as the final ones."""
         self._file.close()
         torch.save(_vector(parameters), self._run_directory.path / f"trace.final.rank{self._rank}.pt")
 

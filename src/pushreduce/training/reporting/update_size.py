@@ -1,7 +1,7 @@
-"""How far a step moves the mean of all workers' models: what the distance between workers is measured by.
+"""Measures how far one step moves the mean of the workers' models. This is the unit of the consensus distance.
 
-A distance by itself says nothing: it grows with the model and the learning rate. Divided by this it says how many steps
-of training the workers are apart.
+The raw consensus distance is hard to interpret, because it grows with the model's size and the learning rate. Divided
+by the norm of one update, it says how many training steps the workers are from their mean.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 
 
 class UpdateSize:
-    """One rank's part. Memory: a payload from a step that is measured until `mean_norm()`.
+    """Measures this rank's update. It holds one copy of the parameters from the measured step until `mean_norm()`.
 
     Args:
-        algorithm: whose optimizer takes the steps. What the algorithm itself adds to the parameters is no part of them.
+        algorithm: The algorithm whose optimizer takes the steps. Changes that the algorithm itself makes to the
+            parameters are not part of the update.
     """
 
     def __init__(self, algorithm: Algorithm) -> None:
@@ -27,7 +28,7 @@ class UpdateSize:
 
     @contextmanager
     def measuring(self) -> Iterator[None]:
-        """Keeps what the optimizer's step inside it does to the parameters; a later one takes its place."""
+        """Records the change that an optimizer step inside this context makes. A later step replaces an earlier one."""
         parameters, optimizer = self._algorithm.parameters, self._algorithm.optimizer
         payload = parameters.new_payload(num_extra=1)
 
@@ -46,9 +47,10 @@ class UpdateSize:
                 hook.remove()
 
     def mean_norm(self) -> float | None:
-        """The L2 norm of the workers' mean update; None: no rank has measured one since the last call. Collective.
+        """Returns the L2 norm of the workers' mean update, or None if no rank has measured one since the last call.
 
-        Ranks without one, such as all but the first of a host that is one worker, are no part of the mean.
+        Call it on all ranks. Ranks without a measurement are excluded from the mean. For example, if a host is one
+        worker, only its first rank has a measurement.
         """
         payload, self._update = self._update, None
         if payload is None:

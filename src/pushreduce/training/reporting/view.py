@@ -1,4 +1,4 @@
-"""What rank 0 shows while a run goes on: a progress bar and TensorBoard. The record proper is `metrics.py`."""
+"""The live output of a run on rank 0: the progress bar, the evaluation lines and TensorBoard."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from pushreduce.workloads.interface import Samples
 logger = logging.getLogger(__name__)
 
 FAR_APART = 4.0
-"""Updates of the mean model that workers may be from it; evidence: experiments/consensus_distance."""
-_INTERVAL_SECONDS = 0.1  # between looks at the steps: code that runs once a step finds the caches cold
+"""The consensus distance, in updates, above which a run warns. See experiments/consensus_distance for the evidence."""
+# Steps are displayed in batches, because code that runs once per step finds the CPU caches cold.
+_INTERVAL_SECONDS = 0.1
 
 
 class RunView:
-    """Progress bar and TensorBoard of a run, fed with the records of rank 0."""
+    """Passes the records of rank 0 to the progress bar and to TensorBoard."""
 
     def __init__(
         self,
@@ -48,17 +49,17 @@ class RunView:
         )
 
     def step(self, record: dict[str, Any]) -> None:
-        """Takes note of a step; shows it if it is time to."""
+        """Buffers a step, and displays the buffered steps if the interval has elapsed."""
         self._unseen.append(record)
         if record["wall_seconds"] - self._unseen[0]["wall_seconds"] >= _INTERVAL_SECONDS:
             self._show_steps()
 
     def evaluation(self, record: dict[str, Any], samples: Samples | None) -> None:
-        """Shows an evaluation, and some samples as the consensus model sees them."""
+        """Displays an evaluation and a few samples with the consensus model's predictions."""
         self._show_steps()
         self._bar.evaluation(record)
         metrics, loss = self._run_metadata.metrics, record["validation_loss"]
-        updates_apart = record["consensus_distance_updates"] or 0.0  # none, or not measured
+        updates_apart = record["consensus_distance_updates"] or 0.0  # None means that it was not measured.
         logger.info(
             "epoch %.2f: %s, validation loss %.4f%s",
             record["epoch"],
@@ -79,14 +80,14 @@ class RunView:
             self._tensorboard.samples(samples, record["samples"])
 
     def checkpoint(self, record: dict[str, Any]) -> None:
-        """Shows the pause that a checkpoint took."""
+        """Displays how long training paused for a checkpoint."""
         self._show_steps()
         self._tensorboard.checkpoint(record)
 
     def close(self, final_metrics: dict[str, Any]) -> None:
         self._show_steps()
         self._bar.close()
-        # TensorBoard's table begins with the first of them.
+        # TensorBoard's hyperparameter table shows the first metrics by default, so put the important ones first.
         foremost = (self._run_metadata.headline.name, "validation_loss", "wall_seconds")
         names = sorted(
             (name for name in final_metrics if name != FORMAT_KEY), key=lambda name: name not in foremost
