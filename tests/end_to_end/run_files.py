@@ -1,7 +1,4 @@
-"""Reads what runs leave in their directories, and makes what they are fed with: the tests' eyes and hands.
-
-Owns no expectation. `launch.py` starts the runs.
-"""
+"""Reads the files in run directories and creates input data for tests. `launch.py` starts the runs."""
 
 from __future__ import annotations
 
@@ -16,17 +13,17 @@ from pushreduce.training.reporting.metrics import read_records
 
 
 def steps(run: Path, rank: int = 0) -> list[dict[str, Any]]:
-    """The records of a rank's steps."""
+    """Returns the records of a rank's steps."""
     return [record for record in read_records(run / f"metrics.rank{rank}.jsonl") if record["kind"] == "step"]
 
 
 def losses(run: Path, rank: int = 0) -> dict[int, float]:
-    """Step -> loss of a rank."""
+    """Returns a rank's losses by step."""
     return {record["step"]: record["loss"] for record in steps(run, rank)}
 
 
 def last_evaluation(run: Path, rank: int = 0) -> dict[str, Any]:
-    """Its record."""
+    """Returns the record of a rank's last evaluation."""
     records = read_records(run / f"metrics.rank{rank}.jsonl")
     return [record for record in records if record["kind"] == "evaluation"][-1]
 
@@ -36,17 +33,17 @@ def num_lines(path: Path) -> int:
 
 
 def model(run: Path) -> dict[str, torch.Tensor]:
-    """The final model's weights."""
+    """Returns the final model's weights."""
     return torch.load(run / "model.pt", weights_only=True)
 
 
 def checkpoints(run: Path) -> list[Path]:
-    """The visible checkpoints, oldest first; hidden ones are none."""
+    """Returns the complete checkpoints, oldest first, ignoring hidden directories."""
     return sorted(path for path in (run / "checkpoints").glob("*") if not path.name.startswith("."))
 
 
 def all_files(directory: Path) -> dict[str, bytes]:
-    """Every file below `directory` and its content."""
+    """Returns the content of every file below `directory`."""
     return {
         str(path.relative_to(directory)): path.read_bytes()
         for path in sorted(directory.rglob("*"))
@@ -55,7 +52,7 @@ def all_files(directory: Path) -> dict[str, bytes]:
 
 
 def make_image_folder(directory: Path, *, per_class: int = 24, side: int = 24) -> Path:
-    """Images of two classes, a bright and a dark one, in the layout of ImageNet."""
+    """Writes images of a bright class and a dark class in ImageNet's directory layout."""
     rng = np.random.default_rng(0)
     for split, number in (("train", per_class), ("val", per_class // 4)):
         for name, level in (("bright", 190), ("dark", 60)):

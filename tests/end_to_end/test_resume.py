@@ -1,7 +1,8 @@
-"""A run that is taken up again goes on as if nothing had happened."""
+"""A resumed run continues as if it had never been interrupted."""
 
 from __future__ import annotations
 
+import shlex
 import shutil
 from dataclasses import dataclass
 from functools import cache
@@ -9,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from launch import run
+from launch import ROOT, run, run_command
 from run_files import checkpoints, losses, make_image_folder, model, steps
 
 NUM_COMPARED = 20
@@ -41,13 +42,13 @@ RUNS = {
 
 @dataclass(frozen=True)
 class Undisturbed:
-    """A run that was at a checkpoint after its first epoch, and went on."""
+    """A run that saved a checkpoint after its first epoch and continued without interruption."""
 
     cwd: Path
     num_ranks: int
 
     def copy_to(self, cwd: Path) -> Path:
-        """The same directory again; returns the newest of its two checkpoints."""
+        """Copies the run directory and returns the newer of its two checkpoints."""
         shutil.copytree(self.cwd, cwd, dirs_exist_ok=True)
         first, newest = checkpoints(cwd / "run")
         assert first.name < newest.name
@@ -70,7 +71,7 @@ def undisturbed(tmp_path_factory):
 
 
 def next_losses(run_dir: Path, rank: int, after: int) -> list[float]:
-    """The losses of the steps that follow step `after`."""
+    """Returns the losses of the steps after step `after`."""
     by_step = losses(run_dir, rank)
     return [by_step[after + 1 + i] for i in range(NUM_COMPARED)]
 
@@ -86,9 +87,10 @@ def next_losses(run_dir: Path, rank: int, after: int) -> list[float]:
     ],
 )
 def test_the_next_losses_are_those_of_the_undisturbed_run(undisturbed, name, arguments, tmp_path):
-    """Bit for bit, for LASGD on two ranks to float tolerance. The newest checkpoint is damaged: named, not used.
+    """The losses are bitwise equal, or within float tolerance for LASGD on two ranks.
 
-    Of several ranks of LASGD or SGP one may end the run a step earlier: then the final models differ.
+    The newest checkpoint is damaged, so the run must name it and skip it. With several ranks of LASGD or SGP, one rank
+    may end the run a step earlier, and then the final models differ.
     """
     whole = undisturbed(name)
     newest = whole.copy_to(tmp_path)
@@ -97,7 +99,7 @@ def test_the_next_losses_are_those_of_the_undisturbed_run(undisturbed, name, arg
     finished = run(whole.num_ranks, ["--run-dir", "run", "--resume", *arguments], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     assert str(damaged) in finished.output
-    assert "the one before it is tried" in finished.output
+    assert "trying the previous one" in finished.output
     after = int(checkpoints(whole.cwd / "run")[0].name.split("-")[-1])
     tolerance = 1e-3 if name == "lasgd-2" else 0.0
     for rank in range(whole.num_ranks):
@@ -116,7 +118,7 @@ def test_another_number_of_ranks_begins_at_the_consensus_and_says_so(undisturbed
     before = [record["step"] for record in steps(tmp_path / "run")]
     finished = run(num_ranks, ["--run-dir", "run", "--resume", "--epochs", "3"], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
-    assert f"{newest} is of 2 ranks" in finished.output
+    assert f"{newest} was saved by 2 ranks" in finished.output
     assert "consensus model" in finished.output
     assert "resumed at epoch 2." in finished.output
     after = [record["step"] for record in steps(tmp_path / "run")]
@@ -137,3 +139,23 @@ def test_a_finished_run_is_trained_for_longer(undisturbed, tmp_path):
     assert {step: after[step] for step in before} == before
     assert len(after) > len(before)
     assert len(checkpoints(tmp_path / "run")) == 3
+
+
+@pytest.mark.parametrize(
+    ("command", "printed"),
+    [
+        ("train", "python -m pushreduce train"),
+        ("simulate --num-workers 2 --", "python -m pushreduce simulate --"),
+    ],
+)
+def test_the_printed_command_extends_the_run(command, printed, tmp_path):
+    """`test_signals.py` runs the command that `src/train.py` prints."""
+    env = {"PYTHONPATH": str(ROOT / "src")}
+    start = f"python -m pushreduce {command} --model mlp --epochs 1 --run-dir run"
+    first = run_command(start.split(), cwd=tmp_path, env=env)
+    assert first.exit_code == 0, first.output
+    (offered,) = (line.strip() for line in first.output.splitlines() if "--resume" in line)
+    assert offered.startswith(f"{printed} --run-dir ")
+    second = run_command(shlex.split(offered.replace("--epochs N", "--epochs 2")), cwd=tmp_path, env=env)
+    assert second.exit_code == 0, second.output
+    assert "resumed at epoch 1." in second.output

@@ -1,4 +1,4 @@
-"""Training from the command line to the run directory, on one, two and four ranks, by every launcher."""
+"""Trains from the command line on one, two and four ranks with each launcher, and checks the run directory."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ RUNS = {
 
 
 Trained = tuple[Path, int, Finished]
-"""A run's directory, its number of ranks and what it said."""
+"""A run's directory, its number of ranks and its output."""
 
 
 @pytest.fixture(scope="module")
 def train_once(tmp_path_factory) -> Callable[[str], Trained]:
-    """Trains what RUNS has by a name, the first time that it is asked for."""
+    """Returns a function that trains the named entry of RUNS on first use and caches the result."""
 
     @cache
     def train(name: str) -> Trained:
@@ -74,7 +74,7 @@ def trained(request, train_once) -> Trained:
     return train_once(request.param)
 
 
-def test_run_directory_holds_what_the_design_lists_and_nothing_else(trained):
+def test_run_directory_holds_exactly_the_documented_files(trained):
     directory, num_ranks, _ = trained
     expected = {
         "settings.yaml",
@@ -109,9 +109,9 @@ def test_environment_names_every_rank(trained):
 
 
 def test_ranks_records_agree_with_each_other_and_with_the_end(trained):
-    """Every sample counted once: the ranks' own counts add up to the global one, and that to the epochs.
+    """The ranks' own sample counts add up to the global count, which matches the number of epochs.
 
-    Ranks of LASGD leave off at their own estimates, so that some samples may be missing at the end.
+    LASGD's ranks stop according to their own estimates, so a few samples may be missing at the end.
     """
     directory, num_ranks, _ = trained
     by_rank = [steps(directory, rank) for rank in range(num_ranks)]
@@ -161,7 +161,7 @@ def test_tensorboard_shows_the_run(trained):
 
 
 def test_model_is_a_plain_state_dict_with_its_own_memory(trained):
-    """model.pt is no larger than its tensors: they are not views of the buffer that training uses."""
+    """model.pt is no larger than its tensors, because they are not views of the flat training buffer."""
     directory, _, _ = trained
     weights = model(directory)
     assert all(type(value) is torch.Tensor and value.device.type == "cpu" for value in weights.values())
@@ -192,7 +192,7 @@ def test_evaluating_the_model_file_gives_the_summary_s_top1(train_once, num_rank
 
 
 def test_saved_settings_start_the_same_run_again(train_once, tmp_path):
-    """One rank alone is deterministic: the same settings give the same model, bit for bit."""
+    """A single rank is deterministic, so the same settings give a bitwise equal model."""
     directory, _, _ = train_once("alone-lasgd")
     finished = run(1, ["--settings", str(directory / "settings.yaml"), "--run-dir", "again"], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
@@ -204,7 +204,7 @@ def test_saved_settings_start_the_same_run_again(train_once, tmp_path):
 VARIANTS = {
     "dirichlet-tau0-accumulated": (
         2,
-        # At the others' rate the workers may drift so far apart, while one gets no processor, that nothing is learned.
+        # At the common learning rate, the workers may drift too far apart to learn while one of them gets no CPU time.
         "--shards dirichlet --tau-max 0 --accumulation-steps 2 --batch-size-per-rank 8 --base-lr 0.15",
     ),
     "proportions-elastic-clipped": (
@@ -221,7 +221,7 @@ VARIANTS = {
 
 
 @pytest.mark.parametrize("name", list(VARIANTS))
-def test_settings_train_too(name, tmp_path):
+def test_other_combinations_of_settings_train(name, tmp_path):
     num_ranks, arguments = VARIANTS[name]
     argv = [*COMMON, *arguments.split(), "--run-dir", "run"]
     finished = run(num_ranks, argv, cwd=tmp_path)

@@ -34,17 +34,17 @@ def save_checkpoint(run: Run, record: MetricsRecord) -> bool:
     start = clock.now()
     is_last = run.milestones.ended or progress.stop_requested
     record.flush()  # A run that resumes from this checkpoint must find all earlier metrics.
-    is_second_try = False
+    is_retry = False
     try:
         run.checkpoints.settle()
     except CheckpointError as error:
-        is_second_try = run.settings.training.disk_failure == "stop"
+        is_retry = run.settings.training.disk_failure == "stop"
         if run.communicator.rank == 0:
-            what = "trying once more, since" if is_second_try else "training goes on, but"
-            logger.warning("%s %s", what, error)
-    in_background = run.settings.training.background_checkpoints and not (is_last or is_second_try)
+            prefix = "retrying the checkpoint, because" if is_retry else "training continues, but"
+            logger.warning("%s %s", prefix, error)
+    in_background = run.settings.training.background_checkpoints and not (is_last or is_retry)
     # After a stop request the user is told that the checkpoint is complete, so a failure must be an error.
-    with nullcontext() if progress.stop_requested else _disk_failure_told(run):
+    with nullcontext() if progress.stop_requested else _tolerating_disk_failure(run):
         run_state.save(run, in_background=in_background)
     pause = record.checkpoint(
         step=run.num_steps,
@@ -55,7 +55,7 @@ def save_checkpoint(run: Run, record: MetricsRecord) -> bool:
     )
     if run.view:
         run.view.checkpoint(pause)
-    return is_second_try
+    return is_retry
 
 
 def is_stopped_by_disk(run: Run) -> bool:
@@ -64,7 +64,7 @@ def is_stopped_by_disk(run: Run) -> bool:
 
 
 @contextmanager
-def _disk_failure_told(run: Run) -> Iterator[None]:
+def _tolerating_disk_failure(run: Run) -> Iterator[None]:
     """Turns a failed checkpoint into a warning, unless the run has `--disk-failure stop`."""
     try:
         yield
@@ -72,4 +72,4 @@ def _disk_failure_told(run: Run) -> Iterator[None]:
         if run.settings.training.disk_failure == "stop":
             raise
         if run.communicator.rank == 0:
-            logger.warning("training goes on, but %s", error)
+            logger.warning("training continues, but %s", error)

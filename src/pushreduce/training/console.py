@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 import shlex
 import sys
 from pathlib import Path
@@ -32,7 +33,7 @@ from pushreduce.training.settings.run import Settings
 logger = logging.getLogger(__name__)
 
 
-class _BesideProgressBar(logging.StreamHandler):
+class _TerminalHandler(logging.StreamHandler):
     """A log handler that writes above the progress bar, if one is displayed."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -42,7 +43,7 @@ class _BesideProgressBar(logging.StreamHandler):
             sys.stderr.flush()
 
 
-class _LogFile(logging.Handler):
+class _LogFileHandler(logging.Handler):
     """A log handler for `log.txt`. It replaces `logging.FileHandler`, which prints a traceback if the disk is full."""
 
     def __init__(self, path: Path, on_failure: OnFailure | None) -> None:
@@ -60,11 +61,11 @@ def open_log(
     """Sends the package's log to the terminal and, on rank 0, to `log.txt`. See `AppendOnlyFile` for `on_failure`."""
     package = logging.getLogger("pushreduce")
     package.setLevel(logging.INFO if communicator.rank == 0 else logging.WARNING)
-    terminal = _BesideProgressBar()
+    terminal = _TerminalHandler()
     terminal.setFormatter(logging.Formatter("%(message)s"))
     package.addHandler(terminal)
     if communicator.rank == 0:
-        file = _LogFile(run_directory.log_txt, on_failure)
+        file = _LogFileHandler(run_directory.log_txt, on_failure)
         file.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
         package.addHandler(file)
 
@@ -95,32 +96,35 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
     workload = run.workload
     num_parameters = run.algorithm.parameters.num_elements
     logger.info(
-        "%s with %s: %s (%s training %s), %s (%s parameters), %d %s a rank and step, %g epochs",
-        settings.algorithm,
-        describe_workers(run.algorithm.progress.size, run.communicator.size),
+        "training %s (%s parameters) on %s (%s training %s) until epoch %g",
+        settings.data.model,
+        f"{num_parameters:,}",
         settings.data.dataset,
         f"{workload.num_train_samples:,}",
         workload.sample_noun,
-        settings.data.model,
-        f"{num_parameters:,}",
+        settings.training.epochs,
+    )
+    logger.info(
+        "using %s with %s and %d %s per rank in each step",
+        settings.algorithm,
+        describe_workers(run.algorithm.progress.size, run.communicator.size),
         run.samples_per_step,
         workload.sample_noun,
-        settings.training.epochs,
     )
     payload, memory = model_sizes(settings, run.algorithm)
     if run.algorithm.progress.size > 1:
-        for words in options_by_default(settings, run.algorithm.progress.size):
-            logger.info("the default for these workers and their optimizer is %s", words)
+        for default in options_by_default(settings, run.algorithm.progress.size):
+            logger.info("the default for this number of workers and this optimizer is %s", default)
         megabytes = num_parameters * run.algorithm.parameters.payload_dtype.itemsize / 1e6
         logger.info(
-            "a worker sends %.3g MB at a time; beside model, gradients and optimizer it needs %.3g MB",
+            "each worker sends %.3g MB per exchange and needs %.3g MB beyond the model, gradients and optimizer state",
             payload * megabytes,
             memory * megabytes,
         )
     if (decay := settings.optimizer.ema_decay) is not None:
         samples = settings.optimizer.reference_batch_size / (1 - decay)
         logger.info(
-            "evaluated and saved is the consensus model's moving average over about %.3g epochs",
+            "the run evaluates and saves a moving average of the consensus model over about %.3g epochs",
             samples / workload.num_train_samples,
         )
     for line in (*about_warm_up(run), *about_emulated_hosts(settings, environment)):
@@ -130,8 +134,8 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
             logger.info("%s is measured as %s", metric.title, metric.definition)
     if run.resumed_from_samples:
         logger.info("resumed at epoch %.2f", run.resumed_from_samples / workload.num_train_samples)
-    logger.info("run directory %s", run_directory.path)
-    logger.info("watch it:     tensorboard --logdir %s", shlex.quote(str(run_directory.path)))
+    logger.info("run directory: %s", run_directory.path)
+    logger.info("to watch it:   tensorboard --logdir %s", shlex.quote(str(run_directory.path)))
 
 
 def about_warm_up(run: Run) -> list[str]:
@@ -139,19 +143,22 @@ def about_warm_up(run: Run) -> list[str]:
 
     This is not an error, because a short run is the usual way to try out a recipe.
     """
-    rate = run.learning_rate
-    if rate.warmup_epochs <= rate.epochs:
+    schedule = run.learning_rate
+    if schedule.warmup_epochs <= schedule.epochs:
         return []
-    name = "--warmup-epochs" if rate.settings.warmup_epochs else "--warmup-steps"
-    return [f"the run ends in its warm-up of {rate.warmup_epochs:.3g} epochs: lower {name} or raise --epochs"]
+    name = "--warmup-epochs" if schedule.settings.warmup_epochs else "--warmup-steps"
+    return [
+        f"warning: the run ends before its learning-rate warm-up of {schedule.warmup_epochs:.3g} epochs is complete: "
+        f"lower {name} or raise --epochs"
+    ]
 
 
 def options_by_default(settings: Settings, num_workers: int) -> list[str]:
     """Returns the algorithm's options, with their values, that differ between `num_workers` workers and one."""
-    of_one, of_all = (settings.for_workers(count).of_algorithm for count in (1, num_workers))
-    if of_one == of_all:
+    for_one, for_all = (settings.for_workers(count).of_algorithm for count in (1, num_workers))
+    if for_one == for_all:
         return []
-    return [f"{option(name)} {value}" for name, value in leaves(of_all) if value != getattr(of_one, name)]
+    return [f"{option(name)} {value}" for name, value in leaves(for_all) if value != getattr(for_one, name)]
 
 
 def model_sizes(settings: Settings, algorithm: Algorithm) -> tuple[float, float]:
@@ -172,20 +179,20 @@ def about_emulated_hosts(settings: Settings, by_rank: list[dict[str, Any]]) -> l
     """Returns a note on how to read the timings of a run on an emulated cluster, or an empty list on real hosts."""
     time_stretch = by_rank[0]["time_stretch"]
     slowness = {each["host"]["name"]: each["host"]["slowness"] for each in by_rank}
-    slow = [f"{name} computes {factor:g} times as long" for name, factor in slowness.items() if factor != 1]
+    slow = [
+        f"{name} takes {factor:g}x as long to compute" for name, factor in slowness.items() if factor != 1
+    ]
     facts = ", ".join([f"time is stretched by {time_stretch:g}"] * (time_stretch != 1) + slow)
     if not facts:
         return []
     if settings.emulation.emulated_step_seconds == 0:
         return [
-            f"warning: {facts} in this emulated cluster, but without --emulated-step-seconds computation is as fast "
-            "as ever"
+            f"warning: {facts} in this emulated cluster, but real computation is not slowed down: "
+            "set --emulated-step-seconds"
         ]
     if time_stretch == 1:
         return [f"emulated cluster: {facts}"]
-    return [
-        f"emulated cluster: {facts}; all seconds from here on are stretched: divide them by {time_stretch:g}"
-    ]
+    return [f"emulated cluster: {facts}. All times below are stretched, so divide them by {time_stretch:g}"]
 
 
 def write_environment(
@@ -236,15 +243,28 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     run.view.close(summary)
     resume = f"{start_command} {resume_options(run)}"
     if not ended:
-        logger.info("stopped before the end; the checkpoint is complete. To go on:\n  %s", resume)
+        logger.info("the run stopped before its end and saved a checkpoint. To resume:\n  %s", resume)
         return
     write_summary(directory.summary_json, summary)
     draw_curves([directory.path], directory.curves_png)
     print_summary(summary)
-    logger.info("model        %s", directory.model_pt)
-    logger.info("curves       %s", directory.curves_png)
-    logger.info("tensorboard --logdir %s", shlex.quote(str(directory.path)))
-    logger.info("to train it for longer:\n  %s --epochs N", resume)
+    logger.info("final model: %s", directory.model_pt)
+    logger.info("plots:       %s", directory.curves_png)
+    logger.info("TensorBoard: tensorboard --logdir %s", shlex.quote(str(directory.path)))
+    logger.info("to train for longer, up to N epochs in total:\n  %s --epochs N", resume)
+
+
+def program_command() -> str:
+    """Returns the command that started this process, without its launcher and its options."""
+    # `cli/main.py` replaces the script's path in sys.argv[0] with the words of the command.
+    program = sys.argv[0]
+    return program if _installed_command() else f"python {shlex.quote(program)}"
+
+
+def _installed_command() -> str | None:
+    """Returns "pushreduce" or "python -m pushreduce" if one of them started this process, and None for a script."""
+    match = re.fullmatch(r"((?:python -m )?pushreduce) [a-z-]+", sys.argv[0])
+    return match[1] if match else None
 
 
 def launcher_command(communicator: Communicator) -> str:
@@ -252,8 +272,8 @@ def launcher_command(communicator: Communicator) -> str:
     size, local_size = communicator.size, communicator.local_size
     launcher = f"mpirun -np {size} " if size > 1 else ""
     if local_size < size:  # Only the launcher knows how the hosts were specified.
-        launcher = f"scripts/launch -np {size} --hostfile FILE "
-    return f"{launcher}python {shlex.quote(sys.argv[0])}"
+        launcher = f"{_installed_command() or 'pushreduce'} launch -np {size} --hostfile FILE "
+    return f"{launcher}{program_command()}"
 
 
 def resume_options(run: Run) -> str:

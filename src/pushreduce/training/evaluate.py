@@ -142,14 +142,14 @@ def score(
     """
     was_training = model.training
     model.eval()
-    like = next(model.parameters())
+    parameter = next(model.parameters())
     sums: dict[str, float] = {}
     first = None
     try:
         for batch in workload.validation_batches():
             if stop_wanted():
                 raise EvaluationStoppedError("stopped during an evaluation")
-            on_device = batch.to(like.device, like.dtype)
+            on_device = batch.to(parameter.device, parameter.dtype)
             first = on_device if first is None else first
             for name, value in workload.score(model, on_device).items():
                 sums[name] = sums.get(name, 0.0) + value
@@ -164,8 +164,8 @@ def reestimate_batch_norm(model: nn.Module, workload: Workload, communicator: Co
     Raises:
         AgreedError: A training sample cannot be read.
     """
-    like = next(model.parameters())
+    parameter = next(model.parameters())
     batches = islice(workload.train_batches(), _REESTIMATION_BATCHES)
-    inputs = (batch.to(like.device, like.dtype).inputs for batch in batches)
+    inputs = (batch.to(parameter.device, parameter.dtype).inputs for batch in batches)
     agree(communicator, lambda: update_bn(inputs, model))
     average_buffers(model, communicator)

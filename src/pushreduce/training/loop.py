@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 # The smallest positive float16. The loss scale falls below it only after at least 40 consecutive skipped steps.
-_SMALLEST_SCALE = 2.0**-24
+_MIN_LOSS_SCALE = 2.0**-24
 
 
 class TrainingLoop(Run):
@@ -93,16 +93,16 @@ class TrainingLoop(Run):
         self.model.train()
         try:
             while not self.milestones.ended:
-                with self._on_the_clock():
+                with self._counting_wall_time():
                     while progress.samples < self.milestones.next and not progress.stop_requested:
                         self._step()
                         if self.stop_signal() is not None or is_stopped_by_disk(self):
                             self.algorithm.request_stop()
-                    self._fetch_losses(all_of_them=True)
+                    self._fetch_losses(wait_for_all=True)
                 own = self._own_parameters() if "evaluate" in self.milestones.next_actions else None
-                with self._on_the_clock(), self._non_finite_aborts():
+                with self._counting_wall_time(), self._aborting_if_non_finite():
                     self.algorithm.finish()
-                self._refuse_non_finite()
+                self._abort_if_diverged()
                 if progress.stop_requested:
                     disk_recovered = save_checkpoint(self, self.record)
                     if not disk_recovered or any(self.communicator.allgather(self.stop_signal() is not None)):
@@ -117,8 +117,8 @@ class TrainingLoop(Run):
             return True
         except OSError as error:  # Only this rank has met the full disk or the unreadable file.
             self._abort(
-                f"{error.filename or self.run_directory.path}: {error.strerror or error}; put that right, then add "
-                "--resume"
+                f"{error.filename or self.run_directory.path}: {error.strerror or error}; fix the problem, then "
+                "rerun with --resume"
             )
         except Exception:
             # A rank that exits may terminate the others before they have written their part of a checkpoint.
@@ -148,8 +148,12 @@ class TrainingLoop(Run):
         computed = clock.now()
         # SGD-AR starts its all-reduces during backward().
         in_backward = stats.communication_seconds - before[1]
-        elsewhere = in_backward + self._loading_seconds  # Neither counts as compute time.
-        with self._non_finite_aborts(), phase("algorithm_step"), self._last_update_measured(samples_before):
+        non_compute_seconds = in_backward + self._loading_seconds  # Neither counts as compute time.
+        with (
+            self._aborting_if_non_finite(),
+            phase("algorithm_step"),
+            self._measuring_last_update(samples_before),
+        ):
             self.algorithm.step(num_samples, loss_divisor=self.samples_per_step)
         if self.moving_average is not None:
             self.moving_average.update()
@@ -163,7 +167,7 @@ class TrainingLoop(Run):
             learning_rate=learning_rate,
             num_samples=num_samples,
             loading_seconds=self._loading_seconds,
-            compute_seconds=computed - start - elsewhere,
+            compute_seconds=computed - start - non_compute_seconds,
             local_update_seconds=stats.local_update_seconds - before[0],
             communication_seconds=stats.communication_seconds - before[1],
             blocked_seconds=stats.blocked_seconds - before[2],
@@ -174,18 +178,17 @@ class TrainingLoop(Run):
         if self._losses.are_due:
             self._fetch_losses()
 
-    def _last_update_measured(self, samples: int) -> AbstractContextManager[None]:
-        """Returns a context that measures the update if this rank expects the step to be the last before an evaluation.
-        """
+    def _measuring_last_update(self, samples: int) -> AbstractContextManager[None]:
+        """Measures the step's update if this rank expects the step to be the last before an evaluation."""
         is_last = samples + self.global_batch_size >= self.milestones.next
         if is_last and "evaluate" in self.milestones.next_actions:
             return self._update_size.measuring()
         return nullcontext()
 
-    def _fetch_losses(self, *, all_of_them: bool = False) -> None:
+    def _fetch_losses(self, *, wait_for_all: bool = False) -> None:
         """Records the steps whose losses have arrived from the device, and aborts the run if a loss is not finite."""
         try:
-            if all_of_them:
+            if wait_for_all:
                 self._losses.fetch_all()
             else:
                 self._losses.fetch()
@@ -229,38 +232,37 @@ class TrainingLoop(Run):
         start = self.clock.now()
         try:
             with phase("load"):
-                what = read()
+                loaded = read()
         except ValueError as error:  # Only this rank has met the unreadable file.
             self._abort(str(error))
         self._loading_seconds += self.clock.now() - start
-        return what
+        return loaded
 
     def _own_parameters(self) -> torch.Tensor:
         own = self.algorithm.parameters.new_payload()
         self.algorithm.parameters.copy_to(own)
         return own
 
-    def _refuse_non_finite(self) -> None:
-        """Aborts a diverged run before it is saved. No loss reveals a divergence in the last step before a milestone.
-        """
-        if self.scaler is not None and self.scaler.get_scale() < _SMALLEST_SCALE:
+    def _abort_if_diverged(self) -> None:
+        """Aborts a diverged run before it is saved. No loss reveals a bad last step before a milestone."""
+        if self.scaler is not None and self.scaler.get_scale() < _MIN_LOSS_SCALE:
             self._abort(
-                f"step after step was left out up to step {self.num_steps}, since no gradient was finite however small "
-                "the loss's scale: take --autocast bfloat16"
+                f"many consecutive steps up to step {self.num_steps} were skipped, because the gradients were not "
+                "finite even at the smallest loss scale: use --autocast bfloat16"
             )
         if not self.algorithm.parameters.are_finite():
             self._abort_diverged(f"the parameters are not finite after step {self.num_steps}")
 
     @contextmanager
-    def _non_finite_aborts(self) -> Iterator[None]:
+    def _aborting_if_non_finite(self) -> Iterator[None]:
         """Aborts the run if the algorithm reports that it received, or was about to send, non-finite weights."""
         try:
             yield
         except FloatingPointError as error:
             self._abort_diverged(str(error))
 
-    def _abort_diverged(self, what: str) -> NoReturn:
-        self._abort(f"{what}: lower --base-lr, add --warmup-epochs or --max-grad-norm")
+    def _abort_diverged(self, reason: str) -> NoReturn:
+        self._abort(f"{reason}: lower --base-lr, or add --warmup-epochs or --max-grad-norm")
 
     def _abort(self, message: str) -> NoReturn:
         """Terminates all ranks because of an error that only this rank has seen. Existing files stay as they are."""
@@ -273,7 +275,7 @@ class TrainingLoop(Run):
         )
 
     @contextmanager
-    def _on_the_clock(self) -> Iterator[None]:
+    def _counting_wall_time(self) -> Iterator[None]:
         self._clock_started = self.clock.now()
         yield
         self.wall_seconds += self.clock.now() - self._clock_started

@@ -23,11 +23,11 @@ class Milestones:
             "checkpoint": max(global_batch_size, settings.checkpoint_every_epochs * num_train_samples),
         }
         self._end = max(1, round(settings.epochs * num_train_samples))
-        self._here = 0  # The last milestone passed, in global samples.
+        self._last_passed = 0  # The last milestone passed, in global samples.
 
     @property
     def ended(self) -> bool:
-        return self._here >= self._end
+        return self._last_passed >= self._end
 
     @property
     def next(self) -> int:
@@ -40,19 +40,19 @@ class Milestones:
         return [action for action in self._intervals if self._next_of(action) == self.next]
 
     def pass_next(self) -> None:
-        self._here = self.next
+        self._last_passed = self.next
 
     def state_dict(self) -> dict[str, int]:
-        return {"samples": self._here}
+        return {"samples": self._last_passed}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        self._here = state["samples"]
+        self._last_passed = state["samples"]
 
     def _next_of(self, action: str) -> int:
         """Returns the next multiple of the action's interval in whole samples, or the end if that comes first."""
         interval = self._intervals[action]
-        multiple = math.floor(self._here / interval)
+        multiple = math.floor(self._last_passed / interval)
         # Rounding to whole samples keeps floating-point error from separating milestones that should coincide.
-        while round(multiple * interval) <= self._here:
+        while round(multiple * interval) <= self._last_passed:
             multiple += 1
         return min(round(multiple * interval), self._end)

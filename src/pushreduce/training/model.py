@@ -27,7 +27,7 @@ def initial_model(settings: Settings, workload: Workload, device: torch.device) 
     if settings.training.channels_last:
         if not any(parameter.dim() == 4 for parameter in model.parameters()):
             raise ValueError(
-                f"--channels-last: {settings.data.model} has no convolution of images: leave it out"
+                f"--channels-last has no effect because {settings.data.model} has no 2D convolutions: remove the option"
             )
         model.to(memory_format=torch.channels_last)
     return model
@@ -41,7 +41,7 @@ def compile_model(model: nn.Module) -> None:
     """
     if shutil.which(os.environ.get("CXX", "g++")) is None:
         raise ValueError(
-            "--compile needs a C++ compiler on every host: install g++ or set CXX, or leave it out"
+            "--compile needs a C++ compiler on every host: install g++, set CXX, or remove --compile"
         )
     model.compile()
 
@@ -56,15 +56,15 @@ def refuse_batch_of_one(model: nn.Module, workload: Workload) -> None:
     """
     if workload.batch_size_per_rank > 1:
         return
-    like = next(model.parameters())
-    batch = next(workload.train_batches()).to(like.device, like.dtype)
+    parameter = next(model.parameters())
+    batch = next(workload.train_batches()).to(parameter.device, parameter.dtype)
     try:
         with torch.no_grad():
             workload.loss(deepcopy(model).train(), batch)
     except ValueError as error:
         raise ValueError(
-            f"the model's BatchNorm cannot be trained with one sample a rank and step ({error}): give "
-            "--batch-size-per-rank 2 or more (start fewer ranks if a shard has fewer), or a --model without BatchNorm"
+            f"the model's BatchNorm layers cannot be trained with a batch of one sample ({error}): use "
+            "--batch-size-per-rank 2 or more (with fewer ranks if a shard is too small), or a --model without BatchNorm"
         ) from error
 
 
@@ -78,8 +78,8 @@ def refuse_other_files(workload: Workload, directory: Path) -> None:
         path = directory / name
         if path.is_file() and path.read_bytes() != content:
             raise ValueError(
-                f"{path} is not that of {workload.name} as it is now, which the model would misread: "
-                "give --data-dir and the like as in its run"
+                f"{path} does not match the current {workload.name} data, which the model would misinterpret: "
+                "use the same --data-dir and data options as the run that trained it"
             )
 
 
@@ -106,16 +106,17 @@ def load_weights(model: nn.Module, path: Path, name: str) -> None:
         weights = torch.load(path, map_location="cpu", weights_only=True)
     except OSError as error:
         raise ValueError(
-            f"{path} cannot be read ({error.strerror or error}): give a run's model.pt"
+            f"{path} cannot be read ({error.strerror or error}): pass the model.pt of a run"
         ) from error
     except Exception as error:  # torch.load can raise any exception on an unknown file.
         raise ValueError(
-            f"{path} is no model file ({type(error).__name__}): give a run's model.pt"
+            f"{path} is not a model file ({type(error).__name__}): pass the model.pt of a run"
         ) from error
     try:
         model.load_state_dict(weights)
     except (RuntimeError, AttributeError, TypeError) as error:
         reason = " ".join(str(error).split())[:200]
         raise ValueError(
-            f"{path} holds another model than {name} ({reason}): give --model and --dataset as in its run"
+            f"{path} holds another model, not {name} ({reason}): use the same --model and --dataset as the run "
+            "that trained it"
         ) from error

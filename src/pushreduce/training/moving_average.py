@@ -41,17 +41,17 @@ class MovingAverage:
         self._algorithm = algorithm
         self._decay_rate = -math.log(decay) / samples
         self._parameters = algorithm.parameters.new_payload()
-        self._of_model = [buffer for buffer in algorithm.model.buffers() if buffer.is_floating_point()]
+        self._model_buffers = [buffer for buffer in algorithm.model.buffers() if buffer.is_floating_point()]
         self._buffers = [
             torch.empty_like(buffer, dtype=torch.promote_types(buffer.dtype, torch.float32))
-            for buffer in self._of_model
+            for buffer in self._model_buffers
         ]
         self.begin()
 
     def begin(self) -> None:
         """Resets the average to the current model."""
         self._algorithm.parameters.copy_to(self._parameters)
-        _copy(self._of_model, self._buffers)
+        _copy(self._model_buffers, self._buffers)
         self._samples = self._algorithm.progress.samples
         self._weight = 0.0  # The total weight of all steps so far, for the bias correction.
 
@@ -70,7 +70,9 @@ class MovingAverage:
             self._parameters.mul_(1.0 - share)
             self._algorithm.parameters.add_to(self._parameters, alpha=share)
             if self._buffers:
-                new_buffers = [b.to(own.dtype) for b, own in zip(self._of_model, self._buffers, strict=True)]
+                new_buffers = [
+                    b.to(own.dtype) for b, own in zip(self._model_buffers, self._buffers, strict=True)
+                ]
                 torch._foreach_lerp_(self._buffers, new_buffers, share)
 
     @contextmanager
@@ -87,7 +89,7 @@ class MovingAverage:
         mean = self._parameters * equal_share
         communicator.average(mean, "moving_average", out=mean)
         algorithm.parameters.swap(mean)
-        _copy(self._buffers, self._of_model)
+        _copy(self._buffers, self._model_buffers)
         average_buffers(algorithm.model, communicator)
         try:
             yield

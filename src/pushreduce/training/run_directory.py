@@ -23,7 +23,7 @@ from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.file import to_yaml
 from pushreduce.training.settings.run import Settings
 
-_SECONDS_TO_BE_FREE = 120.0
+_LOCK_TIMEOUT_SECONDS = 120.0
 """How long a resumed run waits for the lock. The previous job may still be saving a checkpoint, and NFS keeps the lock
 of a dead host for 90 s.
 """
@@ -72,18 +72,22 @@ class RunDirectory:
             ValueError: The directory already holds a run (or holds none to resume), is in use, cannot be written, or is
                 not on a file system that all ranks share. All ranks raise the error, and no files are left behind.
         """
-        token, is_new = agree_with_root(communicator, lambda: _claim(settings))
+        token, is_new = agree_with_root(communicator, lambda: _write_token(settings))
         # Open the token by name instead of listing the directory, because a network file system may cache listings.
-        blind = [rank for rank, seen in enumerate(communicator.allgather(_reads(token))) if not seen]
-        patience_seconds = _SECONDS_TO_BE_FREE if settings.resume else 0.0
-        agree_with_root(communicator, lambda: _settle(token, is_new, blind, patience_seconds))
+        ranks_without_access = [
+            rank for rank, seen in enumerate(communicator.allgather(_can_read(token))) if not seen
+        ]
+        timeout_seconds = _LOCK_TIMEOUT_SECONDS if settings.resume else 0.0
+        agree_with_root(
+            communicator, lambda: _check_and_lock(token, is_new, ranks_without_access, timeout_seconds)
+        )
         return cls(token.parent)
 
 
-def _claim(settings: Settings) -> tuple[Path, bool]:
+def _write_token(settings: Settings) -> tuple[Path, bool]:
     """Writes a token file into the run directory. Returns the token's path and whether the directory is new."""
     try:
-        path, is_new = _place(settings)
+        path, is_new = _find_or_create(settings)
     except OSError as error:
         raise _unwritable(Path(settings.run_dir or "runs").absolute(), error) from error
     # The token contains its own name, so that no other file can be mistaken for it.
@@ -91,46 +95,48 @@ def _claim(settings: Settings) -> tuple[Path, bool]:
     try:
         write_atomically(token, token.name.encode())
     except OSError as error:
-        _take_back(token, is_new)
+        _clean_up(token, is_new)
         raise _unwritable(path, error) from error
     return token, is_new
 
 
-def _place(settings: Settings) -> tuple[Path, bool]:
+def _find_or_create(settings: Settings) -> tuple[Path, bool]:
     """Returns the run directory and whether this call created it."""
     if settings.run_dir is None:
         return _make_unused(settings), True
     path = Path(settings.run_dir).absolute()
     holds_run = RunDirectory(path).settings_yaml.exists()
     if settings.resume and not holds_run:
-        raise ValueError(f"{path} holds no run to go on with: correct --run-dir, or leave --resume out")
+        raise ValueError(f"{path} holds no run to resume: correct --run-dir, or remove --resume")
     if holds_run and not settings.resume:
-        raise ValueError(f"{path} already holds a run: add --resume to go on, or change --run-dir")
+        raise ValueError(f"{path} already holds a run: add --resume to continue it, or change --run-dir")
     is_new = not path.is_dir()
     if is_new:
         path.mkdir(parents=True)
     return path, is_new
 
 
-def _settle(token: Path, is_new: bool, blind: list[int], patience_seconds: float) -> None:
+def _check_and_lock(
+    token: Path, is_new: bool, ranks_without_access: list[int], timeout_seconds: float
+) -> None:
     """Removes the token and locks the directory. Raises ValueError if it is not shared or cannot be locked."""
     path = token.parent
-    if blind:
-        _take_back(token, is_new)
+    if ranks_without_access:
+        _clean_up(token, is_new)
         raise ValueError(
-            f"run directory {path} is not seen by ranks {', '.join(map(str, blind))}: "
+            f"run directory {path} is not visible to ranks {', '.join(map(str, ranks_without_access))}: "
             f"choose a --run-dir on a file system that all hosts share"
         )
     try:
         token.unlink()
-        if not _lock(path, patience_seconds):
-            raise ValueError(f"{path} is in use by another job: end that, or change --run-dir")
+        if not _lock(path, timeout_seconds):
+            raise ValueError(f"{path} is in use by another job: stop that job, or change --run-dir")
     except OSError as error:
-        _take_back(token, is_new)
+        _clean_up(token, is_new)
         raise _unwritable(path, error) from error
 
 
-def _take_back(token: Path, is_new: bool) -> None:
+def _clean_up(token: Path, is_new: bool) -> None:
     token.unlink(missing_ok=True)
     if is_new:
         (token.parent / ".lock").unlink(missing_ok=True)
@@ -138,10 +144,10 @@ def _take_back(token: Path, is_new: bool) -> None:
             token.parent.rmdir()
 
 
-def _lock(path: Path, patience_seconds: float) -> bool:
+def _lock(path: Path, timeout_seconds: float) -> bool:
     """Locks the directory until this process exits for any reason. Returns False if another process keeps the lock."""
     file = (path / ".lock").open("w")
-    deadline, is_told = time.monotonic() + patience_seconds, False
+    deadline, has_warned = time.monotonic() + timeout_seconds, False
     while True:
         try:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -152,15 +158,15 @@ def _lock(path: Path, patience_seconds: float) -> bool:
         except OSError as error:
             if error.errno not in _NO_LOCKS:
                 raise
-            text = f"the file system of {path} has no locks: nothing but you keeps a second job out of it"
+            text = f"the file system of {path} has no locks: make sure that no other job uses this directory"
             print(text, file=sys.stderr, flush=True)
             return True
         else:
             _locks.append(file)
             return True
-        if not is_told:
-            is_told = True
-            text = f"{path} is in use by another job: waiting up to {patience_seconds:g} s for its end"
+        if not has_warned:
+            has_warned = True
+            text = f"{path} is in use by another job: waiting up to {timeout_seconds:g} s for it to end"
             print(text, file=sys.stderr, flush=True)
         time.sleep(0.1)
 
@@ -169,7 +175,7 @@ def _unwritable(path: Path, error: OSError) -> ValueError:
     return ValueError(f"run directory {path} cannot be used ({error.strerror}): choose another --run-dir")
 
 
-def _reads(token: Path) -> bool:
+def _can_read(token: Path) -> bool:
     try:
         return token.read_bytes() == token.name.encode()
     except OSError:

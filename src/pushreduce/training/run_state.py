@@ -49,7 +49,7 @@ def save(run: Run, *, in_background: bool = False) -> Path:
         consensus_state=consensus,
         facts={
             "samples": samples,
-            **_what_states_depend_on(run.settings),
+            **_fixed_settings(run.settings),
             "steps_by_rank": run.communicator.allgather(run.num_steps),
             "wall_seconds": run.wall_seconds,
             "milestones": run.milestones.state_dict(),
@@ -58,7 +58,7 @@ def save(run: Run, *, in_background: bool = False) -> Path:
     )
 
 
-def _what_states_depend_on(settings: Settings) -> dict[str, str | bool]:
+def _fixed_settings(settings: Settings) -> dict[str, str | bool]:
     """Returns the settings that a resumed run must keep, because they determine the contents and order of its state."""
     return {
         "algorithm": settings.algorithm,
@@ -77,11 +77,16 @@ def restore(run: Run) -> int:
     if loaded is None:
         return 0
     facts = loaded.facts
-    for name, asked in _what_states_depend_on(run.settings).items():
-        if (was := facts[name]) != asked:
-            given = f"{option(name)} {was}" if isinstance(was, str) else option(name if was else f"no_{name}")
+    for name, asked in _fixed_settings(run.settings).items():
+        if (saved := facts[name]) != asked:
+            given = (
+                f"{option(name)} {saved}"
+                if isinstance(saved, str)
+                else option(name if saved else f"no_{name}")
+            )
             raise ValueError(
-                f"{loaded.path} is of {given}: go on with that, or start a new run with another --run-dir"
+                f"{loaded.path} was saved with {given}: resume with that option, or start a new run in another "
+                "--run-dir"
             )
     run.milestones.load_state_dict(facts["milestones"])
     run.wall_seconds = facts["wall_seconds"]
@@ -93,11 +98,12 @@ def restore(run: Run) -> int:
         assert loaded.consensus_state is not None
         if run.communicator.rank == 0:
             logger.warning(
-                "%s is of %s: all %s begin at its consensus model, with new optimizer state%s",
+                "%s was saved by %s, so the run resumes with %s from its consensus model and resets the "
+                "optimizer state%s",
                 loaded.path,
                 describe_workers(facts["num_workers"], facts["num_ranks"]),
                 describe_workers(run.algorithm.progress.size, run.communicator.size),
-                " and moving average" if run.moving_average else "",
+                " and the moving average" if run.moving_average else "",
             )
         run.model.load_state_dict(loaded.consensus_state)
         run.algorithm.begin_at(facts["samples"])
@@ -111,7 +117,7 @@ def describe_workers(num_workers: int, num_ranks: int) -> str:
     ranks = f"{num_ranks} ranks" if num_ranks > 1 else "1 rank"
     if num_workers == num_ranks:
         return ranks
-    return f"{num_workers} workers of {ranks}" if num_workers > 1 else f"1 worker of {ranks}"
+    return f"{num_workers} workers on {ranks}" if num_workers > 1 else f"1 worker on {ranks}"
 
 
 def _restore_own(run: Run, state: dict[str, Any]) -> None:
@@ -126,7 +132,7 @@ def _restore_own(run: Run, state: dict[str, Any]) -> None:
     run.algorithm.load_state_dict(state["algorithm"])
     if run.moving_average is not None:
         if state.get("moving_average") is None:
-            run.moving_average.begin()  # The saved run had no moving average.
+            run.moving_average.begin()  # The stored run had no moving average.
         else:
             run.moving_average.load_state_dict(state["moving_average"])
     run.batches.load_state_dict(state["batches"])
@@ -151,7 +157,7 @@ def _write_model(run: Run) -> None:
             write_state(file, _weights(run.model))
     except OSError as error:
         raise CheckpointError(
-            f"cannot save {path} ({error.strerror}): make room, then add --resume"
+            f"cannot save {path} ({error.strerror}): free some disk space, then rerun with --resume"
         ) from error
 
 

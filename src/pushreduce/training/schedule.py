@@ -34,8 +34,8 @@ class LearningRate:
         self.epochs = epochs
         self.peak = settings.base_lr * global_batch_size / settings.reference_batch_size
         # Compare the batch sizes and not the learning rates, because 0.1 * 96 / 96 > 0.1 in floating point.
-        is_raised = global_batch_size > settings.reference_batch_size
-        self.start = settings.base_lr if is_raised else 0.0
+        is_scaled_up = global_batch_size > settings.reference_batch_size
+        self.start = settings.base_lr if is_scaled_up else 0.0
         self.warmup_epochs = (
             settings.warmup_epochs or settings.warmup_steps * global_batch_size / num_train_samples
         )
@@ -57,8 +57,8 @@ class LearningRate:
                 return self.peak * math.sqrt(warmup / epoch)
             case "cosine":
                 done = min(1.0, (epoch - warmup) / max(self.epochs - warmup, 1e-12))
-                left = self.settings.min_lr_factor
-                return self.peak * (left + (1.0 - left) * 0.5 * (1.0 + math.cos(math.pi * done)))
+                min_factor = self.settings.min_lr_factor
+                return self.peak * (min_factor + (1.0 - min_factor) * 0.5 * (1.0 + math.cos(math.pi * done)))
 
 
 def build_optimizer(

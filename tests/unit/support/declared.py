@@ -1,4 +1,4 @@
-"""What the runs that tests make up declare: that of image classification by LASGD and SGP, in one."""
+"""The metadata for synthetic runs in tests: image classification, with the quantities of both LASGD and SGP."""
 
 from pushreduce import algorithms, workloads
 from pushreduce._compat.formats.version import FORMAT

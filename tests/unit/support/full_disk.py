@@ -1,4 +1,4 @@
-"""A full disk, without one: the kernel refuses to let files grow."""
+"""Simulates a full disk with a limit on the size of files."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def largest_file(num_bytes: int) -> Iterator[None]:
-    """The kernel refuses to let any file of this process grow further (Python ignores the signal)."""
+    """Makes the kernel refuse to grow any of this process's files beyond a limit. Python ignores the signal for this."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (num_bytes, hard))
     try:

@@ -39,7 +39,7 @@ def build(settings: Settings, communicator, tmp_path: Path, **more) -> TrainingL
 def train(
     cluster, settings, seconds_of_rank=lambda rank: 0.0, stop_after=None, stop_signal=lambda loop, rank: None
 ):
-    """Trains on every rank; (reached the end, the loop) of each."""
+    """Trains on every rank. Returns, for each rank, whether it reached the end and its loop."""
 
     def body(communicator):
         workload = build_workload(
@@ -52,7 +52,8 @@ def train(
             run_directory.save_settings(settings)
 
         def after_step():
-            communicator.clock.sleep(seconds_of_rank(communicator.rank))  # as if the step had taken so long
+            # Pretend that the step took this long.
+            communicator.clock.sleep(seconds_of_rank(communicator.rank))
             return 15 if loop.num_steps == stop_after else stop_signal(loop, communicator.rank)
 
         loop = TrainingLoop(settings, communicator, workload, model, run_directory, cpu, after_step)

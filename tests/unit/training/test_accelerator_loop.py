@@ -1,4 +1,4 @@
-"""What the loop does for the sake of an accelerator, counted on the processor: nothing in a step waits for a device."""
+"""A step of the loop never waits for the device. The tests check this on the CPU by counting reads of tensors."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from pushreduce.workloads import build_workload
 
 
 class CountReads(TorchDispatchMode):
-    """Counts what would wait for a device: `item`, `tolist`, `bool`, `float` and the like read a scalar."""
+    """Counts the scalar reads that would wait for a device, such as `item`, `tolist`, `bool` and `float`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class CountReads(TorchDispatchMode):
 @pytest.mark.parametrize("name", algorithms.specs())
 @pytest.mark.parametrize("autocast", ["none", "float16"])
 def test_a_step_of_the_loop_reads_nothing_from_the_device(tmp_path, monkeypatch, name, autocast) -> None:
-    """One rank; what an algorithm reads inside its own step is its own affair. Losses are read eight at a time."""
+    """Uses one rank and ignores reads inside the algorithm's own step. Losses are read eight at a time."""
     monkeypatch.setattr(pending_losses, "_INTERVAL_SECONDS", math.inf)
     training = replace(SETTINGS.training, autocast=autocast)
     settings = replace(
@@ -74,8 +74,8 @@ READERS = "item tolist cpu numpy __bool__ __float__ __int__ __index__".split()
 
 
 @pytest.mark.parametrize("name", algorithms.specs())
-def test_no_rank_of_several_reads_from_the_device_in_a_step_of_the_loop(tmp_path, monkeypatch, name) -> None:
-    """By the methods that read, since ranks take turns in one thread: each counts for itself."""
+def test_a_step_reads_nothing_from_the_device_with_several_ranks(tmp_path, monkeypatch, name) -> None:
+    """The ranks take turns in one thread, so the test wraps the reading methods and counts per rank."""
     monkeypatch.setattr(pending_losses, "_INTERVAL_SECONDS", math.inf)
     watched: set[greenlet.greenlet] = set()
     num_reads: Counter[greenlet.greenlet] = Counter()
@@ -113,7 +113,7 @@ def test_no_rank_of_several_reads_from_the_device_in_a_step_of_the_loop(tmp_path
 
 
 class SlowCopy:
-    """As `HostCopy` of an accelerator's numbers."""
+    """Behaves like the `HostCopy` of a tensor on an accelerator."""
 
     is_in_flight = True
 
@@ -124,7 +124,7 @@ class SlowCopy:
         return self._tensor
 
 
-def test_losses_of_an_accelerator_come_while_it_computes_on(monkeypatch) -> None:
+def test_losses_are_copied_from_an_accelerator_asynchronously(monkeypatch) -> None:
     monkeypatch.setattr(pending_losses, "HostCopy", SlowCopy)
     fetched = []
     pending = PendingLosses(lambda loss, facts: fetched.append(facts["step"]))
@@ -136,7 +136,7 @@ def test_losses_of_an_accelerator_come_while_it_computes_on(monkeypatch) -> None
 
     for step in range(1, 16):
         take(step, 1.0)
-    assert fetched == []  # the first eight have set out, and nobody has waited for them
+    assert fetched == []  # The first eight are in flight, and the CPU has not waited for them.
     take(16, float("nan"))
     assert fetched == list(range(1, 9))
     with pytest.raises(FloatingPointError, match="nan at step 16"):
@@ -153,7 +153,7 @@ def test_losses_are_fetched_together_in_order_and_none_is_lost(tmp_path: Path) -
     assert pending.are_due
     with CountReads() as reads:
         pending.fetch()
-    assert reads.count <= 1 + 8  # on a processor tolist() is a loop of reads; on a device it is one copy
+    assert reads.count <= 1 + 8  # On a CPU, tolist() reads each element. On a device, it is one copy.
     assert fetched == [(float(step), step) for step in range(1, 9)]
     pending.fetch()
     assert len(fetched) == 8
@@ -193,8 +193,8 @@ def test_a_profile_names_the_phases(tmp_path: Path) -> None:
         assert names.count(phase) >= 2
 
 
-def test_batches_that_are_handed_on_are_counted_and_those_ahead_are_not() -> None:
-    """Without a GPU nothing is ahead; the state is that of what was handed on."""
+def test_the_state_counts_returned_batches_but_not_prefetched_ones() -> None:
+    """Without a GPU nothing is prefetched, and the state covers exactly the batches that were returned."""
     workload = build_workload(SETTINGS.data, SETTINGS.of_workload, seed=0, rank=0, size=1)
     batches = DeviceBatches(workload.train_batches(), torch.device("cpu"), torch.float32)
     first = [next(batches).targets.tolist() for _ in range(3)]

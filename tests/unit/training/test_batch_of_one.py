@@ -1,4 +1,4 @@
-"""One sample a step: refused where BatchNorm is left with one value a channel, and only there."""
+"""A batch of one sample is refused only if it leaves BatchNorm with one value per channel."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def workload_of(model: str, image_size: int, batch_size: int | None, num_samples
     [("cnn", 8, 1), ("resnet18-cifar", 8, 2), ("resnet18-cifar", 16, 1)],
     ids=["no-batch-norm", "two-samples", "several-pixels"],
 )
-def test_what_can_be_trained_is_left_as_it_is(model, image_size, batch_size):
+def test_a_trainable_model_is_accepted_and_unchanged(model, image_size, batch_size):
     workload = workload_of(model, image_size, batch_size)
     built = workload.build_model()
     before = {name: tensor.clone() for name, tensor in built.state_dict().items()}
@@ -38,10 +38,10 @@ def test_what_can_be_trained_is_left_as_it_is(model, image_size, batch_size):
 @pytest.mark.parametrize(
     ("batch_size", "num_samples"), [(1, 8), (None, 4)], ids=["asked-for", "shards-of-one"]
 )
-def test_what_cannot_be_trained_is_refused(batch_size, num_samples):
+def test_an_untrainable_model_is_refused(batch_size, num_samples):
     workload = workload_of("resnet18-cifar", 8, batch_size, num_samples)
     built = workload.build_model()
     with pytest.raises(ValueError, match="more than 1 value per channel"):
         workload.loss(built.train(), next(workload.train_batches()))
-    with pytest.raises(ValueError, match="give --batch-size-per-rank 2"):
+    with pytest.raises(ValueError, match="use --batch-size-per-rank 2"):
         refuse_batch_of_one(built, workload)

@@ -1,4 +1,4 @@
-"""What a run says at its end, and about emulated hosts: a warning where their attributes have no effect."""
+"""Tests the messages at the end of a run and the notes about emulated hosts."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from pushreduce.training.settings.emulation import EmulationSettings
 from pushreduce.training.settings.run import run_settings
 
 
-def said(slowness: list[float], time_stretch: float = 1.0, step_seconds: float = 0.1) -> str:
+def note_for(slowness: list[float], time_stretch: float = 1.0, step_seconds: float = 0.1) -> str:
     environment = [
         {
             "time_stretch": time_stretch,
             "host": {"name": f"node{index // 2}", "slowness": slowness[index // 2]},
         }
-        for index in range(2 * len(slowness))  # two ranks a host
+        for index in range(2 * len(slowness))  # two ranks per host
     ]
     settings = run_settings(emulation=EmulationSettings(emulated_step_seconds=step_seconds))
     lines = about_emulated_hosts(settings, environment)
@@ -27,33 +27,36 @@ def said(slowness: list[float], time_stretch: float = 1.0, step_seconds: float =
     return "".join(lines)
 
 
-def test_of_hosts_that_are_not_emulated_it_says_nothing():
-    assert said([1.0, 1.0]) == ""
-    assert said([1.0, 1.0], step_seconds=0.0) == ""
+def test_real_hosts_get_no_note():
+    assert note_for([1.0, 1.0]) == ""
+    assert note_for([1.0, 1.0], step_seconds=0.0) == ""
 
 
 def test_every_slow_host_is_named_once():
-    line = said([1.0, 2.5, 0.5])
-    assert line.count("node1 computes 2.5 times as long") == 1
-    assert line.count("node2 computes 0.5 times as long") == 1
+    line = note_for([1.0, 2.5, 0.5])
+    assert line.count("node1 takes 2.5x as long") == 1
+    assert line.count("node2 takes 0.5x as long") == 1
     assert "node0" not in line
     assert "warning" not in line
     assert "stretched" not in line
 
 
-def test_stretched_time_is_said_with_what_to_divide_by():
-    assert "divide them by 4" in said([1.0, 1.0], time_stretch=4.0)
+def test_the_note_on_stretched_time_gives_the_divisor():
+    assert "divide them by 4" in note_for([1.0, 1.0], time_stretch=4.0)
 
 
-def test_it_warns_where_computation_takes_no_time_that_could_be_made_longer():
-    for line in (said([1.0, 2.0], step_seconds=0.0), said([1.0, 1.0], time_stretch=4.0, step_seconds=0.0)):
+def test_slow_hosts_without_an_emulated_step_time_give_a_warning():
+    for line in (
+        note_for([1.0, 2.0], step_seconds=0.0),
+        note_for([1.0, 1.0], time_stretch=4.0, step_seconds=0.0),
+    ):
         assert line.startswith("warning: ")
         assert "--emulated-step-seconds" in line
     assert "divide" not in line
 
 
-def test_who_is_asked_to_stop_reads_no_other_ranks_records(tmp_path):
-    """With many ranks and steps that would outlast --grace-seconds."""
+def test_a_stopped_run_does_not_read_the_metrics_of_other_ranks(tmp_path):
+    """With many ranks and steps, reading them would take longer than --grace-seconds."""
     summaries = []
 
     def body(communicator):

@@ -1,4 +1,4 @@
-"""What a run loses by a failing disk, a diverging rank or a damaged checkpoint: nothing that was complete before."""
+"""A failing disk, a diverging rank or a damaged checkpoint never destroys a checkpoint that was complete."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from pushreduce.training.settings.training import TrainingSettings
 
 
 def with_checkpoints(epochs: float = 3.0, **training: object) -> Settings:
-    """One an epoch, which two ranks have in 6 steps."""
+    """Returns settings with one checkpoint per epoch. An epoch takes 6 steps on two ranks."""
     images = replace(SETTINGS.images, num_synthetic_samples=96)
     return replace(
         SETTINGS, images=images, training=TrainingSettings(epochs, checkpoint_every_epochs=1.0, **training)
@@ -42,17 +42,17 @@ def saved(tmp_path: Path) -> list[str]:
 def test_a_full_disk_stops_the_run_or_costs_it_one_checkpoint(
     disk_failure: str, in_background: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Full from the middle of the second epoch to that of the third, for the record, too."""
+    """The disk is full from the middle of the second epoch to the middle of the third, also for the metrics."""
     settings = with_checkpoints(disk_failure=disk_failure, background_checkpoints=in_background)
     with ExitStack() as disk:
 
         def body(communicator) -> tuple[bool, int]:
             def after_step() -> None:
                 if communicator.rank == 0 and loop.num_steps == 9:
-                    loop.checkpoints.await_others(30)  # that of the first epoch
+                    loop.checkpoints.await_others(30)  # the first epoch's checkpoint
                     disk.enter_context(largest_file(1000))
                 if communicator.rank == 0 and loop.num_steps == 15:
-                    loop.checkpoints.await_others(30)  # it cannot come
+                    loop.checkpoints.await_others(30)  # This checkpoint cannot succeed.
                     disk.close()
 
             loop = build(settings, communicator, tmp_path, stop_signal=after_step)
@@ -68,23 +68,23 @@ def test_a_full_disk_stops_the_run_or_costs_it_one_checkpoint(
         results = SimulatedCluster(2).run(body)
     assert results == [(True, 18), (True, 18)]
     assert saved(tmp_path) == ["0001-step-6", "0002-step-18"]
-    assert re.search(r"training goes on, but rank \d cannot save", caplog.text)
+    assert re.search(r"training continues, but rank \d cannot save", caplog.text)
     for rank in range(2):
         records = read_records(tmp_path / "run" / f"metrics.rank{rank}.jsonl")
         assert [record["step"] for record in records if record["kind"] == "step"] == list(range(1, 19))
 
 
-def test_a_disk_that_recovers_stops_nobody(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """The checkpoint that it has not taken in the background is made up for by one that training waits for."""
+def test_the_run_continues_if_the_disk_recovers(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """A checkpoint that failed in the background is retried while training waits."""
     with ExitStack() as disk:
 
         def body(communicator) -> tuple[bool, int]:
             def after_step() -> None:
                 if communicator.rank == 0 and loop.num_steps == 9:
                     loop.checkpoints.await_others(30)
-                    disk.enter_context(largest_file(20_000))  # enough for the record
+                    disk.enter_context(largest_file(20_000))  # This is enough for the metrics file.
                 if communicator.rank == 0 and loop.num_steps == 13:
-                    loop.checkpoints.await_others(30)  # it cannot come
+                    loop.checkpoints.await_others(30)  # This checkpoint cannot succeed.
                     disk.close()
 
             loop = build(with_checkpoints(), communicator, tmp_path, stop_signal=after_step)
@@ -95,11 +95,11 @@ def test_a_disk_that_recovers_stops_nobody(tmp_path: Path, caplog: pytest.LogCap
     first, second, last = saved(tmp_path)
     assert (first, last) == ("0001-step-6", "0003-step-18")
     assert "0002-step-12" < second < "0002-step-18"
-    assert re.search(r"trying once more, since rank \d cannot save", caplog.text)
+    assert re.search(r"retrying the checkpoint, because rank \d cannot save", caplog.text)
 
 
-def test_a_disk_that_stays_full_is_told_at_the_end(tmp_path: Path) -> None:
-    """On all ranks alike, though each has a record that it cannot write either."""
+def test_a_disk_that_stays_full_is_reported_at_the_end(tmp_path: Path) -> None:
+    """All ranks raise the same error, although none of them can write its metrics file either."""
     with ExitStack() as disk:
 
         def body(communicator) -> None:
@@ -116,10 +116,10 @@ def test_a_disk_that_stays_full_is_told_at_the_end(tmp_path: Path) -> None:
             SimulatedCluster(2).run(body)
 
 
-def test_an_error_of_one_rank_leaves_time_to_the_checkpoint_under_way(
+def test_a_failing_rank_waits_for_the_pending_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Which is written only when it is waited for."""
+    """In this test, the checkpoint is written only once a rank waits for it."""
     is_awaited = threading.Event()
     write, await_others = Draft.write, Checkpoints.await_others
 
@@ -150,8 +150,8 @@ def test_an_error_of_one_rank_leaves_time_to_the_checkpoint_under_way(
         is_awaited.set()
 
 
-def test_a_run_directory_that_has_vanished_is_not_begun_anew(tmp_path: Path) -> None:
-    """Half a run, without its settings, could neither be resumed nor be told from a whole one."""
+def test_a_deleted_run_directory_is_not_recreated(tmp_path: Path) -> None:
+    """A partial run without its settings could not be resumed, and would look like a complete one."""
 
     def body(communicator) -> None:
         def after_step() -> None:
@@ -170,7 +170,7 @@ def test_a_run_directory_that_has_vanished_is_not_begun_anew(tmp_path: Path) -> 
 def test_a_rank_that_diverges_ends_all_and_spoils_neither_models_nor_checkpoints(
     name: str, tmp_path: Path
 ) -> None:
-    """One gradient is not finite, in the middle of the second epoch; it is found in that very step."""
+    """One gradient in the middle of the second epoch is not finite, and it is detected in the same step."""
     loops = {}
 
     def body(communicator) -> None:
@@ -189,7 +189,7 @@ def test_a_rank_that_diverges_ends_all_and_spoils_neither_models_nor_checkpoints
     assert loops[1].num_steps == 9
     (complete,) = saved(tmp_path)
     assert complete in str(caught.value)
-    if name != "allreduce":  # whose ranks all know at once, before their updates
+    if name != "allreduce":  # With all-reduce, every rank finds out before it updates.
         assert all(value.isfinite().all() for value in loops[0].model.state_dict().values())
 
     def load(communicator) -> bool:
@@ -200,10 +200,8 @@ def test_a_rank_that_diverges_ends_all_and_spoils_neither_models_nor_checkpoints
     assert SimulatedCluster(2).run(load) == [True, True]
 
 
-def test_no_cut_and_no_flip_is_taken_for_a_whole_checkpoint(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """240 of them, at random bytes of all files of a run's newest checkpoint."""
+def test_every_truncation_and_bit_flip_is_detected(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Applies 240 truncations and bit flips at random bytes of the files of a run's newest checkpoint."""
 
     def body(communicator) -> dict[str, str]:
         loop = build(with_checkpoints(2.0), communicator, tmp_path)
@@ -233,5 +231,5 @@ def test_no_cut_and_no_flip_is_taken_for_a_whole_checkpoint(
         with caplog.at_level(logging.WARNING):
             assert SimulatedCluster(2).run(load) == [older] * 2, (path, place, number)
         (warning,) = caplog.messages
-        assert re.search(f"{re.escape(str(path))}.*not used", warning)
+        assert re.search(f"{re.escape(str(path))}.*skipping this checkpoint", warning)
         path.write_bytes(contents[path])

@@ -1,4 +1,4 @@
-"""The training loop on the simulated cluster: where it ends, what it evaluates, and how it goes on."""
+"""Tests on the simulated cluster where the training loop ends, what it evaluates and how it resumes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def with_run_dir(tmp_path: Path, **changes) -> Settings:
 @pytest.mark.parametrize("tau_max", [0, 1, 8])
 @pytest.mark.parametrize("slow", [1.0, 20.0])
 def test_ends_within_a_global_batch_of_its_epochs(tmp_path, tau_max, slow):
-    """Also with a slow network and one slow rank, where the others' estimates of the samples run far ahead."""
+    """This also holds with a slow network and a slow rank, which make the others overestimate the sample count."""
     cluster = SimulatedCluster(4, average_seconds=lambda *_: 0.5)
     settings = with_run_dir(tmp_path, lasgd=LASGDSettings(tau_max=tau_max))
     results = train(cluster, settings, lambda rank: 0.01 * (slow if rank == 3 else 1.0))
@@ -51,7 +51,7 @@ def test_ends_within_a_global_batch_of_its_epochs(tmp_path, tau_max, slow):
 
 
 def last_evaluation_and_score_alone(settings: Settings) -> tuple[dict, dict]:
-    """The run's last evaluation, and the sums of its `model.pt` over the whole validation set, on one rank."""
+    """Returns the run's last evaluation, and the sums of `model.pt` over the validation set computed on one rank."""
     run = Path(settings.run_dir)
     evaluations = [r for r in read_records(run / "metrics.rank0.jsonl") if r["kind"] == "evaluation"]
     alone = build_workload(settings.data, settings.images, seed=0, rank=0, size=1)
@@ -79,8 +79,8 @@ RECIPE = {
 
 
 @pytest.mark.parametrize("changes", [{"algorithm": "allreduce"}, {"algorithm": "lasgd", **RECIPE}])
-def test_a_stopped_run_goes_on_where_it_was(tmp_path, changes):
-    """On one simulated rank bit for bit; more ranks and real ones are in tests/end_to_end."""
+def test_a_stopped_run_resumes_exactly(tmp_path, changes):
+    """The result is bitwise equal on one simulated rank. tests/end_to_end covers several real ranks."""
     undisturbed = with_run_dir(tmp_path / "a", **changes)
     ((ended, whole),) = train(SimulatedCluster(1), undisturbed)
     assert ended
@@ -106,10 +106,10 @@ def test_a_stopped_run_goes_on_where_it_was(tmp_path, changes):
 
 @pytest.mark.parametrize("algorithm", ["lasgd", "sgp"])
 def test_the_moving_average_of_the_consensus_is_evaluated_and_saved(tmp_path, algorithm):
-    """Held against the mean of all workers after every step, averaged here."""
+    """The reference is computed here from the mean of all workers after every step."""
     training = TrainingSettings(epochs=1.0)
     settings = with_run_dir(tmp_path, algorithm=algorithm, training=training, **RECIPE)
-    seen: list[torch.Tensor] = []  # one a rank and step; equally fast ranks take their steps in turn
+    seen: list[torch.Tensor] = []  # One entry per rank and step. Equally fast ranks take turns.
 
     def look(loop, rank):
         if loop.model.training:
@@ -117,7 +117,7 @@ def test_the_moving_average_of_the_consensus_is_evaluated_and_saved(tmp_path, al
 
     results = train(SimulatedCluster(2), settings, lambda rank: 0.01, stop_signal=look)
     assert len(seen) == 2 * 25
-    kept = 0.5 ** (16 / 256)  # in a step of both
+    kept = 0.5 ** (16 / 256)  # the decay in one step of both ranks
     weights = kept ** torch.arange(24, -1, -1, dtype=torch.float64)
     means = torch.stack(seen).view(25, 2, -1).mean(dim=1)
     expected = weights @ means / weights.sum()
@@ -142,7 +142,7 @@ def test_batch_norm_reestimated_scores_like_the_saved_model(tmp_path):
 
 
 def test_a_resumed_run_takes_the_settings_given_now(tmp_path):
-    """The learning rate, momentum and decay of the resumed run, not those that the checkpoint was written with."""
+    """The resumed run uses its own learning rate, momentum and weight decay, not those in the checkpoint."""
     settings = with_run_dir(tmp_path)
     train(SimulatedCluster(2), settings, stop_after=10)
     changed = replace(
@@ -168,31 +168,29 @@ def test_a_resumed_run_takes_the_settings_given_now(tmp_path):
 def test_another_algorithm_or_optimizer_is_refused(tmp_path, changes):
     settings = with_run_dir(tmp_path)
     train(SimulatedCluster(2), settings, stop_after=10)
-    with pytest.raises(ValueError, match="go on with that"):
+    with pytest.raises(ValueError, match="resume with that option"):
         train(SimulatedCluster(2), replace(settings, resume=True, **changes))
 
 
-def test_a_checkpoint_from_before_there_was_a_choice_goes_on_without_it(tmp_path, monkeypatch):
-    """The optimizer's state is in another order with it."""
+def test_a_checkpoint_older_than_decay_norms_and_biases_resumes_with_the_old_behaviour(tmp_path, monkeypatch):
+    """The option changes the order of the optimizer's state."""
     settings = with_run_dir(tmp_path)
     with monkeypatch.context() as earlier:
         earlier.setattr(checkpoint, "with_format", dict)  # Such a manifest had no format version.
-        earlier.setattr(
-            run_state, "_what_states_depend_on", lambda _: {"algorithm": "lasgd", "optimizer": "sgd"}
-        )
+        earlier.setattr(run_state, "_fixed_settings", lambda _: {"algorithm": "lasgd", "optimizer": "sgd"})
         train(SimulatedCluster(2), settings, stop_after=2)
     other = replace(settings.optimizer, decay_norms_and_biases=False)
-    with pytest.raises(ValueError, match="is of --decay-norms-and-biases"):
+    with pytest.raises(ValueError, match="was saved with --decay-norms-and-biases"):
         train(SimulatedCluster(2), replace(settings, resume=True, optimizer=other))
     assert all(ended for ended, _ in train(SimulatedCluster(2), replace(settings, resume=True)))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["lasgd", "sgp"])
-def test_hosts_as_workers_go_on_where_they_were(tmp_path, algorithm):
-    """Three ranks on two hosts, prolonged after an epoch, where the undisturbed run drained for its checkpoint, too."""
+def test_hosts_as_workers_resume_exactly(tmp_path, algorithm):
+    """Three ranks on two hosts resume after one epoch, where the uninterrupted run also synchronised to save."""
     cluster = SimulatedCluster(3, ranks_per_host=2)
-    # All batches full, so that learning rates and milestones do not depend on what has been agreed upon when.
+    # All batches are full, so learning rates and milestones do not depend on when the ranks agree on the count.
     images = replace(SETTINGS.images, num_synthetic_samples=3 * 128)
     optimizer = OptimizerSettings(base_lr=0.2, schedule="constant")
     changes = {"algorithm": algorithm, "worker": "host", "images": images, "optimizer": optimizer}
@@ -213,17 +211,17 @@ def test_hosts_as_workers_go_on_where_they_were(tmp_path, algorithm):
     assert last["top1_percent"] == pytest.approx(100 * sums["num_correct"] / sums["num_samples"])
 
 
-def test_processes_go_on_from_the_consensus_of_hosts(tmp_path, caplog):
+def test_processes_resume_from_the_consensus_of_hosts(tmp_path, caplog):
     settings = with_run_dir(tmp_path, worker="host")
     train(SimulatedCluster(4, ranks_per_host=2), settings, lambda rank: 0.01, stop_after=10)
     changed = replace(settings, resume=True, worker="process")
     for ended, loop in train(SimulatedCluster(4, ranks_per_host=2), changed, lambda rank: 0.01):
         assert ended
         assert loop.algorithm.progress.size == 4
-    assert "is of 2 workers of 4 ranks: all 4 ranks begin at its consensus model" in caplog.text
+    assert "by 2 workers on 4 ranks, so the run resumes with 4 ranks from its consensus model" in caplog.text
 
 
-def test_another_number_of_ranks_goes_on_from_the_consensus(tmp_path):
+def test_another_number_of_ranks_resumes_from_the_consensus(tmp_path):
     settings = with_run_dir(tmp_path)
     train(SimulatedCluster(2), settings, lambda rank: 0.01 * (rank + 1), stop_after=10)
     results = train(SimulatedCluster(3), replace(settings, resume=True), lambda _: 0.01)
@@ -251,7 +249,7 @@ def test_parameters_that_diverged_in_the_last_step_are_not_saved(tmp_path):
         def after_step():
             if (
                 loop.num_steps == 25
-            ):  # the last step of the first epoch: no loss will be computed before it is saved
+            ):  # This is the last step of the first epoch, so no loss is computed before the checkpoint.
                 next(iter(model.parameters())).data.fill_(float("nan"))
 
         loop = TrainingLoop(settings, communicator, workload, model, run_directory, cpu, after_step)
@@ -263,7 +261,7 @@ def test_parameters_that_diverged_in_the_last_step_are_not_saved(tmp_path):
 
 
 def test_a_stopped_evaluation_leaves_the_model_in_training():
-    """Ranks that had believed to be further take another step before the checkpoint."""
+    """Ranks that overestimated the sample count take another step before the checkpoint."""
     workload = build_workload(SETTINGS.data, SETTINGS.images, seed=0, rank=0, size=1)
     model = workload.build_model()
     with pytest.raises(EvaluationStoppedError):
@@ -280,7 +278,7 @@ def evaluations(settings: Settings) -> list[dict]:
 @pytest.mark.parametrize("algorithm", ["allreduce", "lasgd"])
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_stop_during_an_evaluation_saves_first_and_evaluates_after_the_resume(tmp_path, algorithm, size):
-    """An evaluation may outlast the grace that a batch system gives; nothing is lost, repeated or left out."""
+    """An evaluation may outlast a job scheduler's grace period. No step or evaluation is lost or repeated."""
     undisturbed, stopped = (with_run_dir(tmp_path / side, algorithm=algorithm) for side in "ab")
     train(SimulatedCluster(size), undisturbed)
 

@@ -1,4 +1,4 @@
-"""Milestones: every multiple of every interval once, in order, the end last; also after a restart anywhere."""
+"""Every multiple of every interval is a milestone exactly once and in order, even after resuming at any point."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_every_multiple_once_and_both_at_the_end(epochs, evaluate, checkpoint):
         expected = [k * interval for k in range(1, int(epochs / interval + 1e-9) + 1)]
         if not expected or expected[-1] < epochs - 1e-9:
             expected.append(epochs)
-        assert due == pytest.approx(expected, abs=1 / 600)  # a whole sample
+        assert due == pytest.approx(expected, abs=1 / 600)  # one sample
 
 
 @given(intervals, intervals, st.integers(0, 30))
@@ -67,7 +67,7 @@ def test_nothing_is_due_twice_in_one_step(evaluate, checkpoint, global_batch_siz
         assert len(set(steps)) == len(steps)
 
 
-def test_a_longer_run_goes_on_at_the_next_multiples():
+def test_an_extended_run_continues_at_the_next_multiples():
     first = milestones(7.0, 2.0, 5.0)
     walk(first)
     longer = milestones(20.0, 2.0, 5.0)

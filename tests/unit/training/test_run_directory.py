@@ -1,4 +1,4 @@
-"""The run directory: one outcome on all ranks, nothing overwritten, nothing left behind."""
+"""Creating a run directory has the same outcome on all ranks, overwrites nothing and leaves no stray files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SIZES = pytest.mark.parametrize("size", [1, 2, 5])
 
 
 def create(size: int, settings: Settings) -> RunDirectory:
-    """As it is when the run's set-up is over."""
+    """Creates the directory as it is at the end of a run's set-up."""
     created = results_of(size, lambda communicator: RunDirectory.create(settings, communicator))
     assert len({each.path for each in created}) == 1
     if not settings.resume:
@@ -37,21 +37,21 @@ def refusal(size: int, settings: Settings) -> str:
 
 
 def tree(path: Path) -> dict[str, bytes]:
-    """Every file but the lock, by its name."""
+    """Returns every file except the lock, by name."""
     files = (file for file in path.rglob("*") if file.is_file() and file.name != ".lock")
     return {str(file.relative_to(path)): file.read_bytes() for file in files}
 
 
 @SIZES
 def test_a_directory_holds_a_run_once_it_has_its_settings(size: int, tmp_path: Path) -> None:
-    """Not before: a start that is refused can be given again, put right."""
+    """Until then, a command that was refused can be corrected and repeated with the same directory."""
     settings = replace(run_settings(), seed=7, run_dir=str(tmp_path / "a" / "b"))
     results_of(size, lambda communicator: RunDirectory.create(settings, communicator))
     assert tree(tmp_path) == {}
     created = create(size, settings)
     assert created.path == tmp_path / "a" / "b"
     assert list(tree(tmp_path)) == ["a/b/settings.yaml"]
-    # Without the place, so that the file can start another run.
+    # The file omits the run directory, so that it can start another run.
     assert load(created.settings_yaml) == replace(settings, run_dir=None)
 
 
@@ -74,7 +74,7 @@ def test_a_directory_that_holds_a_run_is_refused_and_untouched(size: int, tmp_pa
 @SIZES
 def test_resume_needs_a_run_and_changes_nothing(size: int, tmp_path: Path) -> None:
     settings = replace(run_settings(), run_dir=str(tmp_path / "run"), resume=True)
-    assert "holds no run to go on with" in refusal(size, settings)
+    assert "holds no run to resume" in refusal(size, settings)
     assert not (tmp_path / "run").exists()
     create(size, replace(settings, resume=False))
     before = tree(tmp_path)
@@ -95,14 +95,14 @@ def test_a_directory_that_some_ranks_do_not_see_is_refused(
     path = tmp_path / "run"
     if existing:
         path.mkdir()
-    reads = run_directory._reads
+    reads = run_directory._can_read
     monkeypatch.setattr(
         run_directory,
-        "_reads",
+        "_can_read",
         lambda token: threading.current_thread().name not in ("rank1", "rank3") and reads(token),
     )
     message = refusal(4, replace(run_settings(), run_dir=str(path)))
-    assert "is not seen by ranks 1, 3: choose a --run-dir on a file system that all hosts share" in message
+    assert "is not visible to ranks 1, 3: choose a --run-dir on a file system that all hosts share" in message
     assert tree(tmp_path) == {}
     assert path.exists() == existing
 
@@ -155,7 +155,7 @@ def test_a_full_disk_leaves_nothing_behind(
 
 @contextmanager
 def held_by_another_process(path: Path) -> Iterator[subprocess.Popen[str]]:
-    """Until its standard input is closed."""
+    """Another process holds the directory's lock until its standard input is closed."""
     hold = f"""
 import fcntl, sys
 file = open({str(path / ".lock")!r}, "w")
@@ -188,7 +188,7 @@ def test_a_directory_in_use_by_another_process_is_refused(tmp_path: Path) -> Non
 def test_a_file_system_without_locks_holds_runs_too(
     number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """NFS 3 without its lock daemon says the one, Lustre mounted without `flock` the other."""
+    """One error comes from NFS 3 without its lock daemon, and the other from Lustre mounted without `flock`."""
 
     def no_locks(*_: object) -> None:
         raise OSError(number, os.strerror(number))
@@ -198,13 +198,15 @@ def test_a_file_system_without_locks_holds_runs_too(
     assert "has no locks" in capsys.readouterr().err
 
 
-def test_a_run_goes_on_when_its_last_job_has_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_resumes_once_its_previous_job_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     settings = replace(run_settings(), run_dir=str(tmp_path / "run"))
     create(1, settings)
     run_directory._locks.pop().close()
     with held_by_another_process(tmp_path / "run") as other:
         assert other.stdin is not None
         end = other.stdin.close
-        # It ends once the run that is to go on has found it there.
+        # The other job ends once the resuming run has found the directory locked.
         monkeypatch.setattr(run_directory.time, "sleep", lambda _: end())
         create(1, replace(settings, resume=True))

@@ -1,4 +1,4 @@
-"""The learning rate by global samples, held against its formula; and what it is at scale."""
+"""Checks the learning-rate schedules against their formulas, including with many ranks."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_linear_scaling_and_warm_up_from_the_unscaled_rate():
 
 
 @pytest.mark.parametrize(("batch", "reference"), [(64, 256), (96, 96)])
-def test_warm_up_begins_at_nought_where_scaling_does_not_raise_the_rate(batch, reference):
+def test_warm_up_starts_at_zero_unless_scaling_raises_the_learning_rate(batch, reference):
     settings = {"warmup_epochs": 5.0, "global_batch_size": batch, "reference_batch_size": reference}
     assert rate(0, **settings) == 0.0
     assert rate(5 * EPOCH, **settings) == pytest.approx(0.1 * batch / reference)
@@ -59,7 +59,7 @@ def test_a_cosine_that_ends_at_a_tenth():
 
 
 def test_the_transformers_schedule():
-    """Vaswani et al. 2017, equation 3: linear for 4000 updates, then with the inverse square root of their number."""
+    """Vaswani et al. 2017, equation 3: a linear warm-up for 4000 updates, then the inverse square root of the step."""
     settings = {
         "schedule": "inverse-sqrt",
         "warmup_steps": 4000,
@@ -83,7 +83,7 @@ def test_cosine_is_the_formula_between_warm_up_and_end(share, warmup_epochs):
         assert actual == pytest.approx(expected, rel=1e-9, abs=1e-12)
 
 
-def test_the_cosine_ends_at_nought_and_stays_there():
+def test_the_cosine_ends_at_zero_and_stays_there():
     assert rate(40 * EPOCH, epochs=40.0, schedule="cosine") == pytest.approx(0.0, abs=1e-15)
     assert rate(41 * EPOCH, epochs=40.0, schedule="cosine") == pytest.approx(0.0, abs=1e-15)
 
@@ -101,7 +101,7 @@ def test_optimizers_take_their_settings(name):
 
 @pytest.mark.parametrize("name", ["sgd", "adam", "adamw"])
 def test_norms_and_biases_are_left_out_of_the_decay(name):
-    """With a gradient of nought everywhere only the decay moves a parameter."""
+    """With zero gradients, only weight decay changes a parameter."""
     model = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.BatchNorm1d(4), torch.nn.Conv1d(4, 2, 1))
     settings = OptimizerSettings(optimizer=name, weight_decay=0.25, decay_norms_and_biases=False)
     optimizer = build_optimizer(settings, model)
@@ -115,7 +115,7 @@ def test_norms_and_biases_are_left_out_of_the_decay(name):
 
 @pytest.mark.parametrize("size", [1, 4, 32, 128])
 def test_default_batch_and_rate_up_to_128_ranks(size):
-    """The default batch fits the smallest shard, and the rate follows the global batch."""
+    """The default batch size fits the smallest shard, and the learning rate scales with the global batch size."""
     workload = build_workload(DataSettings(), seed=0, rank=size - 1, size=size)
     assert sum(workload.shard_sizes) == workload.num_train_samples
     assert workload.batch_size_per_rank == min(32, min(workload.shard_sizes))

@@ -15,6 +15,7 @@ OLD_RESULT_COLUMNS = ("iteration_ms_median", "compute_ms_median", "blocked_ms_me
 """The columns that an experiment's `results.csv` has after the current ones."""
 
 OLD_TENSORBOARD_TAGS: Mapping[str, tuple[str, ...]] = {
+    "evaluation/consensus distance, in updates": ("evaluation/workers apart, in updates",),
     "evaluation/top-1 %, by images": ("accuracy/top-1 %, by images",),
     "evaluation/top-1 %, by wall-clock ms": ("accuracy/top-1 %, by wall-clock ms",),
     "samples/true class and prediction": ("predictions/true class and prediction",),

@@ -205,7 +205,7 @@ class Checkpoints:
             ValueError: The checkpoint belongs to a different model (the message names the first difference), or a newer
                 release wrote it.
         """
-        names = agree_with_root(self._communicator, self._tidy)
+        names = agree_with_root(self._communicator, self._remove_leftovers)
         for name in reversed(names):
             path = self._directory / name
             manifest, damage = agree_with_root(self._communicator, partial(read_sealed_json, path / MANIFEST))
@@ -217,11 +217,11 @@ class Checkpoints:
                     self._newest = path
                     return build_on_all(self._communicator, partial(self._load, path, manifest))
             if self._communicator.rank == 0:
-                logger.warning("%s: this checkpoint is not used, the one before it is tried", damage)
+                logger.warning("%s: skipping this checkpoint and trying the previous one", damage)
         if names:
             raise CheckpointError(
-                f"all checkpoints in {self._directory} are damaged: restore one from a backup, or start anew "
-                f"with another --run-dir"
+                f"all checkpoints in {self._directory} are damaged: restore one from a backup, or start a new "
+                "run in another --run-dir"
             )
         return None
 
@@ -247,17 +247,17 @@ class Checkpoints:
             consensus_state=None if same_layout else load_state(path / "consensus.pt"),
         )
 
-    def _tidy(self) -> list[str]:
+    def _remove_leftovers(self) -> list[str]:
         """Removes the leftovers of interrupted saves and returns the names of complete checkpoints, oldest first."""
         if not self._directory.is_dir():
             return []
         try:
-            for left_over in self._directory.glob(".tmp-*"):
-                shutil.rmtree(left_over)
+            for leftover in self._directory.glob(".tmp-*"):
+                shutil.rmtree(leftover)
             return complete_checkpoints(self._directory)
         except OSError as error:
             raise CheckpointError(
-                f"{error.filename} cannot be tidied ({error.strerror}): give this user the rights to it"
+                f"cannot clean up {error.filename} ({error.strerror}): give this user permission to modify it"
             ) from error
 
 
@@ -276,7 +276,7 @@ def damage_of_state(state: Path, manifest: dict[str, Any]) -> str | None:
     if seal is None:
         return damage
     if seal["mark"] != manifest["mark"]:
-        return f"{state} is of another checkpoint than the files beside it"
+        return f"{state} belongs to a different checkpoint from the files next to it"
     return damage_of(state, seal)
 
 
@@ -284,6 +284,6 @@ def _refuse_other_model(path: Path, saved: Mapping[str, str], present: Mapping[s
     for name in [*present, *saved]:
         if saved.get(name) != present.get(name):
             raise ValueError(
-                f"{path} is of another model: {name} is {saved.get(name, 'absent')} there and "
-                f"{present.get(name, 'absent')} here; choose the --model that it was saved from"
+                f"{path} belongs to another model ({name} is {saved.get(name, 'absent')} in the checkpoint and "
+                f"{present.get(name, 'absent')} in this model): use the --model that it was saved with"
             )

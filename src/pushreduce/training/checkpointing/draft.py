@@ -130,10 +130,10 @@ class Draft:
         directory = self.final.parent
         for name in complete_checkpoints(directory)[: -self.keep]:
             # Hide the checkpoint first, so that an interrupted removal does not leave half of it visible.
-            doomed = directory / f".tmp-{name}"
+            hidden = directory / f".tmp-{name}"
             try:
-                os.replace(directory / name, doomed)
-                shutil.rmtree(doomed)
+                os.replace(directory / name, hidden)
+                shutil.rmtree(hidden)
             except OSError as error:
                 raise CheckpointError(
                     f"old checkpoint {directory / name} cannot be removed ({error.strerror}): "
@@ -143,6 +143,6 @@ class Draft:
 
 def cannot_save(rank: int, path: Path, error: OSError) -> CheckpointError:
     return CheckpointError(
-        f"rank {rank} cannot save {path} ({error.strerror}): put that right, then add --resume; the earlier "
-        "checkpoints are intact"
+        f"rank {rank} cannot save {path} ({error.strerror}): fix the problem, then rerun with --resume "
+        "(the earlier checkpoints are intact)"
     )

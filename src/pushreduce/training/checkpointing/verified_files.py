@@ -29,8 +29,7 @@ def is_plain(value: Any) -> bool:
 
 
 def copy_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Returns a CPU copy of a state that satisfies `is_plain`. Tensors that share storage still share it in the copy.
-    """
+    """Returns a CPU copy of a state that satisfies `is_plain`. Shared storage stays shared in the copy."""
     storages: dict[tuple[torch.device, int, int], torch.UntypedStorage] = {}
 
     def copy(value: Any) -> Any:
@@ -93,8 +92,8 @@ def load_state(path: Path) -> dict[str, Any]:
         return cast(dict[str, Any], torch.load(path, map_location="cpu", weights_only=True))
     except Exception as error:  # torch.load can raise any exception on an unknown file.
         raise ValueError(
-            f"{path} is no state of this program ({type(error).__name__}): remove its checkpoint, and an earlier one "
-            "is used"
+            f"{path} cannot be loaded as a training state ({type(error).__name__}): remove its checkpoint directory "
+            "to resume from an earlier one"
         ) from error
 
 
@@ -128,7 +127,7 @@ def read_sealed_json(path: Path) -> tuple[dict[str, Any] | None, str | None]:
     except OSError as error:
         return None, f"{path} cannot be read ({error.strerror})"
     except (ValueError, RecursionError):
-        return None, f"{path} is no JSON: it has been truncated or altered"
+        return None, f"{path} is not valid JSON (it has been truncated or altered)"
     if not isinstance(content, dict) or content.pop(SEAL, None) != _digest(content):
         return None, f"{path} has been altered (SHA-256 differs)"
     return content, None

@@ -25,12 +25,12 @@ def autocast(device: torch.device, precision: str) -> Iterator[None]:
         yield
         return
     dtype = getattr(torch, precision)
-    is_native = device.type != "cpu" or _processor_multiplies(dtype)
+    is_native = device.type != "cpu" or _cpu_supports(dtype)
     with torch.autocast(device.type, dtype), nullcontext() if is_native else RoundedProducts():
         yield
 
 
-def _processor_multiplies(dtype: torch.dtype) -> bool:
+def _cpu_supports(dtype: torch.dtype) -> bool:
     if not torch.backends.mkldnn.is_available():
         return False
     if dtype == torch.bfloat16:

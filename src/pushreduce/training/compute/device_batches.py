@@ -31,7 +31,7 @@ class DeviceBatches:
         self._stream = torch.cuda.Stream(device) if device.type == "cuda" else None
         self.read_ahead = self._stream is not None
         """Whether `prefetch` does anything."""
-        self._ahead: Batch | None = None
+        self._prefetched: Batch | None = None
         self._state_before: dict[str, Any] | None = None  # The state before the prefetched batch was read.
 
     def __iter__(self) -> DeviceBatches:
@@ -41,12 +41,12 @@ class DeviceBatches:
         if self._stream is None:
             return self._on_device(next(self._batches))
         self.prefetch()
-        assert self._ahead is not None
-        batch, self._ahead = self._ahead, None
-        computing = torch.cuda.current_stream(self._device)
-        computing.wait_stream(self._stream)  # The GPU waits for the copy, but the CPU does not.
+        assert self._prefetched is not None
+        batch, self._prefetched = self._prefetched, None
+        compute_stream = torch.cuda.current_stream(self._device)
+        compute_stream.wait_stream(self._stream)  # The GPU waits for the copy, but the CPU does not.
         for tensor in (batch.inputs, batch.targets):
-            tensor.record_stream(computing)  # Keeps the copy stream from reusing the memory too early.
+            tensor.record_stream(compute_stream)  # Keeps the copy stream from reusing the memory too early.
         return batch
 
     def prefetch(self) -> None:
@@ -55,14 +55,14 @@ class DeviceBatches:
         Raises:
             ValueError: The batch cannot be read.
         """
-        if self._stream is None or self._ahead is not None:
+        if self._stream is None or self._prefetched is not None:
             return
         self._state_before = self._batches.state_dict()
         batch = next(self._batches)
         # Without pinned memory, the copy would wait for the GPU.
         pinned = batch._replace(inputs=batch.inputs.pin_memory(), targets=batch.targets.pin_memory())
         with torch.cuda.stream(self._stream):
-            self._ahead = self._on_device(pinned)
+            self._prefetched = self._on_device(pinned)
 
     def _on_device(self, batch: Batch) -> Batch:
         batch = batch.to(self._device, self._dtype)
@@ -72,11 +72,11 @@ class DeviceBatches:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the `TrainBatches` state. A batch that was prefetched but not yet returned counts as unread."""
-        if self._ahead is None:
+        if self._prefetched is None:
             return self._batches.state_dict()
         assert self._state_before is not None
         return self._state_before
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._batches.load_state_dict(state)
-        self._ahead = None
+        self._prefetched = None

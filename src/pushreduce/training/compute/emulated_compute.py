@@ -56,8 +56,8 @@ class EmulatedCompute:
         slowness = settings.emulated_rank_slowness
         if slowness is not None and len(slowness) != communicator.size:
             raise ValueError(
-                f"--emulated-rank-slowness has {len(slowness)} numbers and there are {communicator.size} ranks: "
-                "give one a rank"
+                f"--emulated-rank-slowness has {len(slowness)} values but there are {communicator.size} ranks: "
+                "give one value per rank"
             )
         host = this_host()
         factor = (

@@ -22,7 +22,9 @@ def on_failure_of(disk_failure: str) -> OnFailure | None:
 
 def _warn(error: OSError) -> None:
     logger.warning(
-        "%s cannot be written (%s): its lines are kept in memory until it can", error.filename, error.strerror
+        "%s cannot be written (%s): new lines are kept in memory until writing succeeds",
+        error.filename,
+        error.strerror,
     )
 
 

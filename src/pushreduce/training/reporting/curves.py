@@ -106,14 +106,14 @@ def use_logarithmic_scale(axis: Axes) -> None:
 
 
 def _draw_runs(axes: np.ndarray, run_dirs: Sequence[Path], labels: Sequence[str]) -> None:
-    alone = len(run_dirs) == 1
+    is_single_run = len(run_dirs) == 1
     all_curves = [_read_curves(run_dir) for run_dir in run_dirs]
     headline = all_curves[0].run_metadata.headline
     for run_dir, curves in zip(run_dirs, all_curves, strict=True):
         if curves.run_metadata.headline != headline:
             raise ValueError(
-                f"{run_dir} is judged by {curves.run_metadata.headline.label}, {run_dirs[0]} by {headline.label}: "
-                "compare runs of one kind"
+                f"{run_dir} reports {curves.run_metadata.headline.label} but {run_dirs[0]} reports {headline.label}: "
+                "compare only runs with the same metric"
             )
     longest = max((curves.loss_at[1, -1] for curves in all_curves if curves.loss_at.size), default=0.0)
     divisor, unit = (3600, "h") if longest > 7200 else (60, "min") if longest > 300 else (1, "s")
@@ -125,22 +125,22 @@ def _draw_runs(axes: np.ndarray, run_dirs: Sequence[Path], labels: Sequence[str]
             loss_axis, headline_axis = axes[0, column], axes[1, column]
             at, evaluated_at = curves.loss_at[column] / scale, curves.evaluated_at[column] / scale
             middle, low, high = curves.loss
-            if alone:
+            if is_single_run:
                 loss_axis.fill_between(at, low, high, color=colour, alpha=0.15, linewidth=0)
             loss_axis.plot(
                 at,
                 middle,
                 dashes,
                 color=colour,
-                label="training (band: 80 % of the steps)" if alone else label,
+                label="training (band: 10th to 90th percentile)" if is_single_run else label,
             )
             loss_axis.plot(
                 evaluated_at,
                 curves.validation_loss,
                 "o",
                 markersize=3,
-                color=COLOURS[1] if alone else colour,
-                label="validation, consensus model" if alone else None,
+                color=COLOURS[1] if is_single_run else colour,
+                label="validation, consensus model" if is_single_run else None,
             )
             headline_axis.fill_between(
                 evaluated_at, *curves.headline_by_rank, color=colour, alpha=0.15, linewidth=0
@@ -162,11 +162,13 @@ def _draw_runs(axes: np.ndarray, run_dirs: Sequence[Path], labels: Sequence[str]
         axes[1, column].xaxis.set_major_locator(MaxNLocator("auto", steps=(1, 2, 5, 10)))
         axes[1, column].set_xlabel(x_label)
         axes[1, column].set_xlim(left=0)
-    axes[0, 0].set_ylabel("loss" if alone else "loss (line: training, dots: validation)")
+    axes[0, 0].set_ylabel("loss" if is_single_run else "loss (line: training, dots: validation)")
     axes[1, 0].set_ylabel(headline.axis)
-    if alone:
+    if is_single_run:
         axes[0, 0].legend()
-    axes[1, 0].legend(loc="best", title="line: consensus model, band: all ranks", alignment="left")
+    axes[1, 0].legend(
+        loc="best", title="line: consensus model, band: range of the ranks' own models", alignment="left"
+    )
 
 
 def _draw_iterations(axis: Axes, summaries: Sequence[Summary], labels: Sequence[str]) -> None:
@@ -175,7 +177,7 @@ def _draw_iterations(axis: Axes, summaries: Sequence[Summary], labels: Sequence[
     parts["other"] = np.maximum(0.0, total - sum(parts.values()))
     left = np.zeros(len(summaries))
     for phase, milliseconds in parts.items():
-        name = "other (records)" if phase == "other" else phase.replace("_", " ")
+        name = "other (logging)" if phase == "other" else phase.replace("_", " ")
         axis.barh(labels, milliseconds, left=left, height=0.65, color=_PHASE_COLOURS[phase], label=name)
         left += milliseconds
     for row, end in enumerate(left):
@@ -185,7 +187,7 @@ def _draw_iterations(axis: Axes, summaries: Sequence[Summary], labels: Sequence[
     axis.set_xlim(left=0)
     axis.invert_yaxis()
     axis.grid(axis="y", visible=False)
-    axis.set_xlabel("mean iteration (ms)")
+    axis.set_xlabel("mean time per iteration (ms)")
     axis.legend(ncols=len(parts), loc="lower center", bbox_to_anchor=(0.5, 1.0), columnspacing=1.2)
 
 

@@ -65,7 +65,7 @@ class MetricsRecord:
             if keep_until_step is not None:
                 _keep_until(path, keep_until_step, header)
             elif path.exists() and path.stat().st_size > 0:
-                raise ValueError(f"{path} is another run's record: remove it, or change --run-dir")
+                raise ValueError(f"{path} holds the metrics of another run: remove it, or change --run-dir")
             self._file = AppendOnlyFile(path, on_failure=on_failure)
         # Records are encoded in batches, because once per step would run with cold CPU caches.
         self._pending: list[Record] = []
@@ -203,9 +203,7 @@ def read_metadata(path: Path) -> RunMetadata:
     """
     first = next(read_records(path), None)
     if first is None:
-        raise ValueError(
-            f"{path} is empty because its run ended before it recorded anything: leave that run out"
-        )
+        raise ValueError(f"{path} is empty because its run ended before it recorded anything: omit that run")
     return RunMetadata.from_json(first)
 
 
@@ -214,7 +212,7 @@ def _whole_lines(file: BinaryIO, path: Path) -> Iterator[Record]:
     for number, line in enumerate(file, start=1):
         if unreadable is not None:
             raise ValueError(
-                f"{path}, line {unreadable}: not a JSON record; remove the line or restore the file"
+                f"line {unreadable} of {path} is not a JSON record: remove the line, or restore the file"
             )
         try:
             record = _decode(line)

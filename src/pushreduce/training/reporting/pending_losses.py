@@ -78,13 +78,13 @@ class PendingLosses:
         Raises:
             FloatingPointError: A loss is not finite. The steps before it have been passed on.
         """
-        self._hand_on()
+        self._pass_on()
         if not self._facts:
             return
         self._in_flight = HostCopy(torch.stack(self._losses)), self._facts
         self._losses, self._facts = [], []
         if not self._in_flight[0].is_in_flight:
-            self._hand_on()
+            self._pass_on()
 
     def fetch_all(self) -> None:
         """Waits for the device and passes on all queued steps.
@@ -93,9 +93,9 @@ class PendingLosses:
             FloatingPointError: See `fetch`.
         """
         self.fetch()
-        self._hand_on()
+        self._pass_on()
 
-    def _hand_on(self) -> None:
+    def _pass_on(self) -> None:
         if self._in_flight is None:
             return
         (losses, pending), self._in_flight = self._in_flight, None

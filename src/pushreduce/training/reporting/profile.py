@@ -58,7 +58,7 @@ class StepProfile:
             self._profile = None
             if not self._is_written:
                 logger.warning(
-                    "no profile: the first %d steps are left out, and the run ended in them",
+                    "no profile was written, because the run ended within the first %d steps, which are not profiled",
                     NUM_WARM_UP_STEPS,
                 )
 

@@ -46,4 +46,6 @@ class RunMetadata:
                 sample_noun=content["sample_noun"],
             )
         except (KeyError, TypeError) as error:
-            raise ValueError(f"not what a run declares ({error}): was it made by another version?") from error
+            raise ValueError(
+                f"the run's metadata is invalid ({error}): check whether another version of pushreduce wrote it"
+            ) from error

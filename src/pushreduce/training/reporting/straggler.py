@@ -15,7 +15,7 @@ from statistics import median
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.reporting.pending_losses import StepFacts
 
-_LEAST_FACTOR, _LEAST_SECONDS = 1.5, 2.0
+_MIN_FACTOR, _MIN_EXTRA_SECONDS = 1.5, 2.0
 """A straggler takes at least this multiple of the others' step time, and this many extra seconds in total. Smaller
 differences are usually transient.
 """
@@ -49,7 +49,7 @@ class StragglerDetector:
     def __init__(self, communicator: Communicator) -> None:
         self._communicator = communicator
         self._has_begun = self._has_warned = False
-        self._still_before = communicator.stood_still_seconds
+        self._stalled_before = communicator.stood_still_seconds
         self._pace = Pace(socket.gethostname())
 
     def add(self, facts: StepFacts) -> None:
@@ -57,21 +57,20 @@ class StragglerDetector:
         if self._has_begun:
             self._pace.add(facts)
         else:
-            self._still_before = self._communicator.stood_still_seconds
+            self._stalled_before = self._communicator.stood_still_seconds
         self._has_begun = True
 
     def look(self) -> str:
-        """Returns a warning about a straggler, or "" if there is none. Call it on all ranks, which get the same text.
-        """
+        """Returns a warning about a straggler, or "" if there is none. All ranks call it and get the same text."""
         if self._has_warned or self._communicator.size == 1:
             return ""
-        stood_still = self._communicator.stood_still_seconds - self._still_before
-        own = self._pace.own_seconds + stood_still
-        blocked = max(self._pace.blocked_seconds - stood_still, 0.0)
+        stalled = self._communicator.stood_still_seconds - self._stalled_before
+        own = self._pace.own_seconds + stalled
+        blocked = max(self._pace.blocked_seconds - stalled, 0.0)
         paces = self._communicator.allgather(replace(self._pace, own_seconds=own, blocked_seconds=blocked))
         if max(pace.own_seconds + pace.blocked_seconds for pace in paces) > _WINDOW_SECONDS:
             self._pace = Pace(self._pace.host)
-            self._still_before += stood_still
+            self._stalled_before += stalled
         warning = describe_straggler(paces)
         self._has_warned = bool(warning)
         return warning
@@ -83,11 +82,11 @@ def describe_straggler(paces: Sequence[Pace]) -> str:
     rank = max(range(len(paces)), key=seconds.__getitem__)
     slow, others = paces[rank], [pace for each, pace in enumerate(paces) if each != rank]
     usual = median(seconds[:rank] + seconds[rank + 1 :])
-    if seconds[rank] < _LEAST_FACTOR * usual or (seconds[rank] - usual) * slow.num_steps < _LEAST_SECONDS:
+    if seconds[rank] < _MIN_FACTOR * usual or (seconds[rank] - usual) * slow.num_steps < _MIN_EXTRA_SECONDS:
         return ""
     blocked = sum(pace.blocked_seconds for pace in others)
     share = blocked / (blocked + sum(pace.own_seconds for pace in others) or 1.0)
     return (
-        f"warning: rank {rank} on {slow.host} works {1e3 * seconds[rank]:.1f} ms on a step, the others "
-        f"{1e3 * usual:.1f} ms; they wait for {100 * share:.0f} % of their time: see what else runs on that host"
+        f"warning: rank {rank} on {slow.host} takes {1e3 * seconds[rank]:.1f} ms per step, while the other ranks take "
+        f"{1e3 * usual:.1f} ms and spend {100 * share:.0f} % of their time waiting: check what else runs on that host"
     )

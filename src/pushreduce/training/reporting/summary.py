@@ -62,7 +62,7 @@ def summarise(
         - `<name>_ms_median` and `<name>_ms_mean` for "iteration" and for each of `PHASES`.
         - `declared`, the run's `RunMetadata`.
     """
-    ranks = [_Rank(records), *(_Rank(other) for other in other_ranks)]
+    ranks = [_RankTimings(records), *(_RankTimings(other) for other in other_ranks)]
     first = ranks[0]
     summary: Summary = {
         "samples": first.last.get("samples", 0),
@@ -71,7 +71,7 @@ def summarise(
         "num_checkpoints": first.num_checkpoints,
         "checkpoint_seconds": first.checkpoint_seconds,
         "steps_per_rank": [rank.num_steps for rank in ranks],
-        **_of_last_evaluation(first),
+        **_last_evaluation_entries(first),
         "samples_per_second": first.samples_per_second(),
         "samples_per_second_first_epoch": first.samples_per_second(0, 1),
         "samples_per_second_later": first.samples_per_second(1),
@@ -86,7 +86,7 @@ def summarise(
     return with_format(summary_with_old_keys({**summary, **facts}))
 
 
-def _of_last_evaluation(rank: _Rank) -> Summary:
+def _last_evaluation_entries(rank: _RankTimings) -> Summary:
     run_metadata, evaluation = rank.run_metadata, rank.last_evaluation
     metrics = {metric.name: evaluation.get(metric.name) for metric in run_metadata.metrics}
     headline = run_metadata.headline
@@ -114,14 +114,13 @@ def _of_last_evaluation(rank: _Rank) -> Summary:
     }
 
 
-class _Rank:
+class _RankTimings:
     """The totals and iteration times extracted from one rank's records."""
 
     def __init__(self, records: Iterable[Record]) -> None:
-        records = migrate_records(records, "the record")
-        self.run_metadata = RunMetadata.from_json(
-            next(records, FORMAT_1_DECLARED)
-        )
+        records = migrate_records(records, "the metrics file")
+        header = next(records, FORMAT_1_DECLARED)  # An empty file has no header.
+        self.run_metadata = RunMetadata.from_json(header)
         self.last: Record = {}
         self.last_evaluation: Record = {}
         self.num_steps = self.num_checkpoints = 0
@@ -173,7 +172,7 @@ def read_summary(run_dir: Path) -> Summary:
     path = run_dir / "summary.json"
     if not path.is_file():
         raise ValueError(
-            f"{run_dir} has no summary.json: the run has not finished; resume it first (--resume)"
+            f"{run_dir} has no summary.json because the run has not finished: complete it with --resume"
         )
     try:
         summary: Summary = json.loads(path.read_text(encoding="utf-8"))
@@ -182,7 +181,7 @@ def read_summary(run_dir: Path) -> Summary:
     if isinstance(summary, dict):
         summary = migrate_summary(summary, path)
     if not isinstance(summary, dict) or not isinstance(summary.get("declared"), dict):
-        raise ValueError(f"{path} is not the summary of a run: leave that run out")
+        raise ValueError(f"{path} is not the summary of a run: omit that run")
     try:
         RunMetadata.from_json(summary["declared"])
     except ValueError as error:
@@ -196,14 +195,14 @@ _ROWS = (
     ("model", "model", "{}"),
     ("num_ranks", "ranks", "{}"),
     ("num_workers", "workers", "{}"),
-    ("payload_model_sizes", "sent at a time", "{:.3g} x the model"),
-    ("memory_model_sizes", "extra memory", "{:g} x the model"),
+    ("payload_model_sizes", "sent per exchange", "{:.3g} x the model size"),
+    ("memory_model_sizes", "extra memory", "{:g} x the model size"),
     ("validation_loss", "validation loss", "{:.4f}"),
-    ("consensus_distance_updates", "workers apart", "{:.3g} updates"),
+    ("consensus_distance_updates", "consensus distance", "{:.3g} updates"),
     ("epochs", "epochs", "{:.2f}"),
-    ("wall_seconds", "wall clock", "{:.1f} s"),
-    ("checkpoint_seconds", "pauses for checkpoints", "{:.2f} s"),
-    ("simulation_seconds", "simulating it took", "{:.1f} s"),
+    ("wall_seconds", "training time", "{:.1f} s"),
+    ("checkpoint_seconds", "checkpoint pauses", "{:.2f} s"),
+    ("simulation_seconds", "real time to simulate", "{:.1f} s"),
 )
 
 
@@ -223,20 +222,28 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
     by_epoch = [summary.get(f"samples_per_second_{when}") for when in ("first_epoch", "later")]
     if None not in by_epoch:
         rows.append(
-            ("  first epoch, later", " {}, {}".format(*(_format(form, value) for value in by_epoch)).strip())
+            (
+                "  first epoch, later epochs",
+                " {}, {}".format(*(_format(form, value) for value in by_epoch)).strip(),
+            )
         )
     rows.append(("waiting for data", _format("{:.1f} %", summary.get("loading_percent"))))
     rows += [(label, _format("{:.4g}", value)) for label, value in shown_rows(summary, run_metadata)]
     if summary.get("time") == "virtual":
-        rows = [(f"{label} (virtual)" if label == "wall clock" else label, cell) for label, cell in rows]
+        rows = [(f"{label} (virtual)" if label == "training time" else label, cell) for label, cell in rows]
     width = max(len(label) for label, _ in rows)
     lines = ["", *(f"  {label:<{width}}  {value}" for label, value in rows)]
-    lines += ["", f"  {'one iteration, ms':<{width}}  {'median':>9} {'mean':>9}"]
+    lines += ["", f"  {'time per iteration, ms':<{width}}  {'median':>9} {'mean':>9}"]
     for name in ("iteration", *PHASES):
         label = "total" if name == "iteration" else "  " + name.replace("_", " ")
-        middle, mean = (_format("{:.2f}", summary.get(f"{name}_ms_{which}")) for which in ("median", "mean"))
-        lines.append(f"  {label:<{width}}  {middle:>9} {mean:>9}")
-    lines += [f"  (without the first {summary['warm_up_steps']} steps and the evaluations)", "", ""]
+        median, mean = (_format("{:.2f}", summary.get(f"{name}_ms_{which}")) for which in ("median", "mean"))
+        lines.append(f"  {label:<{width}}  {median:>9} {mean:>9}")
+    lines += [
+        f"  These times exclude evaluations and the first {summary['warm_up_steps']} steps.",
+        '  "blocked" is the time spent waiting for other workers.',
+        "",
+        "",
+    ]
     # Write the table in one call, because horovodrun prefixes every piece of output with the rank.
     stream.write("\n".join(lines))
     stream.flush()

@@ -31,7 +31,7 @@ from pushreduce.workloads.interface import Samples, TextSamples
 # parentheses.
 _TRAINING_LOSS_BY_TIME = "loss/training, by wall-clock ms"
 _DISTANCE = "workers/L2 distance to consensus"
-_DISTANCE_IN_UPDATES = "evaluation/workers apart, in updates"
+_DISTANCE_IN_UPDATES = "evaluation/consensus distance, in updates"
 _LEARNING_RATE = "optimizer/learning rate"
 _ITERATION = "speed/iteration, ms"
 _PHASE = "speed/iteration: {}, ms"
@@ -54,8 +54,7 @@ class _Tags:
         self.shown = {quantity.name: f"workers/{quantity.title}" for quantity in run_metadata.shows}
 
     def layout(self, run_metadata: RunMetadata) -> dict[str, Any]:
-        """Returns the layout of the Custom Scalars page. TensorBoard matches its tags as regular-expression prefixes.
-        """
+        """Returns the layout of the Custom Scalars page. Its tags are regular expressions that match a prefix."""
         noun, headline = run_metadata.sample_noun, run_metadata.headline
         overview = {
             f"{metric.axis} of the consensus model, by {noun}": [
@@ -68,9 +67,9 @@ class _Tags:
             "Multiline",
             [self.headline_by_time],
         ]
-        overview[f"Loss, training and validation, by {noun}"] = ["Multiline", [f"loss/.*, by {noun}"]]
-        overview["Loss, training, by wall-clock ms"] = ["Multiline", [_TRAINING_LOSS_BY_TIME]]
-        overview["Distance of the workers to the consensus model, in its updates"] = [
+        overview[f"Training and validation loss, by {noun}"] = ["Multiline", [f"loss/.*, by {noun}"]]
+        overview["Training loss, by wall-clock ms"] = ["Multiline", [_TRAINING_LOSS_BY_TIME]]
+        overview["Consensus distance, in updates of the consensus model"] = [
             "Multiline",
             [_DISTANCE_IN_UPDATES],
         ]
@@ -81,17 +80,17 @@ class _Tags:
         }
         return {
             "Overview": overview,
-            "Where the time goes": {
-                "One iteration and its parts, ms": ["Multiline", ["speed/iteration.*"]],
+            "Speed": {
+                "Time per iteration and per phase, ms": ["Multiline", ["speed/iteration.*"]],
                 f"{noun.capitalize()} per second, all ranks": ["Multiline", [self.throughput]],
-                "Pause for a checkpoint, ms": ["Multiline", [_CHECKPOINT]],
+                "Training pause per checkpoint, ms": ["Multiline", [_CHECKPOINT]],
             },
-            "Do the workers agree": {
+            "Agreement between workers": {
                 f"{headline.axis} of each rank's own model": [
                     "Multiline",
                     [f"workers/{headline.label} of rank .*"],
                 ],
-                "Distance of the workers to the consensus model": ["Multiline", [_DISTANCE]],
+                "Consensus distance (L2 distance of the workers to their mean)": ["Multiline", [_DISTANCE]],
                 **shown,
             },
             "Optimizer": {"Learning rate": ["Multiline", [_LEARNING_RATE]]},
@@ -297,7 +296,7 @@ def _draw_grid(images: np.ndarray, captions: Sequence[str]) -> np.ndarray:
     import matplotlib
     from PIL import Image, ImageDraw, ImageFont
 
-    assert len(images) == len(captions), "one caption an image"
+    assert len(images) == len(captions), "each image needs one caption"
     side, text_height, gap = 144, 32, 14
     font = ImageFont.truetype(Path(matplotlib.get_data_path(), "fonts/ttf/DejaVuSans.ttf"), size=28)
     # TensorBoard displays the grid at less than half its size, so use the largest font that fits the longest caption.

@@ -38,7 +38,7 @@ class RunView:
         on_failure: OnFailure | None = None,
     ) -> None:
         self._settings, self._run_metadata = settings, run_metadata
-        self._unseen: list[dict[str, Any]] = []
+        self._pending: list[dict[str, Any]] = []
         self._has_warned = False
         self._bar = ProgressBar(num_samples, run_metadata, initial_samples=resumed_from_samples)
         self._tensorboard = TensorBoardView(
@@ -50,8 +50,8 @@ class RunView:
 
     def step(self, record: dict[str, Any]) -> None:
         """Buffers a step, and displays the buffered steps if the interval has elapsed."""
-        self._unseen.append(record)
-        if record["wall_seconds"] - self._unseen[0]["wall_seconds"] >= _INTERVAL_SECONDS:
+        self._pending.append(record)
+        if record["wall_seconds"] - self._pending[0]["wall_seconds"] >= _INTERVAL_SECONDS:
             self._show_steps()
 
     def evaluation(self, record: dict[str, Any], samples: Samples | None) -> None:
@@ -59,20 +59,20 @@ class RunView:
         self._show_steps()
         self._bar.evaluation(record)
         metrics, loss = self._run_metadata.metrics, record["validation_loss"]
-        updates_apart = record["consensus_distance_updates"] or 0.0  # None means that it was not measured.
+        distance = record["consensus_distance_updates"] or 0.0  # None if it was not measured.
         logger.info(
             "epoch %.2f: %s, validation loss %.4f%s",
             record["epoch"],
             ", ".join(f"{metric.title} {metric.show(record[metric.name])}" for metric in metrics),
             math.nan if loss is None else loss,
-            f", workers apart by {updates_apart:.3g} updates" if updates_apart else "",
+            f", consensus distance {distance:.3g} updates" if distance else "",
         )
-        if updates_apart > FAR_APART and not self._has_warned:
+        if distance > FAR_APART and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "warning: the workers' models are %.3g updates from their mean; in the experiments accuracy suffered "
-                "from %g on: compare a short run with --algorithm allreduce, or lower --base-lr",
-                updates_apart,
+                "warning: the workers' models are %.3g updates away from their mean, and in our experiments accuracy "
+                "dropped at %g or more: compare with a short run of --algorithm allreduce, or lower --base-lr",
+                distance,
                 FAR_APART,
             )
         self._tensorboard.evaluation(record)
@@ -98,7 +98,7 @@ class RunView:
         self._tensorboard.close(asdict(self._settings), numbers)
 
     def _show_steps(self) -> None:
-        for record in self._unseen:
+        for record in self._pending:
             self._bar.step(record)
             self._tensorboard.step(record)
-        self._unseen.clear()
+        self._pending.clear()

@@ -1,4 +1,4 @@
-"""Checkpoints: restored exactly or not at all, whatever happens to the files and between the system calls."""
+"""A checkpoint is restored exactly or not at all, even if its files are damaged or the process is killed."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SIZES = pytest.mark.parametrize("size", [1, 2, 4])
 
 
 class Killed(BaseException):
-    """The process ends here."""
+    """Stands for the death of the process at this point."""
 
 
 def state_of(rank: int, step: int) -> dict[str, Any]:
@@ -55,7 +55,7 @@ def save(directory: Path, size: int, step: int, *, keep: int = 3) -> Path:
 
 
 def saving(directory: Path, step: int, *, keep: int = 3) -> Callable[[Communicator], Path]:
-    """Every other one in the background."""
+    """Saves checkpoints, writing every second one in the background."""
 
     def run(communicator: Communicator) -> Path:
         checkpoints = Checkpoints(directory, communicator, keep=keep)
@@ -82,7 +82,7 @@ def load(directory: Path, size: int) -> list[LoadedCheckpoint]:
 
 
 def loaded_step(directory: Path, size: int) -> int:
-    """The step of the newest checkpoint, having checked that each rank gets what it saved then."""
+    """Returns the step of the newest checkpoint, after checking that each rank gets back the state it saved."""
     loaded = load(directory, size)
     (step,) = {each.facts["step"] for each in loaded}
     for rank, each in enumerate(loaded):
@@ -130,8 +130,8 @@ def test_another_number_of_ranks_gets_the_consensus_model(
         assert loaded.facts["num_ranks"] == saved_by
 
 
-def test_as_many_ranks_that_are_other_workers_get_the_consensus_model(tmp_path: Path) -> None:
-    """Its leaders' states would be given to ranks that are none."""
+def test_the_same_ranks_in_different_workers_get_the_consensus_model(tmp_path: Path) -> None:
+    """Otherwise, the states of the hosts' leaders would be loaded into ranks that are not leaders."""
 
     def saving_by_host(communicator: Communicator) -> None:
         checkpoints = Checkpoints(tmp_path, communicator, keep=1, worker_of_rank=[0, 0, 1, 1])
@@ -155,7 +155,7 @@ def test_a_run_without_checkpoints_has_none_to_load(exists: bool, tmp_path: Path
 
 @pytest.mark.parametrize("keep", [1, 3])
 def test_the_last_few_are_kept_in_order_of_saving(keep: int, tmp_path: Path) -> None:
-    # An earlier step, as after going back to an older checkpoint; and the same step twice.
+    # The steps go backwards, as after resuming from an older checkpoint, and one step is saved twice.
     steps = [100, 200, 150, 150, 9, 160]
     for step in steps:
         save(tmp_path, 2, step, keep=keep)
@@ -198,20 +198,20 @@ def test_a_damaged_file_is_named_and_the_checkpoint_before_is_used(
         assert loaded_step(tmp_path, 2) == 1
     (record,) = caplog.records
     assert str(newest / name) in record.getMessage()
-    # What is saved from there on outranks the damaged one, even at an earlier step.
+    # A checkpoint saved afterwards is newer than the damaged one, even if its step is earlier.
     save(tmp_path, 2, 1)
     assert loaded_step(tmp_path, 2) == 1
 
 
-def test_files_of_two_checkpoints_do_not_make_one(tmp_path: Path) -> None:
-    """As where a copy of one over the other was interrupted."""
+def test_files_mixed_from_two_checkpoints_are_rejected(tmp_path: Path) -> None:
+    """This happens if copying one checkpoint over another is interrupted."""
     older, newest = save(tmp_path, 2, 1), save(tmp_path, 2, 2)
     for name in ("rank1.pt", "rank1.json"):
         shutil.copy(older / name, newest / name)
     assert loaded_step(tmp_path, 2) == 1
 
 
-def test_where_all_are_damaged_the_run_does_not_begin_anew_unasked(tmp_path: Path) -> None:
+def test_the_run_does_not_restart_silently_if_all_checkpoints_are_damaged(tmp_path: Path) -> None:
     for step in (1, 2):
         alter(save(tmp_path, 2, step) / "rank1.pt")
     assert "all checkpoints in" in str(error_of(2, loading(tmp_path)))
@@ -222,7 +222,7 @@ def test_a_checkpoint_of_another_model_is_refused(size: int, tmp_path: Path) -> 
     save(tmp_path, 2, 1)
     other = fingerprint(nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2)).state_dict())
     message = str(error_of(size, loading(tmp_path, other)))
-    assert "0.weight is float32[2, 3] there and float32[2, 4] here" in message
+    assert "0.weight is float32[2, 3] in the checkpoint and float32[2, 4] in this model" in message
     smaller = fingerprint(nn.Sequential(nn.Linear(3, 2)).state_dict())
     assert "1.weight is float32[2] there and absent here" in str(error_of(size, loading(tmp_path, smaller)))
     double = fingerprint(nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2)).double().state_dict())
@@ -233,7 +233,7 @@ def test_a_checkpoint_of_another_model_is_refused(size: int, tmp_path: Path) -> 
 
 @pytest.mark.parametrize("num_values", [300_000, 5_000_000])
 @SIZES
-def test_where_one_rank_cannot_write_all_say_so_and_the_earlier_one_survives(
+def test_a_write_failure_on_one_rank_raises_on_all_and_keeps_the_earlier_checkpoint(
     size: int, num_values: int, tmp_path: Path
 ) -> None:
     save(tmp_path, size, 1)
@@ -271,7 +271,7 @@ def test_a_kill_between_any_two_system_calls_leaves_whole_checkpoints(
 ) -> None:
     monkeypatch.setattr(
         os, "fsync", lambda _: None
-    )  # the process ends, not the machine: nothing need reach the disk
+    )  # Only the process dies, not the machine, so nothing has to reach the disk.
     original = getattr(os, victim)
     for occurrence in range(100):
         directory = tmp_path / str(occurrence)
@@ -296,7 +296,7 @@ def test_a_kill_between_any_two_system_calls_leaves_whole_checkpoints(
             assert is_whole(visible)
         assert loaded_step(directory, size) in ((1, 2) if was_killed else (2,))
         assert not list(directory.glob(".tmp-*"))
-        # Saving goes on as if nothing had happened, and prunes what the kill kept from it.
+        # The next save works normally and removes the old checkpoints that the killed process left.
         save(directory, size, 3, keep=1)
         assert loaded_step(directory, size) == 3
         assert len(list(directory.iterdir())) == 1
@@ -306,15 +306,15 @@ def test_a_kill_between_any_two_system_calls_leaves_whole_checkpoints(
     raise AssertionError("the save never came to its end")
 
 
-def test_state_that_could_not_be_read_back_safely_is_our_bug(tmp_path: Path) -> None:
+def test_saving_a_state_that_cannot_be_loaded_safely_fails_an_assertion(tmp_path: Path) -> None:
     def run(communicator: Communicator) -> None:
         Checkpoints(tmp_path, communicator, keep=1).save(1, {"own": {1, 2}}, consensus_of(1), {})
 
     assert isinstance(outcomes_of(1, run)[0], AssertionError)
 
 
-def test_what_is_written_in_the_background_is_the_state_as_it_was(tmp_path: Path) -> None:
-    """Views of one memory, in any order of elements, stay such; and nothing is visible before the last rank's part."""
+def test_a_background_save_writes_a_snapshot_of_the_state(tmp_path: Path) -> None:
+    """Views of one storage stay views with the same strides, and nothing is visible until the last rank has written."""
 
     def run(communicator: Communicator) -> LoadedCheckpoint | None:
         flat = torch.arange(24.0) + communicator.rank
@@ -342,7 +342,7 @@ def test_what_is_written_in_the_background_is_the_state_as_it_was(tmp_path: Path
 
 
 def test_a_checkpoint_is_visible_when_its_last_part_is_there(tmp_path: Path) -> None:
-    """Whoever is last makes it so, without a word from the others, who are training."""
+    """The last rank to finish publishes it without communicating, because the others are training."""
     draft = Draft.begin(tmp_path, 7, num_ranks=3, keep=1)
     manifest = {"worker_of_rank": [0, 1, 2]}
     assert not draft.write(1, {"rank1": {}}, None)
@@ -354,7 +354,7 @@ def test_a_checkpoint_is_visible_when_its_last_part_is_there(tmp_path: Path) -> 
 
 
 def test_an_error_does_not_keep_the_copy_of_the_state(tmp_path: Path) -> None:
-    """It is told at the next checkpoint, for which there must be room."""
+    """The error is kept until the next checkpoint, which needs the memory for its own copy."""
     draft = Draft.begin(tmp_path, 1, num_ranks=1, keep=1)
     own = torch.zeros(5_000_000)
     copied = weakref.ref(own)

@@ -1,4 +1,4 @@
-"""Emulated compute: how long a step takes, and in which order its gradients come, on clocks that a test moves."""
+"""Tests the duration of emulated steps and the order of their gradients, with clocks that the tests control."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings
 
 
-class HandClock:
-    """Time passes only where it is spent."""
+class ManualClock:
+    """A clock that advances only when the code under test spends time."""
 
     def __init__(self) -> None:
         self.seconds = 100.0
@@ -45,7 +45,7 @@ class HandClock:
 class Slow(nn.Linear):
     """A layer whose real computation takes half a second of `clock`."""
 
-    clock: HandClock
+    clock: ManualClock
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         self.clock.seconds += 0.5
@@ -53,8 +53,8 @@ class Slow(nn.Linear):
 
 
 def rank_of(size: int, rank: int = 0) -> SimpleNamespace:
-    """What emulated compute asks of a communicator that can wait in backward()."""
-    return SimpleNamespace(rank=rank, size=size, clock=HandClock(), can_wait_in_backward=True)
+    """Returns a minimal stand-in for a communicator that can wait in backward()."""
+    return SimpleNamespace(rank=rank, size=size, clock=ManualClock(), can_wait_in_backward=True)
 
 
 def emulate(model: nn.Module, communicator, communication_seconds=lambda: 0.0, seed=0, passes=1, **settings):
@@ -74,7 +74,7 @@ def three_layers() -> nn.Sequential:
 
 
 def test_gradients_come_layer_by_layer_from_the_last_and_each_after_its_share():
-    """What an algorithm's hook sees, with 1 s a layer forward and 2 s a layer backward."""
+    """Checks the times that an algorithm's hook sees, with 1 s per layer forward and 2 s per layer backward."""
     model, communicator = three_layers(), rank_of(1)
     clock = communicator.clock
     emulated = emulate(model, communicator)
@@ -121,7 +121,7 @@ def test_computation_that_takes_longer_is_not_stretched():
     assert clock.now() - 100 == pytest.approx(1.0)
 
 
-def test_layers_without_a_part_and_layers_used_again_change_no_time():
+def test_unused_and_reused_layers_do_not_change_the_time():
     model, communicator = three_layers(), rank_of(1)
     emulated = emulate(model, communicator)
     with emulated.spending(0):
@@ -155,11 +155,11 @@ def test_jitter_has_the_moments_asked_for_and_follows_seed_rank_and_step():
 def test_a_slow_rank_takes_its_factor_and_every_rank_needs_one():
     slow = emulate(three_layers(), rank_of(2, 1), emulated_rank_slowness=(1.0, 2.5))
     assert slow.pass_seconds(0) == pytest.approx(22.5)
-    with pytest.raises(ValueError, match="has 2 numbers and there are 3 ranks"):
+    with pytest.raises(ValueError, match="has 2 values but there are 3 ranks"):
         emulate(three_layers(), rank_of(3), emulated_rank_slowness=(1.0, 2.5))
 
 
-def test_a_slow_host_and_stretched_time_multiply_it(tmp_path: Path, monkeypatch):
+def test_host_slowness_and_time_stretch_multiply_the_step_time(tmp_path: Path, monkeypatch):
     monkeypatch.setattr(emulated_host, "HOST_FILE", tmp_path / "host.json")
     emulated_host.HOST_FILE.write_text('{"slowness": 2.0, "time_stretch": 4.0}')
     slow = emulate(three_layers(), rank_of(2, 1), emulated_rank_slowness=(1.0, 2.5), passes=3)
@@ -173,8 +173,8 @@ def test_settings_that_would_be_ignored_are_refused(ignored):
 
 
 @pytest.mark.parametrize("algorithm", ["allreduce", "lasgd"])
-def test_the_loop_records_it_as_compute(tmp_path: Path, algorithm: str):
-    """In virtual time, where nothing else takes any, exactly; with two passes a step."""
+def test_the_loop_records_emulated_time_as_compute(tmp_path: Path, algorithm: str):
+    """The times are exact, because nothing else takes virtual time. Each step has two passes."""
     settings = run_settings(
         algorithm=algorithm,
         run_dir=str(tmp_path / "run"),
@@ -209,7 +209,7 @@ def test_the_loop_records_it_as_compute(tmp_path: Path, algorithm: str):
 
 
 def test_ddp_sends_each_layer_when_its_time_has_passed_and_before_the_next_layers(tmp_path: Path):
-    """So a comparison with it is fair: its buckets (of one layer here) overlap the backward pass as ours do."""
+    """This makes comparisons with DDP fair, because its buckets (one layer each here) overlap backward() as ours do."""
     model, communicator = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(3))), rank_of(1)
     clock = communicator.clock
     emulated = emulate(model, communicator)
@@ -226,7 +226,7 @@ def test_ddp_sends_each_layer_when_its_time_has_passed_and_before_the_next_layer
             return future
 
         parallel.register_comm_hook(None, note)
-        for step in range(3):  # DDP makes its buckets anew after the first
+        for step in range(3):  # DDP rebuilds its buckets after the first step.
             start = clock.now()
             sent.clear()
             with emulated.spending(step):

@@ -1,4 +1,4 @@
-"""Autocast, channels last in memory, and torch.compile, under every algorithm."""
+"""Tests autocast, the channels-last memory format and torch.compile with every algorithm."""
 
 from __future__ import annotations
 
@@ -32,12 +32,15 @@ def test_rounded_products_give_the_results_and_gradients_of_torchs_autocast(dtyp
 
     for ours, torchs in zip(compute(RoundedProducts()), compute(nullcontext()), strict=True):
         assert ours.dtype == torchs.dtype
-        # Sums in another order may round the other way. Without rounded arguments about half would differ.
+        # A different order of summation may round differently. Without rounded inputs, about half the values would
+        # differ.
         assert (ours == torchs).float().mean() > 0.97
 
 
 @pytest.mark.parametrize(("dtype", "is_enabled"), [(torch.float32, False), (torch.float64, True)])
-def test_rounded_products_leave_alone_what_autocast_does(dtype: torch.dtype, is_enabled: bool) -> None:
+def test_rounded_products_skip_the_arguments_that_autocast_skips(
+    dtype: torch.dtype, is_enabled: bool
+) -> None:
     layer, x = torch.nn.Linear(4, 4, dtype=dtype), torch.randn(2, 4, dtype=dtype)
     with RoundedProducts(), torch.autocast("cpu", enabled=is_enabled):
         y = layer(x)
@@ -85,9 +88,7 @@ def test_autocast_computes_in_bfloat16_and_keeps_float32_parameters(tmp_path: Pa
 
 
 @pytest.mark.parametrize("name", algorithms.specs())
-def test_an_overflow_on_one_rank_leaves_out_a_step_and_the_ranks_stay_together(
-    tmp_path: Path, name: str
-) -> None:
+def test_an_overflow_on_one_rank_skips_a_step_and_the_ranks_stay_in_sync(tmp_path: Path, name: str) -> None:
     training = replace(SETTINGS.training, autocast="float16")
 
     def body(communicator):
@@ -97,7 +98,7 @@ def test_an_overflow_on_one_rank_leaves_out_a_step_and_the_ranks_stay_together(
         def poisoned(model, batch):
             loss = loss_of(model, batch)
             is_poisoned = communicator.rank == 1 and loop.num_steps == 10
-            return loss * 1e37 if is_poisoned else loss  # finite, and infinite once it is scaled
+            return loss * 1e37 if is_poisoned else loss  # This is finite, but overflows when it is scaled.
 
         loop.workload.loss = poisoned
         assert loop.run()
@@ -109,13 +110,13 @@ def test_an_overflow_on_one_rank_leaves_out_a_step_and_the_ranks_stay_together(
     scales = [scale for _, scale in results]
     assert results[0][0].isfinite().all()
     torch.testing.assert_close(results[0][0], results[1][0], rtol=0, atol=0)
-    assert scales[1] <= 2.0**15  # it begins at 2^16
+    assert scales[1] <= 2.0**15  # The scale starts at 2^16.
     assert name != "allreduce" or scales[0] == scales[1]
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adam", "adamw"])
 def test_a_first_step_that_overflows_leaves_no_trace_in_the_optimizer(monkeypatch, optimizer: str) -> None:
-    """torch's fused SGD makes its momentum of whatever memory holds."""
+    """The fused SGD of torch leaves its momentum buffers uninitialised if it skips the first step."""
     empty_like = torch.empty_like
     monkeypatch.setattr(torch, "empty_like", lambda *a, **k: empty_like(*a, **k).fill_(7.0))
 
@@ -148,20 +149,20 @@ def test_images_and_weights_have_their_channels_last(tmp_path: Path) -> None:
 
     SimulatedCluster(2).run(body)
     other = replace(settings, resume=True, training=replace(training, channels_last=False))
-    with pytest.raises(ValueError, match="is of --channels-last"):
+    with pytest.raises(ValueError, match="was saved with --channels-last"):
         SimulatedCluster(2).run(lambda communicator: build(other, communicator, tmp_path))
 
 
 def test_channels_last_is_refused_where_nothing_has_channels(tmp_path: Path) -> None:
     settings = replace(SETTINGS, training=replace(SETTINGS.training, channels_last=True))
-    with pytest.raises(ValueError, match="mlp has no convolution"):
+    with pytest.raises(ValueError, match="mlp has no 2D convolutions"):
         SimulatedCluster(1).run(lambda communicator: build(settings, communicator, tmp_path))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", algorithms.specs())
-def test_a_compiled_model_is_trained_as_it_is_without(tmp_path: Path, monkeypatch, name: str) -> None:
-    """Without code being generated, which takes a minute: the graph is the same."""
+def test_a_compiled_model_trains_like_an_uncompiled_one(tmp_path: Path, monkeypatch, name: str) -> None:
+    """Code generation takes a minute and is skipped. The captured graph is the same."""
     compile_in_place = torch.nn.Module.compile
     monkeypatch.setattr(torch.nn.Module, "compile", lambda model: compile_in_place(model, backend="eager"))
 
@@ -190,6 +191,6 @@ def test_settings_that_contradict_each_other_are_refused() -> None:
         check(run_settings(emulation=emulation, training=TrainingSettings(compile=True)))
 
 
-def test_autocast_of_other_parameters_is_refused() -> None:
+def test_autocast_is_refused_unless_parameters_are_float32() -> None:
     with pytest.raises(ValueError, match="--autocast bfloat16 needs float32 parameters"):
         check(run_settings(training=TrainingSettings(autocast="bfloat16", dtype="float64")))

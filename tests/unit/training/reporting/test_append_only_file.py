@@ -1,4 +1,4 @@
-"""Files that a run appends to: what a full disk keeps out comes later, once and in order."""
+"""Data that a full disk rejects is written later, exactly once and in order."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_nothing_is_lost_torn_or_written_twice(
     errors = []
     for number, line in enumerate(LINES):
         file.write(line)
-        with largest_file(100 if number < 50 else 1_000_000):  # within a line
+        with largest_file(100 if number < 50 else 1_000_000):  # The limit falls inside a line.
             try:
                 file.flush()
             except OSError as error:
@@ -45,7 +45,7 @@ def test_nothing_is_lost_torn_or_written_twice(
 
 
 def test_a_log_that_goes_to_the_file_itself_warns_once(tmp_path: Path) -> None:
-    """The warning is a line of the file that cannot be written."""
+    """The warning itself is logged to the file that cannot be written."""
     file = AppendOnlyFile(tmp_path / "log", on_failure=on_failure_of("warn"))
 
     class Handler(logging.Handler):

@@ -1,4 +1,4 @@
-"""The record: what is written reads back, whatever the numbers and wherever the run was killed."""
+"""A metrics file can be read back for any values, and wherever the run was killed."""
 
 import json
 import math
@@ -129,7 +129,7 @@ def test_damage_before_the_last_line_is_named(tmp_path: Path) -> None:
 
 def test_a_new_record_does_not_overwrite_another(tmp_path: Path) -> None:
     written = write_run(tmp_path / "metrics.rank0.jsonl")
-    with pytest.raises(ValueError, match="another run's record"):
+    with pytest.raises(ValueError, match="metrics of another run"):
         MetricsRecord(tmp_path / "metrics.rank0.jsonl", DECLARED)
     assert list(read_records(tmp_path / "metrics.rank0.jsonl")) == written
 

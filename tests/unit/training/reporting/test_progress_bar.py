@@ -1,4 +1,4 @@
-"""The progress bar: a bar where there is a terminal, few whole lines where there is none."""
+"""Progress is shown as a bar on a terminal, and as a few complete lines elsewhere."""
 
 import io
 from collections.abc import Callable
@@ -53,14 +53,15 @@ def test_a_log_file_gets_few_whole_lines() -> None:
 def test_a_line_has_the_time_left_the_loss_top1_and_the_blocked_share() -> None:
     lines = show_run(io.StringIO(), num_steps=2000, seconds_per_step=0.1).splitlines()
     three_quarters = next(line for line in lines if line.startswith(" 75%"))
-    assert "<00:50" in three_quarters or "<00:49" in three_quarters  # of 200 s, cut to whole seconds
+    # The run takes 200 s, and tqdm truncates seconds.
+    assert "<00:50" in three_quarters or "<00:49" in three_quarters
     assert "loss 0.25" in three_quarters
     assert "top-1 91.50 %" in three_quarters
     assert "blocked 20 %" in three_quarters
     assert "top-1" not in lines[0]
 
 
-def test_the_first_steps_are_forgotten_and_count_fully_at_first() -> None:
+def test_smoothing_starts_from_the_first_steps_and_then_forgets_them() -> None:
     text = show_run(io.StringIO(), num_steps=90, seconds_per_step=0.1, losses=lambda step: 2.0 / step**2)
     assert "blocked 20 %" in text.splitlines()[0]
     assert float(text.splitlines()[-1].split("loss ")[1].split(",")[0]) < 0.02

@@ -1,4 +1,4 @@
-"""The warning of a slow rank: who is named, what it costs, and that it comes once."""
+"""The straggler warning names the slow rank, says how long the others wait, and appears only once."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ def pace(step_seconds: float, share_blocked: float = 0.0, num_steps: int = 100) 
     return Pace("node", num_steps, own, own * share_blocked / (1 - share_blocked))
 
 
-def test_the_slowest_is_named_with_what_the_others_wait() -> None:
+def test_the_warning_names_the_slowest_rank_and_the_waiting_time() -> None:
     warning = describe_straggler([pace(0.1, 0.75), pace(0.1, 0.75), pace(0.4), pace(0.2, 0.5)])
-    assert "rank 2 on node works 400.0 ms" in warning
-    assert "others 100.0 ms; they wait for 67 % " in warning
+    assert "rank 2 on node takes 400.0 ms" in warning
+    assert "other ranks take 100.0 ms and spend 67 % of their time waiting" in warning
 
 
 @pytest.mark.parametrize(
     "paces",
     [
-        [pace(0.1), pace(0.14)],  # less than half as much again
-        [pace(0.01), pace(0.02)],  # a second in all
-        [pace(0.1, 0.9), pace(0.1)],  # waiting is nobody's slowness
-        [pace(0.1), pace(0.1, num_steps=900)],  # nor is going ahead
+        [pace(0.1), pace(0.14)],  # less than 1.5 times as slow
+        [pace(0.01), pace(0.02)],  # only one extra second in total
+        [pace(0.1, 0.9), pace(0.1)],  # waiting does not make a rank slow
+        [pace(0.1), pace(0.1, num_steps=900)],  # taking more steps does not either
         [pace(0.0, num_steps=0), pace(0.0, num_steps=0)],
     ],
 )
-def test_what_comes_and_goes_is_no_reason_to_warn(paces) -> None:
+def test_small_differences_give_no_warning(paces) -> None:
     assert describe_straggler(paces) == ""
 
 
@@ -53,7 +53,7 @@ def test_a_long_first_step_is_no_reason_to_warn(slow_step: int, warns: bool) -> 
 
 
 @pytest.mark.parametrize(("algorithm", "waits"), [("allreduce", "50 %"), ("adpsgd", "0 %")])
-def test_a_run_warns_once_and_only_the_bound_ones_wait(algorithm, waits, tmp_path, caplog) -> None:
+def test_a_run_warns_once_and_only_synchronised_ranks_wait(algorithm, waits, tmp_path, caplog) -> None:
     settings = replace(
         SETTINGS,
         algorithm=algorithm,
@@ -62,7 +62,7 @@ def test_a_run_warns_once_and_only_the_bound_ones_wait(algorithm, waits, tmp_pat
     )
     with caplog.at_level(logging.WARNING, "pushreduce"):
         SimulatedCluster(4).run(lambda communicator: build(settings, communicator, tmp_path).run())
-    (warning,) = [each for each in caplog.messages if "works" in each]
+    (warning,) = [each for each in caplog.messages if "ms per step" in each]
     assert "rank 2 on" in warning
-    assert "works 2000.0 ms on a step, the others 1000.0 ms" in warning
-    assert f"they wait for {waits}" in warning
+    assert "takes 2000.0 ms per step, while the other ranks take 1000.0 ms" in warning
+    assert f"and spend {waits}" in warning

@@ -1,4 +1,4 @@
-"""The summary: its numbers are those of a run whose numbers are known."""
+"""Tests the summary on synthetic runs whose numbers are known."""
 
 import io
 import json
@@ -29,7 +29,7 @@ ITERATION_SECONDS = 0.1  # 0.01 more than its phases
 
 
 def make_run(num_steps: int, slow_steps: int = 0, evaluate_every: int | None = None) -> list[Record]:
-    """Steps of 128 samples and ITERATION_SECONDS, the first ones ten times as long; 10 s at an evaluation."""
+    """Returns steps of 128 samples that take ITERATION_SECONDS, or ten times that at first. Evaluations take 10 s."""
     records: list[Record] = [FIRST_RECORD]
     wall_seconds = 0.0
     for step in range(1, num_steps + 1):
@@ -39,7 +39,7 @@ def make_run(num_steps: int, slow_steps: int = 0, evaluate_every: int | None = N
         when = {"step": step, "samples": 128 * step, "epoch": step / 10}
         records.append({"kind": "step", **when, "wall_seconds": wall_seconds, "loss": 1.0, **phases})
         if evaluate_every and step % evaluate_every == 0:
-            wall_seconds += 7  # and 3 s after it: a checkpoint
+            wall_seconds += 7  # A checkpoint adds another 3 s afterwards.
             results = {
                 "top1_percent": float(step),
                 "validation_loss": 1 / step,
@@ -62,7 +62,7 @@ def test_warm_up_and_evaluations_are_outside_the_times() -> None:
     assert summary["loading_percent"] == pytest.approx(2)
 
 
-def test_pauses_for_checkpoints_are_summed_and_part_of_no_time() -> None:
+def test_checkpoint_pauses_are_summed_and_excluded_from_other_times() -> None:
     records = make_run(40, evaluate_every=20)
     pauses = [{**records[index], "kind": "checkpoint", "pause_seconds": 0.25} for index in (21, 42)]
     summary = summarise([*records[:22], pauses[0], *records[22:], pauses[1]])
@@ -70,8 +70,8 @@ def test_pauses_for_checkpoints_are_summed_and_part_of_no_time() -> None:
     assert summary.items() <= summarise(records).items()
 
 
-def test_throughput_of_the_first_epoch_is_told_from_that_of_later_ones() -> None:
-    records = make_run(30)  # ten steps an epoch
+def test_throughput_is_reported_separately_for_the_first_epoch() -> None:
+    records = make_run(30)  # ten steps per epoch
     for num_slow, record in enumerate(records[1:10], start=1):
         record["wall_seconds"] += num_slow * ITERATION_SECONDS  # each took twice as long
     for record in records[10:]:
@@ -145,5 +145,5 @@ def test_a_run_without_a_summary_has_not_finished(tmp_path: Path) -> None:
         read_summary(tmp_path)
     for content in ("[]", "{}", '{"declared": 1}', '{"declared": {"metrics": 3}}'):
         (tmp_path / "summary.json").write_text(content)
-        with pytest.raises(ValueError, match=r"not the summary of a run|not what a run declares"):
+        with pytest.raises(ValueError, match=r"not the summary of a run|metadata is invalid"):
             read_summary(tmp_path)

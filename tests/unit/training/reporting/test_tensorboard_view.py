@@ -160,7 +160,7 @@ def test_samples_are_shown(finished_run: EventAccumulator) -> None:
 def test_a_resumed_run_shows_what_an_undisturbed_one_does(
     last_step: int, finished: bool, tmp_path: Path
 ) -> None:
-    """On both axes: nothing of what the first process did beyond the checkpoint at step 200 remains."""
+    """On both axes, no event remains from what the first process did after the checkpoint at step 200."""
     for name, resumed in (("undisturbed", False), ("resumed", True)):
         view = TensorBoardView(tmp_path / name, DECLARED, purge_step=None)
         show(view, 1, 200)
@@ -170,7 +170,7 @@ def test_a_resumed_run_shows_what_an_undisturbed_one_does(
                 view.close({"epochs": 3}, {"top1_percent": 1.0})
             else:
                 view._writer.close()
-            # As by a host whose clock is an hour ahead.
+            # Pretend that the file came from a host whose clock is an hour ahead.
             (events,) = (tmp_path / name).iterdir()
             events.rename(events.with_name(f"events.out.tfevents.{time.time() + 3600:010.0f}.other"))
             view = TensorBoardView(tmp_path / name, DECLARED, purge_step=128 * 200)
@@ -210,7 +210,7 @@ def test_a_loss_that_is_not_a_number_leaves_a_gap(tmp_path: Path) -> None:
 
 
 def test_samples_of_text_are_shown_as_they_are(tmp_path: Path) -> None:
-    """Also where they have marks of Markdown or HTML in them."""
+    """This includes text with Markdown or HTML syntax."""
     texts = [
         "def __init__(self, *a): `x` | 1\\|2",
         "<b>if</b> a &lt; b:\n\n- [x](http://y) # 3.",

@@ -1,4 +1,4 @@
-"""The distance between workers is recorded in updates of their mean model."""
+"""The consensus distance is recorded in units of one update of the mean model."""
 
 from __future__ import annotations
 
@@ -25,8 +25,10 @@ PLAIN_SGD = OptimizerSettings(
 @pytest.mark.parametrize(
     ("algorithm", "worker"), [("allreduce", "process"), ("sgp", "process"), ("lasgd", "host")]
 )
-def test_an_update_is_the_rate_times_the_mean_gradient(tmp_path: Path, algorithm: str, worker: str) -> None:
-    """Of plain SGD, and of all workers' last steps. Hosts have two ranks, of which one has the optimizer's steps."""
+def test_an_update_is_the_learning_rate_times_the_mean_gradient(
+    tmp_path: Path, algorithm: str, worker: str
+) -> None:
+    """Uses plain SGD and each worker's last step. A host has two ranks, of which only one steps the optimizer."""
     last_updates: dict[int, torch.Tensor] = {}
 
     def body(communicator) -> None:
