@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def largest_file(num_bytes: int) -> Iterator[None]:
-    """Makes the kernel refuse to grow any of this process's files beyond a limit. Python ignores the signal for this."""
+    """Limits the size of this process's files. Python ignores SIGXFSZ, so a write raises OSError instead."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (num_bytes, hard))
     try:

@@ -224,7 +224,9 @@ def test_a_checkpoint_of_another_model_is_refused(size: int, tmp_path: Path) -> 
     message = str(error_of(size, loading(tmp_path, other)))
     assert "0.weight is float32[2, 3] in the checkpoint and float32[2, 4] in this model" in message
     smaller = fingerprint(nn.Sequential(nn.Linear(3, 2)).state_dict())
-    assert "1.weight is float32[2] there and absent here" in str(error_of(size, loading(tmp_path, smaller)))
+    assert "1.weight is float32[2] in the checkpoint and absent in this model" in str(
+        error_of(size, loading(tmp_path, smaller))
+    )
     double = fingerprint(nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2)).double().state_dict())
     assert "0.weight is float32[2, 3] there and float64[2, 3] here" in str(
         error_of(size, loading(tmp_path, double))
