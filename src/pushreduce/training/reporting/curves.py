@@ -166,9 +166,7 @@ def _draw_runs(axes: np.ndarray, run_dirs: Sequence[Path], labels: Sequence[str]
     axes[1, 0].set_ylabel(headline.axis)
     if is_single_run:
         axes[0, 0].legend()
-    axes[1, 0].legend(
-        loc="best", title="line: consensus model, band: range of the ranks' own models", alignment="left"
-    )
+    axes[1, 0].legend(loc="best", title="line: consensus model\nband: range over ranks", alignment="left")
 
 
 def _draw_iterations(axis: Axes, summaries: Sequence[Summary], labels: Sequence[str]) -> None:

@@ -241,6 +241,7 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
     lines += [
         f"  These times exclude evaluations and the first {summary['warm_up_steps']} steps.",
         '  "blocked" is the time spent waiting for other workers.',
+        "  The consensus distance is how far the workers' models are from their mean, in updates of that mean.",
         "",
         "",
     ]
