@@ -228,7 +228,7 @@ def test_a_checkpoint_of_another_model_is_refused(size: int, tmp_path: Path) -> 
         error_of(size, loading(tmp_path, smaller))
     )
     double = fingerprint(nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2)).double().state_dict())
-    assert "0.weight is float32[2, 3] there and float64[2, 3] here" in str(
+    assert "0.weight is float32[2, 3] in the checkpoint and float64[2, 3] in this model" in str(
         error_of(size, loading(tmp_path, double))
     )
 
