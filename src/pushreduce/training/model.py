@@ -1,4 +1,4 @@
-"""The model of a run: as it begins, and as a file brings it back."""
+"""Builds a run's initial model, and loads a trained model from a file."""
 
 from __future__ import annotations
 
@@ -17,77 +17,77 @@ DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.
 
 
 def initial_model(settings: Settings, workload: Workload, device: torch.device) -> nn.Module:
-    """The model that a run begins with: the same for a seed, whatever the number of ranks.
+    """Returns the initial model. Its weights depend on the seed but not on the number of ranks.
 
     Raises:
-        ValueError: the model does not fit the data, or --channels-last has no effect on it.
+        ValueError: The model does not fit the data, or --channels-last would have no effect on it.
     """
     torch.manual_seed(settings.seed)
     model = workload.build_model().to(device, DTYPES[settings.training.dtype])
     if settings.training.channels_last:
         if not any(parameter.dim() == 4 for parameter in model.parameters()):
             raise ValueError(
-                f"--channels-last: {settings.data.model} has no convolution of images: leave it out"
+                f"--channels-last has no effect because {settings.data.model} has no 2D convolutions: remove the option"
             )
         model.to(memory_format=torch.channels_last)
     return model
 
 
 def compile_model(model: nn.Module) -> None:
-    """Has `model` compile itself when it is first called; names and parameters stay as they are.
+    """Compiles `model` in place on its first call. Its parameters and their names do not change.
 
     Raises:
-        ValueError: there is no C++ compiler, which torch.compile needs for processors and GPUs.
+        ValueError: There is no C++ compiler, which `torch.compile` needs for both CPUs and GPUs.
     """
     if shutil.which(os.environ.get("CXX", "g++")) is None:
         raise ValueError(
-            "--compile needs a C++ compiler on every host: install g++ or set CXX, or leave it out"
+            "--compile needs a C++ compiler on every host: install g++, set CXX, or remove --compile"
         )
     model.compile()
 
 
 def refuse_batch_of_one(model: nn.Module, workload: Workload) -> None:
-    """Where a rank takes one sample a step, tries whether `model` can be trained so; it stays as it is.
+    """Checks that `model` can be trained if the batch size per rank is 1. The model is not modified.
 
-    BatchNorm has nothing to normalise with where that sample leaves it one value a channel.
+    BatchNorm cannot compute statistics if the single sample gives it only one value per channel.
 
     Raises:
-        ValueError: it cannot.
+        ValueError: The model cannot be trained with a batch of one sample.
     """
     if workload.batch_size_per_rank > 1:
         return
-    like = next(model.parameters())
-    batch = next(workload.train_batches()).to(like.device, like.dtype)
+    parameter = next(model.parameters())
+    batch = next(workload.train_batches()).to(parameter.device, parameter.dtype)
     try:
         with torch.no_grad():
             workload.loss(deepcopy(model).train(), batch)
     except ValueError as error:
         raise ValueError(
-            f"the model's BatchNorm cannot be trained with one sample a rank and step ({error}): give "
-            "--batch-size-per-rank 2 or more (start fewer ranks if a shard has fewer), or a --model without BatchNorm"
+            f"the model's BatchNorm layers cannot be trained with a batch of one sample ({error}): use "
+            "--batch-size-per-rank 2 or more (with fewer ranks if a shard is too small), or a --model without BatchNorm"
         ) from error
 
 
 def refuse_other_files(workload: Workload, directory: Path) -> None:
-    """Compares what the workload's model means nothing without with what is kept in `directory`, if it is.
+    """Checks that the files the model depends on, such as its vocabulary, match any copies saved in `directory`.
 
     Raises:
-        ValueError: a file there has another content.
+        ValueError: A saved file differs from the workload's current one.
     """
     for name, content in workload.files_of_model().items():
         path = directory / name
         if path.is_file() and path.read_bytes() != content:
             raise ValueError(
-                f"{path} is not that of {workload.name} as it is now, which the model would misread: "
-                "give --data-dir and the like as in its run"
+                f"{path} does not match the current {workload.name} data, which the model would misinterpret: "
+                "use the same --data-dir and data options as the run that trained it"
             )
 
 
 def load_model(settings: Settings, workload: Workload, device: torch.device) -> nn.Module:
-    """The workload's model with the weights of the file `settings.evaluate`.
+    """Returns the workload's model with the weights from the file `settings.evaluate`.
 
     Raises:
-        ValueError: as `load_weights` and `refuse_other_files`.
+        ValueError: See `load_weights` and `refuse_other_files`.
     """
     path = Path(settings.evaluate or "")
     refuse_other_files(workload, path.parent)
@@ -97,25 +97,26 @@ def load_model(settings: Settings, workload: Workload, device: torch.device) -> 
 
 
 def load_weights(model: nn.Module, path: Path, name: str) -> None:
-    """Gives `model`, for people `name`, the weights in the file at `path`, a plain state_dict.
+    """Loads the state dict at `path` into `model`. Error messages refer to the model as `name`.
 
     Raises:
-        ValueError: no such file, no state_dict, or one of another model.
+        ValueError: The file is missing, is not a state dict, or belongs to a different model.
     """
     try:
         weights = torch.load(path, map_location="cpu", weights_only=True)
     except OSError as error:
         raise ValueError(
-            f"{path} cannot be read ({error.strerror or error}): give a run's model.pt"
+            f"{path} cannot be read ({error.strerror or error}): pass the model.pt of a run"
         ) from error
-    except Exception as error:  # torch.load raises whatever a foreign file leads it to
+    except Exception as error:  # torch.load can raise any exception on an unknown file.
         raise ValueError(
-            f"{path} is no model file ({type(error).__name__}): give a run's model.pt"
+            f"{path} is not a model file ({type(error).__name__}): pass the model.pt of a run"
         ) from error
     try:
         model.load_state_dict(weights)
     except (RuntimeError, AttributeError, TypeError) as error:
         reason = " ".join(str(error).split())[:200]
         raise ValueError(
-            f"{path} holds another model than {name} ({reason}): give --model and --dataset as in its run"
+            f"{path} holds another model, not {name} ({reason}): use the same --model and --dataset as the run "
+            "that trained it"
         ) from error

@@ -1,4 +1,4 @@
-"""What rank 0 shows while a run goes on: a progress bar and TensorBoard. The record proper is `metrics.py`."""
+"""The live output of a run on rank 0: the progress bar, the evaluation lines and TensorBoard."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from pushreduce.workloads.interface import Samples
 logger = logging.getLogger(__name__)
 
 FAR_APART = 4.0
-"""Updates of the mean model that workers may be from it; evidence: experiments/consensus_distance."""
-_INTERVAL_SECONDS = 0.1  # between looks at the steps: code that runs once a step finds the caches cold
+"""The consensus distance, in updates, above which a run warns. See experiments/consensus_distance for the evidence."""
+# Steps are displayed in batches, because code that runs once per step finds the CPU caches cold.
+_INTERVAL_SECONDS = 0.1
 
 
 class RunView:
-    """Progress bar and TensorBoard of a run, fed with the records of rank 0."""
+    """Passes the records of rank 0 to the progress bar and to TensorBoard."""
 
     def __init__(
         self,
@@ -37,7 +38,7 @@ class RunView:
         on_failure: OnFailure | None = None,
     ) -> None:
         self._settings, self._run_metadata = settings, run_metadata
-        self._unseen: list[dict[str, Any]] = []
+        self._pending: list[dict[str, Any]] = []
         self._has_warned = False
         self._bar = ProgressBar(num_samples, run_metadata, initial_samples=resumed_from_samples)
         self._tensorboard = TensorBoardView(
@@ -48,30 +49,30 @@ class RunView:
         )
 
     def step(self, record: dict[str, Any]) -> None:
-        """Takes note of a step; shows it if it is time to."""
-        self._unseen.append(record)
-        if record["wall_seconds"] - self._unseen[0]["wall_seconds"] >= _INTERVAL_SECONDS:
+        """Buffers a step, and displays the buffered steps if the interval has elapsed."""
+        self._pending.append(record)
+        if record["wall_seconds"] - self._pending[0]["wall_seconds"] >= _INTERVAL_SECONDS:
             self._show_steps()
 
     def evaluation(self, record: dict[str, Any], samples: Samples | None) -> None:
-        """Shows an evaluation, and some samples as the consensus model sees them."""
+        """Displays an evaluation and a few samples with the consensus model's predictions."""
         self._show_steps()
         self._bar.evaluation(record)
         metrics, loss = self._run_metadata.metrics, record["validation_loss"]
-        updates_apart = record["consensus_distance_updates"] or 0.0  # none, or not measured
+        distance = record["consensus_distance_updates"] or 0.0  # None if it was not measured.
         logger.info(
             "epoch %.2f: %s, validation loss %.4f%s",
             record["epoch"],
             ", ".join(f"{metric.title} {metric.show(record[metric.name])}" for metric in metrics),
             math.nan if loss is None else loss,
-            f", workers apart by {updates_apart:.3g} updates" if updates_apart else "",
+            f", consensus distance {distance:.3g} updates" if distance else "",
         )
-        if updates_apart > FAR_APART and not self._has_warned:
+        if distance > FAR_APART and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "warning: the workers' models are %.3g updates from their mean; in the experiments accuracy suffered "
-                "from %g on: compare a short run with --algorithm allreduce, or lower --base-lr",
-                updates_apart,
+                "warning: the workers' models are %.3g updates away from their mean, and in our experiments accuracy "
+                "dropped at %g or more: compare with a short run of --algorithm allreduce, or lower --base-lr",
+                distance,
                 FAR_APART,
             )
         self._tensorboard.evaluation(record)
@@ -79,14 +80,14 @@ class RunView:
             self._tensorboard.samples(samples, record["samples"])
 
     def checkpoint(self, record: dict[str, Any]) -> None:
-        """Shows the pause that a checkpoint took."""
+        """Displays how long training paused for a checkpoint."""
         self._show_steps()
         self._tensorboard.checkpoint(record)
 
     def close(self, final_metrics: dict[str, Any]) -> None:
         self._show_steps()
         self._bar.close()
-        # TensorBoard's table begins with the first of them.
+        # TensorBoard's hyperparameter table shows the first metrics by default, so put the important ones first.
         foremost = (self._run_metadata.headline.name, "validation_loss", "wall_seconds")
         names = sorted(
             (name for name in final_metrics if name != FORMAT_KEY), key=lambda name: name not in foremost
@@ -97,7 +98,7 @@ class RunView:
         self._tensorboard.close(asdict(self._settings), numbers)
 
     def _show_steps(self) -> None:
-        for record in self._unseen:
+        for record in self._pending:
             self._bar.step(record)
             self._tensorboard.step(record)
-        self._unseen.clear()
+        self._pending.clear()
