@@ -1,4 +1,4 @@
-"""scripts/calibrate on real ranks: what it writes is a cluster model with times behind it. Never what a time is."""
+"""Tests that `pushreduce calibrate` writes a cluster model and its measurements on real ranks. No time is asserted."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_cluster_file_and_the_times_behind_it(tmp_path: Path) -> None:
         assert int(row["n"]) >= 5
         error = float(row["modelled_s"]) / median - 1
         assert error == pytest.approx(float(row["relative_error"]), abs=1e-3)
-        # The file has six digits, which may be rounded the other way.
+        # The file has six digits, so its value may round differently from the printed one.
         printed = map(float, re.findall(r"\d+\.\d{3}", finished.output))
         assert any(each == pytest.approx(1e3 * median, abs=2e-3) for each in printed)
     for said in ("largest error", "rate of a link", "no network was measured", "cluster.yaml"):

@@ -1,4 +1,4 @@
-"""scripts/plan as its user meets it: mistakes are one line with the remedy, exit code 2, and nothing is written."""
+"""Tests that `pushreduce plan` reports a mistake in one line with the remedy, exits with 2 and writes nothing."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Real runs with --trace, replayed by the independent oracle through scripts/replay.
+"""Replays real runs that were recorded with --trace against the independent oracle, using `pushreduce replay`.
 
-The other algorithms' traces are replayed on a simulated cluster (`tests/unit/simulation/test_replay.py`); that they equal their
-oracles on real ranks, too, is in `tests/parallel/test_every_algorithm.py`.
+`tests/unit/simulation/test_replay.py` replays the other algorithms on a simulated cluster, and
+`tests/parallel/test_every_algorithm.py` checks that they also match their oracles on real ranks.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import torch
 from launch import ROOT, python, run, run_command
 
 COMMON = ["--epochs", "1", "--evaluate-every-epochs", "1", "--trace", "--run-dir", "run"]
-RUNS = {  # ranks and options
+RUNS = {  # Each run has a number of ranks and its options.
     "allreduce": (
         2,
         "--algorithm allreduce --optimizer adam --base-lr 0.01 --max-grad-norm 1 --no-decay-norms-and-biases",
@@ -41,13 +41,13 @@ def replay(run_dir):
 
 @pytest.fixture(scope="module")
 def trace(tmp_path_factory):
-    """Makes the run that RUNS has by a name, the first time that it is asked for."""
+    """Returns a function that makes the named run of `RUNS` on first use and returns its directory."""
 
     @cache
     def make(name: str) -> Path:
         num_ranks, options = RUNS[name]
         cwd = tmp_path_factory.mktemp("run")
-        if num_ranks > 1:  # of unequal shards
+        if num_ranks > 1:  # The shards have unequal sizes.
             options += f" --dtype float64 --shard-proportions {' '.join(map(str, range(1, num_ranks + 1)))}"
         finished = run(num_ranks, [*COMMON, *options.split()], cwd=cwd)
         assert finished.exit_code == 0, finished.output
@@ -81,7 +81,7 @@ def change_a_learning_rate(run_dir) -> None:
 
 @pytest.mark.parametrize("tamper", [change_final, change_a_learning_rate])
 @pytest.mark.parametrize("name", ["lasgd", "sgp"])
-def test_what_was_tampered_with_is_found_out(trace, name, tamper, tmp_path):
+def test_a_modified_trace_is_detected(trace, name, tamper, tmp_path):
     shutil.copytree(trace(name), tmp_path / "run")
     tamper(tmp_path / "run")
     finished = replay(tmp_path / "run")

@@ -1,4 +1,5 @@
-"""A cluster and a run in numbers: calibration, prediction, and the oracle along a recorded run.
+"""Tools that compute with clusters and runs instead of training: calibration, planning and replay.
 
-Measured times become a cluster's numbers here, its numbers a prediction; a trace is computed anew. It trains nothing.
+Calibration fits a cluster model to measured times. Planning predicts iteration times from that model and recommends an
+algorithm. Replay checks the trace of a recorded run against the algorithm's float64 oracle.
 """

@@ -1,7 +1,9 @@
-"""Which variants kept the baseline's accuracy in the experiments, by number of workers and by how alike their data are.
+"""Which algorithm variants kept the baseline's accuracy in the experiments, by number of workers, on IID or non-IID
+data.
 
-Owns the rule by which a measured difference says "kept" or "lost", and what it says of another number of workers. The
-measurements are in `accuracies.csv` beside this file, which `scripts/algorithms --write` makes of the experiments.
+This module decides whether a measured difference counts as "kept" or "lost", and how it carries over to other numbers
+of workers. All measurements come from small image classifiers on Fashion-MNIST. They are stored in `accuracies.csv`
+next to this file, which the repository's `scripts/algorithms --write` generates from the experiments' results.
 """
 
 from __future__ import annotations
@@ -18,43 +20,45 @@ from pushreduce.communication.simulated.cluster.timeline import Variant
 
 FILE = "accuracies.csv"
 TOLERANCE = 0.5
-"""Points of top-1 that may be lost, unless the user says otherwise: what three seeds can tell from nothing."""
+"""The default tolerated loss in points of top-1 accuracy. It is the smallest loss that three seeds can detect."""
 EPOCHS_PER_POINT = 4.0
-"""The factor on the epochs that makes up for a point of top-1: three times as many gained SGD-AR 0.79 points
-(experiments/screening)."""
+"""The factor by which the epochs must grow to recover one point of top-1 accuracy.
+
+In experiments/screening, training SGD-AR for three times as many epochs gained 0.79 points.
+"""
 
 Verdict = Literal["kept", "lost", "open"]
 
 
 @dataclass(frozen=True)
 class Measurement:
-    """Of one variant in one experiment: its top-1 less the baseline's, paired by seed."""
+    """A variant's top-1 accuracy minus the baseline's in one experiment, in percentage points and paired by seed."""
 
     options: str
-    """As of `Variant`."""
+    """The command-line options that identify the variant, as in `Variant.options`."""
     num_workers: int
     is_skewed: bool
-    """Whether a worker's data were mostly of a few classes: Dirichlet(0.1)."""
+    """Whether the data were non-IID, with a Dirichlet(0.1) partition that gives each worker mostly a few classes."""
     points: float
     half_width: float
-    """Of the mean's 95 % interval."""
+    """The half-width of the 95 % confidence interval of the mean."""
     num_seeds: int
     experiment: str
 
     def verdict(self, tolerance: float) -> Verdict:
-        """Kept or lost where the whole interval says so; open where there are too few seeds to tell."""
+        """Returns "kept" or "lost" if the whole interval is on one side of the tolerance, and "open" otherwise."""
         if self.points - self.half_width >= -tolerance:
             return "kept"
         return "lost" if self.points_at_best < -tolerance else "open"
 
     @property
     def points_at_best(self) -> float:
-        """The upper end of the interval."""
+        """The upper end of the confidence interval."""
         return self.points + self.half_width
 
     @property
     def epochs_factor(self) -> float:
-        """How many times the baseline's epochs it needs for the same accuracy; a gain is taken for chance."""
+        """The multiple of the baseline's epochs that reaches the same accuracy. A measured gain is treated as noise."""
         return float(EPOCHS_PER_POINT ** max(0.0, -self.points))
 
     def __str__(self) -> str:
@@ -63,7 +67,7 @@ class Measurement:
 
 @cache
 def measurements() -> tuple[Measurement, ...]:
-    """All that the package brings."""
+    """Returns all measurements that ship with the package."""
     lines = files(__package__).joinpath(FILE).read_text().splitlines()
     return tuple(
         Measurement(
@@ -81,16 +85,17 @@ def measurements() -> tuple[Measurement, ...]:
 
 @dataclass(frozen=True)
 class Accuracies:
-    """What is known for one kind of data and one tolerance, in points of top-1."""
+    """The accuracy evidence for IID or non-IID data, judged with a tolerance in points of top-1 accuracy."""
 
     is_skewed: bool = False
     tolerance: float = TOLERANCE
     measured: Sequence[Measurement] = field(default_factory=measurements)
 
     def of(self, variant: Variant) -> list[Measurement]:
-        """One measurement for each number of workers that has any, fewest first; whole hosts are workers as others are.
+        """Returns one measurement for each measured number of workers, in ascending order.
 
-        Of several experiments counts the one that proves the largest loss: whose interval ends lowest.
+        If several experiments cover the same number, the one that proves the largest loss is used, which is the one
+        with the lowest upper bound. A host that acts as one worker counts like any other worker.
         """
         options = variant.options.removesuffix(" --worker host")
         own = [each for each in self.measured if (each.options, each.is_skewed) == (options, self.is_skewed)]
@@ -98,18 +103,19 @@ class Accuracies:
         return [next(same) for _, same in groupby(own, lambda each: each.num_workers)]
 
     def at(self, variant: Variant, num_workers: int) -> Measurement | None:
-        """That with exactly so many workers."""
+        """Returns the measurement with exactly this number of workers, or None."""
         return next((each for each in self.of(variant) if each.num_workers == num_workers), None)
 
     def charged(self, variant: Variant, num_workers: int) -> Measurement | None:
-        """That whose loss is made up for by epochs: with so many workers, or the next larger number."""
+        """Returns the measurement that sets the extra epochs, which is the first with at least this many workers."""
         return next((each for each in self.of(variant) if each.num_workers >= num_workers), None)
 
     def evidence(self, variant: Variant, num_workers: int) -> Measurement | None:
-        """That which decides what is said of a variant with so many workers; None: none does.
+        """Returns the measurement that decides the verdict for this number of workers, or None if there is none.
 
-        The more workers, the more accuracy is lost. So what was lost with fewer is lost, else what was kept with more
-        is kept, and other numbers say nothing.
+        The loss of accuracy is assumed to grow with the number of workers. A loss with fewer workers therefore implies
+        a loss here. Failing that, accuracy that was kept with more workers is also kept here. Other measurements with a
+        different number of workers are not evidence.
         """
         measured = self.of(variant)
         for each in reversed(measured):
@@ -121,11 +127,11 @@ class Accuracies:
         return self.at(variant, num_workers)
 
     def verdict(self, variant: Variant, num_workers: int) -> Verdict | None:
-        """None: not measured."""
+        """Returns the verdict for this number of workers, or None if no measurement applies."""
         decisive = self.evidence(variant, num_workers)
         return None if decisive is None else decisive.verdict(self.tolerance)
 
     def kept_with(self, variant: Variant) -> int:
-        """The largest number of workers with which it kept the accuracy; 0: with none."""
+        """Returns the largest number of workers with which the variant kept the accuracy, or 0 if it never did."""
         kept = [each for each in self.of(variant) if each.verdict(self.tolerance) == "kept"]
         return max((each.num_workers for each in kept), default=0)

@@ -1,8 +1,8 @@
-"""From measured times to the numbers of a `ClusterModel`, each with its uncertainty.
+"""Fits the parameters of a `ClusterModel`, and their uncertainties, to measured times.
 
-Owns the fit: least squares over everything that was measured at once, relative to each time, with no number below 0.
-Does not measure (`measurement.py`), nor say what anything should take: that is the model's, whose times are linear in
-all that is fitted here (of the link's rate, in the time of a bit).
+The fit is one non-negative least-squares problem over all measurements, with errors taken relative to each time. The
+measurements come from `measurement.py` and the predicted times from the cluster model. Those times are linear in every
+fitted parameter, with the link rate expressed as seconds per bit.
 """
 
 from __future__ import annotations
@@ -19,16 +19,22 @@ from numpy.typing import NDArray
 from pushreduce.communication.simulated.cluster.model import HALF_WIDTH_95, ClusterModel, Uncertainty
 
 Kind = Literal["message", "sum", "average", "put", "puts at once", "in-host sum"]
-"""A message between two hosts, one way; an all-reduce of a few bytes by MPI alone; an average of the program's own,
-from the last rank's entry; a message of the mailbox, from its sending until its receiver sees it, alone and while every
-host sends one; a sum over the ranks of a host."""
+"""The operations that are timed.
+
+- "message" is a one-way MPI message between two hosts.
+- "sum" is an all-reduce of a few bytes in plain MPI.
+- "average" is the communicator's all-reduce, timed from the moment at which the last rank enters it.
+- "put" is a mailbox message, timed from sending until the receiver sees it.
+- "puts at once" is the same while every host sends a message.
+- "in-host sum" is a sum over the ranks of one host.
+"""
 
 _MODEL_ERROR = 0.02
-"""Relative standard deviation granted to every modelled time: else the quietest times would decide alone."""
-_LARGEST_UNCERTAINTY = 9.9  # relative; what is nearly 0 is uncertain by many times itself
-_NO_TIME_BITS_PER_SECOND = 1e30
+"""A relative standard deviation added to every time, so that the least noisy measurements do not dominate the fit."""
+_LARGEST_UNCERTAINTY = 9.9  # This caps the relative uncertainty, which is huge for values near 0.
+_INSTANT_LINK_BITS_PER_SECOND = 1e30
 _NUM_SUMS_OF_A_NEGOTIATION = 2
-"""Horovod's ranks agree on an average that they have had before by two small all-reduces of bits."""
+"""Horovod negotiates an all-reduce that it has seen before with two small all-reduces of bit vectors."""
 _SMALLEST_SLOWNESS = 0.05
 _STANDARD_ERRORS_OF_SLOWNESS = 4.0
 
@@ -37,12 +43,12 @@ _FITTED = tuple(item.name for item in fields(Uncertainty) if not item.name.start
 
 @dataclass(frozen=True)
 class Sample:
-    """The same thing, timed several times."""
+    """Repeated timings of one operation."""
 
     kind: Kind
     num_bytes: int
     num_ranks: int
-    """That took part."""
+    """The number of ranks that took part."""
     seconds: tuple[float, ...]
 
     @property
@@ -51,13 +57,13 @@ class Sample:
 
     @property
     def interval_seconds(self) -> tuple[float, float]:
-        """95 % interval of the median, from the order of the times; of fewer than 6 their whole range."""
+        """The median's 95 % confidence interval from order statistics, or the whole range of fewer than 6 timings."""
         ordered = sorted(self.seconds)
         first = max(0, math.floor((len(ordered) - HALF_WIDTH_95 * math.sqrt(len(ordered))) / 2))
         return ordered[first], ordered[-1 - first]
 
     def predicted_seconds(self, model: ClusterModel) -> float:
-        """What the model says that it takes."""
+        """Returns the time that the model predicts for this operation."""
         match self.kind:
             case "message":
                 return model.message_seconds(self.num_bytes)
@@ -74,7 +80,10 @@ class Sample:
 
 @dataclass(frozen=True)
 class StepTimes:
-    """The computation of a step: mean, relative standard deviation, factors by rank (None: alike), uncertainties."""
+    """The compute time of a step: its mean, its relative standard deviation (jitter) and their uncertainties.
+
+    `rank_slowness` holds one factor per rank, or None if all ranks are equally fast.
+    """
 
     seconds: float
     jitter: float
@@ -85,28 +94,30 @@ class StepTimes:
 
 @dataclass(frozen=True)
 class Calibration:
-    """A model and what it was made from."""
+    """A fitted cluster model and the measurements that it was fitted to."""
 
     model: ClusterModel
     samples: tuple[Sample, ...]
 
     def relative_error(self, sample: Sample) -> float:
-        """Of the modelled time, relative to the measured one; positive where the model is too slow."""
+        """Returns the error of the predicted time relative to the measured one. It is positive if the model is too
+        slow.
+        """
         return sample.predicted_seconds(self.model) / sample.median_seconds - 1.0
 
     @property
     def largest_relative_error(self) -> float:
-        """In absolute value, over all samples."""
+        """The largest absolute relative error over all samples."""
         return max(abs(self.relative_error(sample)) for sample in self.samples)
 
 
 def fit_steps(seconds_by_rank: Sequence[Sequence[float]]) -> StepTimes:
-    """The distribution of a step's time.
+    """Estimates the distribution of a step's compute time.
 
-    Ranks count as alike where their means lie within 5 % of the mean of all, or within four standard errors.
+    The ranks count as equally fast if each rank's mean is within 5 % or four standard errors of the overall mean.
 
     Args:
-        seconds_by_rank: of every rank's steps, at least two a rank, as many on each.
+        seconds_by_rank: The step times of each rank. All ranks need the same number of steps, at least two.
     """
     seconds = np.array(seconds_by_rank, dtype=np.float64)  # [ranks, steps]
     assert seconds.ndim == 2
@@ -117,48 +128,48 @@ def fit_steps(seconds_by_rank: Sequence[Sequence[float]]) -> StepTimes:
     num_free = deviations.size - len(deviations)
     variance = float((deviations**2).sum() / num_free)
     jitter = math.sqrt(variance)
-    # The standard error of a variance depends on the fourth moment: rare, long steps make it large.
+    # The standard error of a variance depends on the fourth moment, so rare, long steps make it large.
     excess = float((deviations**4).mean()) / variance**2 - 1.0 if variance > 0 else 0.0
     standard_error = jitter / math.sqrt(seconds.shape[1])
-    is_iid = np.all(
+    are_equally_fast = np.all(
         np.abs(slowness - 1.0) <= max(_SMALLEST_SLOWNESS, _STANDARD_ERRORS_OF_SLOWNESS * standard_error)
     )
     return StepTimes(
         mean,
         jitter,
-        None if is_iid else tuple(slowness.tolist()),
+        None if are_equally_fast else tuple(slowness.tolist()),
         HALF_WIDTH_95 * jitter / math.sqrt(seconds.size),
         min(_LARGEST_UNCERTAINTY, HALF_WIDTH_95 * math.sqrt(max(0.0, excess) / num_free) / 2),
     )
 
 
 def fit(samples: Sequence[Sample], *, num_hosts: int, ranks_per_host: int, steps: StepTimes) -> Calibration:
-    """The model whose times come nearest to the samples.
+    """Returns the cluster model that best fits the samples.
 
-    What no sample depends on stays 0: averages inside a host where there is one rank a host.
+    A parameter that no sample depends on stays 0, such as the in-host times when there is one rank per host.
 
     Raises:
-        ValueError: the samples do not tell the numbers apart.
+        ValueError: The samples are not enough to determine the parameters.
     """
-    nothing = ClusterModel(
+    zero_model = ClusterModel(
         num_hosts=num_hosts,
         ranks_per_host=ranks_per_host,
-        link_bits_per_second=_NO_TIME_BITS_PER_SECOND,
+        link_bits_per_second=_INSTANT_LINK_BITS_PER_SECOND,
         latency_seconds=0.0,
         step_seconds=0.0,
     )
     names, columns = [], []
-    for name in _FITTED:  # 1 bit a second is one second a bit
-        only_this = _with_numbers(nothing, {name: 1.0})
+    for name in _FITTED:  # A link rate of 1 bit per second is also 1 second per bit.
+        only_this = _with_parameters(zero_model, {name: 1.0})
         column = np.array(
-            [sample.predicted_seconds(only_this) - sample.predicted_seconds(nothing) for sample in samples]
+            [sample.predicted_seconds(only_this) - sample.predicted_seconds(zero_model) for sample in samples]
         )
         if column.any():
             names.append(name)
             columns.append(column)
     times = np.array([sample.median_seconds for sample in samples])
     if not np.all(times > 0.0):
-        raise ValueError("a measured time is not above 0: the clock is too coarse for this cluster")
+        raise ValueError("a measured time is not positive: the clock is too coarse for this cluster")
     deviations = np.array([_standard_deviation(sample) for sample in samples])
     values, half_widths = _least_squares(
         np.stack(columns, axis=1) / deviations[:, None] if columns else np.empty((len(samples), 0)),
@@ -170,12 +181,13 @@ def fit(samples: Sequence[Sample], *, num_hosts: int, ranks_per_host: int, steps
         name: min(_LARGEST_UNCERTAINTY, half_width / value) if value > 0.0 else 0.0
         for name, value, half_width in zip(names, values.tolist(), half_widths.tolist(), strict=True)
     }
-    if fitted["link_bits_per_second"] == 0.0:  # too fast to be seen: the slowest rate that the times allow
+    # The link is too fast to measure, so the slowest rate that is consistent with the times is used.
+    if fitted["link_bits_per_second"] == 0.0:
         fitted["link_bits_per_second"] = float(half_widths[names.index("link_bits_per_second")])
         uncertain["link_bits_per_second"] = _LARGEST_UNCERTAINTY
     fitted["link_bits_per_second"] = 1.0 / fitted["link_bits_per_second"]
     model = replace(
-        _with_numbers(nothing, fitted),
+        _with_parameters(zero_model, fitted),
         step_seconds=steps.seconds,
         step_jitter=steps.jitter,
         rank_slowness=steps.rank_slowness,
@@ -188,12 +200,12 @@ def fit(samples: Sequence[Sample], *, num_hosts: int, ranks_per_host: int, steps
     return Calibration(model, tuple(samples))
 
 
-def _with_numbers(model: ClusterModel, numbers: Mapping[str, float]) -> ClusterModel:
-    return replace(model, **numbers)  # type: ignore[arg-type]  # all of them floats, by name
+def _with_parameters(model: ClusterModel, numbers: Mapping[str, float]) -> ClusterModel:
+    return replace(model, **numbers)  # type: ignore[arg-type] # All of these fields are floats.
 
 
 def _standard_deviation(sample: Sample) -> float:
-    """What the median may differ from its modelled value by."""
+    """Returns the standard deviation of the difference between the measured median and the modelled time."""
     low, high = sample.interval_seconds
     return math.hypot((high - low) / 2 / HALF_WIDTH_95, _MODEL_ERROR * sample.median_seconds)
 
@@ -201,21 +213,23 @@ def _standard_deviation(sample: Sample) -> float:
 def _least_squares(
     matrix: NDArray[np.float64], targets: NDArray[np.float64], names: Sequence[str]
 ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """x >= 0 that minimises |matrix x - targets|, and the half widths of 95 % intervals.
+    """Returns the x >= 0 that minimises |matrix x - targets|, and the half-widths of its 95 % confidence intervals.
 
-    The minimum is the unbounded one over some of the columns, the others being 0: with fewer than a dozen, all choices
-    are tried. Where a sample's residual is larger than its standard deviation of 1, it counts as that uncertain.
+    The solution is the unconstrained minimum over some subset of the columns, with the other entries 0. There are fewer
+    than a dozen columns, so all subsets are tried. If a sample's residual exceeds its standard deviation of 1, the
+    residual is used as that sample's uncertainty.
 
     Args:
-        matrix: [samples, numbers], in units of the samples' standard deviations, as `targets` [samples].
-        names: of the numbers.
+        matrix: The design matrix [samples, parameters]. Like `targets` [samples], it is in units of each sample's
+            standard deviation.
+        names: The names of the parameters, for the error message.
     """
     scales = np.linalg.norm(matrix, axis=0)
     scaled = matrix / scales
     num_samples, num_values = matrix.shape
     if num_samples <= num_values or np.linalg.matrix_rank(scaled, tol=1e-6) < num_values:
         raise ValueError(
-            f"too few sizes were measured to tell {', '.join(names)} apart: raise --budget-seconds"
+            f"too few sizes were measured to determine {', '.join(names)}: raise --budget-seconds"
         )
     best, best_error = np.zeros(num_values), float(targets @ targets)
     for size in range(num_values, 0, -1):
@@ -225,13 +239,13 @@ def _least_squares(
             if np.all(solution >= 0.0) and error < best_error:
                 best, best_error = np.zeros(num_values), error
                 best[chosen] = solution
-        if np.all(best > 0.0):  # nothing can be better than all columns
+        if np.all(best > 0.0):  # No subset can fit better than all columns together.
             break
-    # Of each sample, what it misses its modelled value by, but no less than its own standard deviation.
+    # Each sample's variance is its squared residual, but no less than its own variance of 1.
     variances = np.maximum(1.0, (scaled @ best - targets) ** 2)
     half_widths = np.empty(num_values)
     for index in range(num_values):
-        # What lies at the bound of 0 is known not to be below, and leaves the others' intervals alone.
+        # A parameter at its bound of 0 cannot go lower, so it does not widen the intervals of the others.
         columns = np.flatnonzero((best > 0.0) | (np.arange(num_values) == index))
         inverse = np.linalg.pinv(scaled[:, columns])
         variance = (inverse**2 @ variances)[np.searchsorted(columns, index)]

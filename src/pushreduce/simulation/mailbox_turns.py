@@ -1,7 +1,7 @@
-"""Rounds of a mailbox that are timed: between two hosts there and back, and while every host sends one.
+"""Times mailbox messages, both as a round trip between two hosts and while every host sends one.
 
-Owns who sends to whom in which round, and from what to what a message is timed. What SGP does with its vectors is in
-the times. How often, and of what sizes, is `measurement.py`'s.
+This module defines the sender and receiver of each round and the interval that is timed. The times include the vector
+arithmetic that SGP does for each message. `measurement.py` chooses the message sizes and the number of repetitions.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _TURN_ROUNDS = _RING_ROUNDS + 2
 
 
 class Turns:
-    """A mailbox of one message size, and turns of rounds through it; what SGP does with its vectors is in the times."""
+    """A mailbox for one message size. Each turn times three rounds in a ring of hosts and then one round trip."""
 
     def __init__(self, communicator: Communicator, leaders: Sequence[int], num_bytes: int) -> None:
         self._communicator, self._leaders = communicator, leaders
@@ -32,17 +32,21 @@ class Turns:
         self.free = self._mailbox.free
 
     def one(self, turn: int, first: int, second: int) -> tuple[float, float] | None:
-        """Seconds of a message from `first` to `second`, and of one while every host sends one. None but on `first`.
+        """Runs one turn and returns the seconds per message, first alone and then while every host sends one.
+
+        The result is None on every rank except `first`.
 
         Args:
-            turn: 0, 1, ... in successive calls; the two ranks are the topology's.
+            turn: The number of the turn, counting from 0 in successive calls.
+            first, second: The ranks of the round trip. They must be the pair that `TurnTopology` uses in this turn.
         """
         communicator, clock = self._communicator, self._communicator.clock
         begin = turn * _TURN_ROUNDS
 
         at_once = 0.0
         for round_number in range(begin, begin + _RING_ROUNDS):
-            # Apart, as steps are: else a message's counter shares the link with the sender's next message.
+            # The rounds are spaced out, as training steps are. Otherwise a message's counter would share the link with
+            # the sender's next message.
             communicator.barrier()
             clock.sleep(READY_SECONDS)
             start = clock.now()
@@ -69,7 +73,7 @@ class Turns:
         return (alone, at_once) if communicator.rank == first else None
 
     def _send(self, round_number: int) -> None:
-        """As in a round of SGP with one receiver: half of the vector goes, half stays."""
+        """Sends half of the vector and keeps the other half, as an SGP round with one receiver does."""
         (to,) = self._mailbox.topology.out_neighbours(self._communicator.rank, round_number)
         self._mailbox.reserve(round_number, to)
         sent = self._mailbox.outgoing(round_number, [to]).view(np.float32)
@@ -86,7 +90,7 @@ class Turns:
 
 
 class TurnTopology(Topology):
-    """Turns of 3 rounds in which every leader sends to the next one, one there and one back between two of them."""
+    """A topology whose turns are three rounds in a ring of the hosts' first ranks and one pair's round trip."""
 
     def __init__(self, size: int, leaders: Sequence[int]) -> None:
         self.size, self._leaders = size, leaders

@@ -1,11 +1,12 @@
-"""What a cluster takes for the program's own communication and computation, over sizes, within a time budget.
+"""Measures a cluster's communication times at several message sizes, and its compute time, within a time budget.
 
-Owns what is timed, and between whom; how often is `repetition.py`'s. Everything goes through the communicator that
-training uses; what lies below it (plain messages, all-reduces without Horovod, the ranks of a host) is asked of a
-`BelowTheCommunicator`, so that the same measurements run in virtual time. Does not fit anything (`calibration.py`).
+This module decides what is timed and between which ranks. `repetition.py` decides how often, and `calibration.py` fits
+a model to the results. The measurements use the same communicator as training. Lower-level operations (plain messages,
+all-reduces without Horovod and sums within a host) go through a `BelowTheCommunicator`, so that the same measurements
+also run in virtual time.
 
-No two ranks' clocks are compared: a time is read from the clock of one rank, from what it does to what comes back. An
-average is timed by the rank that enters it last, on purpose, since the others wait for it.
+The clocks of two ranks are never compared, because every interval starts and ends on the same rank. An all-reduce is
+timed by a rank that deliberately enters it last, since the times of the other ranks include waiting for that rank.
 """
 
 from __future__ import annotations
@@ -24,40 +25,45 @@ from pushreduce.simulation.repetition import READY_SECONDS, Repetition
 AVERAGE_BYTES = (8, 1 << 20, 1 << 22, 1 << 24)
 MESSAGE_BYTES = (8, 1 << 20, 1 << 22, 1 << 24)
 PUT_BYTES = (64, 1 << 20, 1 << 22, 1 << 24)
-"""None between: a shaper lets a short burst pass faster than its rate, and MPI changes its protocol. With averages of
-16 to 256 KiB in the fit, those of a model's size were predicted 4 to 18 % too short."""
+"""Medium sizes are left out, because a traffic shaper lets short bursts exceed its rate and MPI switches protocols
+there. With all-reduces of 16 to 256 KiB in the fit, the predicted times for model-sized ones were 4 to 18 % too short.
+"""
 IN_HOST_BYTES = (8, 1 << 14, 1 << 17, 1 << 20, 1 << 22)
 _NUM_WARM_UP_STEPS = 2
 _NUM_STEPS = (5, 200)
 _STEPS_SHARE = 0.2
-"""Of the budget."""
+"""The fraction of the time budget for timing training steps."""
 
 
 class BelowTheCommunicator(Protocol):
-    """`communication/mpi/collectives/plain_mpi.py`, or virtual time's. Called by all ranks alike."""
+    """Timers for operations below the level of the communicator. All ranks must call each method together.
+
+    `communication/mpi/collectives/plain_mpi.py` implements it for real clusters.
+    """
 
     def message_seconds(self, first: int, second: int, num_bytes: int) -> float | None:
-        """A message from rank `first` to rank `second`, one way: half of there and back. None but on `first`."""
+        """Returns the one-way time (half a round trip) from `first` to `second`, or None except on `first`."""
 
     def sum_seconds(self, num_ranks: int) -> float | None:
-        """An all-reduce of 8 bytes over the first `num_ranks` ranks. None but on rank 0."""
+        """Returns the time of an 8-byte all-reduce over the first `num_ranks` ranks, or None except on rank 0."""
 
     def host_sum_seconds(self, num_bytes: int) -> float | None:
-        """A sum over the ranks of each host in their shared memory, all hosts at once. None but on a host's first."""
+        """Returns the time of a shared-memory sum on all hosts at once, or None except on each host's first rank."""
 
 
 class Measurer:
-    """One rank's part of all measurements; every method is collective.
+    """One rank's part in the measurements. Every method is collective.
 
     Args:
-        communicator: of at least two ranks.
-        plain: what lies below it.
-        budget_seconds: of all measurements together, roughly.
-        say: told what comes next, on every rank.
-        device: of what is averaged; where the program trains.
+        communicator: A communicator with at least two ranks.
+        plain: The timers for operations below the communicator.
+        budget_seconds: The approximate total time for all measurements.
+        say: A progress callback, which is called on every rank with the name of the next measurement.
+        device: The training device, on which the all-reduced tensors are allocated.
 
     Raises:
-        ValueError: on all ranks alike; one rank, or hosts that do not have as many ranks each, in blocks.
+        ValueError: There is only one rank, or the hosts do not have equally large blocks of consecutive ranks. All
+            ranks raise the same error.
     """
 
     def __init__(
@@ -74,23 +80,25 @@ class Measurer:
         self._repetition = Repetition(communicator, budget_seconds=budget_seconds, say=say)
         size = communicator.size
         if size == 1:
-            raise ValueError("one rank has nobody to send to: start two or more, mpirun -np 2 ...")
-        places = communicator.allgather((communicator.local_rank, communicator.local_size))
-        ranks_per_host = places[0][1]
-        for rank, (local_rank, local_size) in enumerate(places):
+            raise ValueError(
+                "calibration needs at least two ranks: start two or more, as in mpirun -np 2 pushreduce calibrate"
+            )
+        placements = communicator.allgather((communicator.local_rank, communicator.local_size))
+        ranks_per_host = placements[0][1]
+        for rank, (local_rank, local_size) in enumerate(placements):
             if local_size != ranks_per_host or local_rank != rank % ranks_per_host:
                 raise ValueError(
-                    f"rank {rank} is number {local_rank} of {local_size} on its host: give every host the same number "
-                    "of ranks, in blocks (ranks 0 and 1 on the first, 2 and 3 on the second)"
+                    f"rank {rank} is local rank {local_rank} of {local_size} on its host: give every host the same "
+                    "number of ranks, in blocks (ranks 0 and 1 on the first host, 2 and 3 on the second)"
                 )
         self.is_one_host = ranks_per_host == size
-        """Every rank then counts as a host: links are the memory's."""
+        """Whether all ranks share one host. Each rank then counts as a host, and shared memory acts as the link."""
         self.ranks_per_host = 1 if self.is_one_host else ranks_per_host
         self.num_hosts = size // self.ranks_per_host
         self._leaders = range(0, size, self.ranks_per_host)
 
     def messages(self) -> list[Sample]:
-        """Plain messages between the first ranks of neighbouring hosts, each pair in turn."""
+        """Times plain messages between the first ranks of neighbouring hosts, using each pair in turn."""
 
         def one(num_bytes: int, repetition: int) -> float | None:
             self._communicator.barrier()
@@ -102,7 +110,7 @@ class Measurer:
         ]
 
     def sums(self) -> list[Sample]:
-        """All-reduces of 8 bytes by MPI alone, over all ranks and, where those are on several hosts, half of them."""
+        """Times 8-byte all-reduces in plain MPI over all ranks, and over half of them if those span several hosts."""
         size = self._communicator.size
         self._say("small all-reduces without Horovod")
         self._repetition.start("sum")
@@ -113,7 +121,7 @@ class Measurer:
         ]
 
     def averages(self) -> list[Sample]:
-        """The communicator's averages over all ranks, from the last rank's entry; each rank is last in turn."""
+        """Times the communicator's all-reduce from the last rank's entry. The ranks take turns at entering last."""
         communicator = self._communicator
 
         def one(buffer: torch.Tensor, result: torch.Tensor, repetition: int) -> float | None:
@@ -133,7 +141,7 @@ class Measurer:
         return samples
 
     def puts(self) -> list[Sample]:
-        """Messages of the mailbox between the first ranks of the hosts: alone, and while every host sends one."""
+        """Times mailbox messages between the hosts' first ranks, both alone and while every host sends one."""
         samples = []
         for num_bytes in self._repetition.ladder("put", PUT_BYTES):
             turns = Turns(self._communicator, self._leaders, num_bytes)
@@ -149,7 +157,7 @@ class Measurer:
         return samples
 
     def in_host_sums(self) -> list[Sample]:
-        """Sums over the ranks of each host; none where that is one."""
+        """Times sums over the ranks of each host. The result is empty if there is one rank per host."""
         if self.ranks_per_host == 1:
             return []
         return [
@@ -163,9 +171,9 @@ class Measurer:
         ]
 
     def steps(self, take_step: Callable[[], None]) -> list[list[float]]:
-        """Seconds of steps [ranks][steps], all ranks computing at the same time. `take_step` is one of this rank."""
+        """Returns the step times in seconds, [ranks][steps], while all ranks call `take_step` at the same time."""
         communicator = self._communicator
-        self._say("the computation of a step")
+        self._say("the compute time of a step")
 
         def timed() -> float:
             start = communicator.clock.now()
@@ -180,7 +188,7 @@ class Measurer:
         return communicator.allgather([timed() for _ in range(num_steps)])
 
     def _neighbours(self, turn: int) -> tuple[int, int]:
-        """The first ranks of a host and of the next, another host each turn."""
+        """Returns the first ranks of two neighbouring hosts. The pair moves on by one host in each turn."""
         first, second = (self._leaders[(turn + step) % self.num_hosts] for step in (0, 1))
         return first, second
 

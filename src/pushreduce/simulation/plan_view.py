@@ -1,7 +1,4 @@
-"""Predictions as tables (Markdown, CSV) and as a picture.
-
-Owns how a plan looks. Does not compute anything (`planning.py`).
-"""
+"""Presents the predictions of `planning.py` as Markdown tables, as CSV and as a plot."""
 
 from __future__ import annotations
 
@@ -39,30 +36,30 @@ CSV_FIELDS = (
     "accuracy",
 )
 MARKS = {"kept": "✓", "lost": "✗", "open": "?", None: " "}
-"""Of what `accuracy.py` says."""
+"""The symbol for each accuracy verdict of `accuracy.py`."""
 
 
 def to_markdown(predictions: Sequence[Prediction], accuracies: Accuracies) -> str:
-    """Four tables, a row for every algorithm: iteration, exposed communication, accuracy, speed-up."""
-    name, data = baseline().name, "unlike" if accuracies.is_skewed else "alike"
+    """Returns tables of iteration time, exposed communication, accuracy and speed-up, with one row per variant."""
+    name, data = baseline().name, "non-IID" if accuracies.is_skewed else "IID"
 
     def speed_up(each: Prediction) -> str:
         return f"{_ratio(each.speed_up)} {MARKS[accuracies.verdict(each.variant, each.num_workers)]}"
 
     tables = (
-        ("Iteration, ms", _table(predictions, lambda each: _milliseconds(each.iteration_seconds))),
+        ("Time per iteration (ms)", _table(predictions, lambda each: _milliseconds(each.iteration_seconds))),
         (
-            "Exposed communication, ms an iteration",
+            "Exposed communication: time spent waiting per iteration (ms)",
             _table(predictions, lambda each: _milliseconds(each.exposed_seconds)),
         ),
         (
-            f"Top-1 less {name}'s in the experiments, points on Fashion-MNIST (seeds), workers' data {data}; "
-            "-: not measured",
+            f"Top-1 accuracy minus {name}'s in percentage points, measured with small image classifiers on "
+            f"Fashion-MNIST and {data} data (number of seeds in parentheses, - if not measured)",
             _accuracy_table(predictions, accuracies),
         ),
         (
-            f"Speed-up over {name}. ✓: it kept that accuracy within {accuracies.tolerance:g} points, ✗: it lost more, "
-            "?: too few seeds to tell",
+            f"Speed-up over {name} (✓ kept {name}'s accuracy within {accuracies.tolerance:g} points in those "
+            "experiments, ✗ lost more, ? too few seeds to tell)",
             _table(predictions, speed_up),
         ),
     )
@@ -70,7 +67,7 @@ def to_markdown(predictions: Sequence[Prediction], accuracies: Accuracies) -> st
 
 
 def to_csv(predictions: Sequence[Prediction], accuracies: Accuracies) -> str:
-    """A line for every number of ranks and variant."""
+    """Returns CSV text with one row for each number of ranks and variant."""
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(CSV_FIELDS)
@@ -87,9 +84,9 @@ def to_csv(predictions: Sequence[Prediction], accuracies: Accuracies) -> str:
 
 
 def draw(predictions: Sequence[Prediction], accuracies: Accuracies, png: Path, title: str) -> None:
-    """Iteration time and speed-up by number of ranks, with their 95 % intervals as bands.
+    """Plots iteration time and speed-up against the number of ranks, with the 95 % intervals as bands.
 
-    In colour and with a name are the baseline and those that are faster somewhere and kept its accuracy there.
+    The baseline is coloured and labelled, as is each variant that is both faster and as accurate at some cluster size.
     """
     named = [
         variant
@@ -124,12 +121,12 @@ def draw(predictions: Sequence[Prediction], accuracies: Accuracies, png: Path, t
             axis.xaxis.set_major_formatter(StrMethodFormatter("{x:.0f}"))
             axis.xaxis.set_minor_locator(NullLocator())
             axis.set_xlabel("ranks")
-        axes[0].set_ylabel("iteration, ms")
+        axes[0].set_ylabel("time per iteration (ms)")
         axes[0].set_ylim(bottom=0)
         axes[1].set_ylabel(f"speed-up over {baseline().name}")
         handles, labels = axes[0].get_legend_handles_labels()
         handles += [Line2D([], [], color="0.85"), Line2D([], [], color="black", marker="o", linestyle="")]
-        labels += ["others", f"faster, and kept\n{baseline().name}'s accuracy"]
+        labels += ["others", f"faster, and kept\n{baseline().name}'s accuracy on\nsmall image classifiers"]
         figure.legend(handles, labels, loc="outside right center")
         figure.suptitle(title)
         figure.savefig(png)
@@ -145,7 +142,7 @@ def _variants(predictions: Sequence[Prediction]) -> list[Variant]:
 
 
 def _accuracy_table(predictions: Sequence[Prediction], accuracies: Accuracies) -> str:
-    """A column for every number of workers that was measured; without those that never were."""
+    """Returns the accuracy table, with one column for each number of workers that was measured."""
     variants = [each for each in _variants(predictions) if not each.worker_is_host and accuracies.of(each)]
     sizes = sorted({each.num_workers for variant in variants for each in accuracies.of(variant)})
     rows = [["workers", *map(str, sizes)]]
@@ -156,7 +153,7 @@ def _accuracy_table(predictions: Sequence[Prediction], accuracies: Accuracies) -
 
 
 def _table(predictions: Sequence[Prediction], cell: Callable[[Prediction], str]) -> str:
-    """A column for every number of ranks."""
+    """Returns a table with one row per variant and one column per number of ranks."""
     cells = {(each.variant, each.num_ranks): cell(each) for each in predictions}
     sizes = list(dict.fromkeys(each.num_ranks for each in predictions))
     rows = [["ranks", *map(str, sizes)]]
@@ -168,7 +165,7 @@ def _table(predictions: Sequence[Prediction], cell: Callable[[Prediction], str])
 
 
 def _markdown(rows: list[list[str]]) -> str:
-    """The first row are headings; as wide in every line, so that it reads on a terminal, too."""
+    """Formats a table whose first row holds the headings. Columns are aligned, so it is readable in a terminal too."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     rules = ["-" * widths[0], *(f"{'-' * (width - 1)}:" for width in widths[1:])]
     lines = (
@@ -182,7 +179,7 @@ def _milliseconds(interval: Interval) -> str:
     half_width = 500.0 * (interval.high - interval.low)
     value = 1e3 * interval.value
     digits = 0 if abs(value) >= 100 and half_width >= 1 else 1
-    value = round(value, digits) + 0.0  # no -0.0
+    value = round(value, digits) + 0.0  # Adding 0.0 turns -0.0 into 0.0.
     return f"{value:.{digits}f} ± {half_width:.{digits}f}"
 
 

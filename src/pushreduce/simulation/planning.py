@@ -1,8 +1,8 @@
-"""How long an iteration of every algorithm will take on a cluster: predictions by number of ranks.
+"""Predicts the iteration time of every algorithm on a cluster, for different numbers of ranks.
 
-Owns the list of algorithms that are compared, and how uncertainty is propagated. Does not own the times (each
-algorithm's `cost_model.py`), the cluster's numbers (`communication/simulated/cluster/model.py`), what follows for who has to
-choose (`recommendation.py`), or how the result looks (`plan_view.py`).
+This module lists the variants to compare and propagates the uncertainty of the cluster model
+(`communication/simulated/cluster/model.py`) through each algorithm's `cost_model.py`. `recommendation.py` chooses an
+algorithm from the predictions, and `plan_view.py` presents them.
 """
 
 from __future__ import annotations
@@ -26,25 +26,26 @@ from pushreduce.communication.simulated.cluster.timeline import (
 
 NUM_WARM_UP, NUM_ITERATIONS = 20, 120
 _MAX_DRAWS, _MIN_DRAWS = 20, 5
-_RANKS_TIMES_DRAWS = 1280  # so that large clusters do not take hours
+_RANKS_TIMES_DRAWS = 1280  # This limit keeps predictions for large clusters from taking hours.
 
 
 def variants() -> list[Variant]:
-    """All that the algorithms' rooms bring, by what they ask of the training; see `Variant.demand`.
+    """Returns the variants of all registered algorithms, from the least to the most demanding (`Variant.demand`).
 
-    Where whole hosts may be the workers, so do they, and ask less than as many single workers would.
+    A variant that supports whole hosts as workers is also listed in that form, which is less demanding than the same
+    ranks as separate workers.
     """
-    of_specs = [
+    rank_variants = [
         variant
         for spec in algorithms.specs().values()
         if spec.cost_model is not None
         for variant in algorithms.load(spec.cost_model)
     ]
-    of_hosts = [_of_hosts(variant) for variant in of_specs if variant.among_hosts]
-    return sorted(of_specs + of_hosts, key=lambda variant: variant.demand)
+    host_variants = [_with_host_workers(variant) for variant in rank_variants if variant.among_hosts]
+    return sorted(rank_variants + host_variants, key=lambda variant: variant.demand)
 
 
-def _of_hosts(variant: Variant) -> Variant:
+def _with_host_workers(variant: Variant) -> Variant:
     return replace(
         variant,
         name=f"{variant.name} of hosts",
@@ -55,7 +56,7 @@ def _of_hosts(variant: Variant) -> Variant:
 
 
 def baseline() -> Variant:
-    """What the others are measured against: the baseline algorithm with its default settings."""
+    """Returns the variant that the others are compared with, which is the baseline algorithm with default settings."""
     (spec,) = (spec for spec in algorithms.specs().values() if spec.is_baseline)
     assert spec.cost_model is not None
     options = f"--algorithm {spec.name}"
@@ -64,7 +65,7 @@ def baseline() -> Variant:
 
 @dataclass(frozen=True)
 class Interval:
-    """A prediction and its 95 % interval."""
+    """A predicted value and its 95 % interval."""
 
     value: float
     low: float
@@ -76,25 +77,25 @@ class Interval:
 
 @dataclass(frozen=True)
 class Prediction:
-    """Of one variant on one number of ranks."""
+    """The predicted performance of one variant on a given number of ranks."""
 
     variant: Variant
     num_ranks: int
     num_workers: int
-    """Hosts, where whole hosts are workers."""
+    """The number of ranks, or the number of hosts if whole hosts act as workers."""
     num_draws: int
     iteration_seconds: Interval
-    """A rank's mean time between its steps."""
+    """The mean time between two steps of a rank."""
     exposed_seconds: Interval
-    """The part of it that is not the rank's own computation: waiting for messages, or for ranks that are later."""
+    """The part of an iteration in which a rank waits for messages or slower ranks instead of computing."""
     speed_up: Interval
-    """The baseline's time of an iteration over this one's."""
+    """The baseline's iteration time divided by this variant's."""
     local_steps: float
-    """Mean number of a worker's steps between two averages of what workers hold; 1 where every step is averaged."""
+    """The mean number of steps that a worker takes between two averages. It is 1 if every step is averaged."""
 
 
 def rank_counts(model: ClusterModel, max_ranks: int) -> list[int]:
-    """Numbers of ranks from 2 to `max_ranks`, each twice the one before, that fill hosts or lie in one."""
+    """Returns a doubling sequence of rank counts between 2 and `max_ranks` that fill whole hosts or fit in one host."""
     count = model.ranks_per_host
     while count % 2 == 0:
         count //= 2
@@ -107,12 +108,14 @@ def rank_counts(model: ClusterModel, max_ranks: int) -> list[int]:
 
 
 def num_draws_of(num_ranks: int) -> int:
-    """How many clusters are drawn from the model's uncertainty: 20 up to 64 ranks, fewer above."""
+    """Returns how many clusters to sample from the model's uncertainty: 20 for up to 64 ranks, and fewer above that."""
     return max(_MIN_DRAWS, min(_MAX_DRAWS, _RANKS_TIMES_DRAWS // num_ranks))
 
 
 def variants_of(model: ClusterModel, num_ranks: int) -> list[Variant]:
-    """Those that differ: hosts are workers where there are several, of several ranks each."""
+    """Returns the variants that apply to this cluster size. Hosts as workers need several hosts with several ranks
+    each.
+    """
     has_host_workers = model.ranks_per_host > 1 and num_ranks > model.ranks_per_host
     return [
         each
@@ -129,23 +132,24 @@ def predict(
     seed: int,
     tick: Callable[[], object] = lambda: None,
 ) -> list[Prediction]:
-    """All variants on a number of ranks, each on the same clusters, drawn from within the model's uncertainty.
+    """Predicts all variants for one number of ranks, on the same clusters sampled from the model's uncertainty.
 
-    Every draw has its own compute times, so that the intervals contain what chance makes of a run of 100 iterations.
+    Each draw has its own compute times, so the intervals include the random variation of a run of 100 iterations.
 
     Args:
-        parameter_bytes: of each parameter, in forward order.
-        tick: called after every draw.
+        parameter_bytes: The size in bytes of each model parameter, in forward order.
+        tick: A progress callback, which is called after every draw.
     """
     chosen = variants_of(model, num_ranks)
     num_draws = num_draws_of(num_ranks)
-    times = np.empty((3, num_draws, len(chosen)))  # iteration and exposed seconds, local steps
+    # The first axis holds the iteration time, the exposed time and the local steps.
+    times = np.empty((3, num_draws, len(chosen)))
     for draw in range(num_draws):
         random = np.random.default_rng([seed, num_ranks, draw])
         drawn = model.drawn(random)
         compute = draw_compute_seconds(drawn, NUM_ITERATIONS, num_ranks, random)
         for index, variant in enumerate(chosen):
-            times[:, draw, index] = _measures(variant, drawn, parameter_bytes, compute)
+            times[:, draw, index] = _simulate(variant, drawn, parameter_bytes, compute)
         tick()
     iteration, exposed, local_steps = times
     speed_up = iteration[:, [chosen.index(baseline())]] / iteration
@@ -164,25 +168,26 @@ def predict(
     ]
 
 
-def _measures(
+def _simulate(
     variant: Variant, model: ClusterModel, parameter_bytes: Sequence[int], compute_seconds: Seconds
 ) -> tuple[float, float, float]:
-    """Iteration seconds, exposed seconds, and local steps an average."""
+    """Returns the iteration time and the exposed time in seconds, and the number of local steps per average."""
     worker_seconds = compute_seconds
     if variant.worker_is_host:
         worker_seconds = host_compute_seconds(model, compute_seconds, sum(parameter_bytes))
         model = model.leaders()
-    line = variant.program(model, parameter_bytes, worker_seconds)
-    in_host = float(worker_seconds.mean() - compute_seconds.mean())  # waiting there, too, is exposed
+    timeline = variant.program(model, parameter_bytes, worker_seconds)
+    # Waiting within a host also counts as exposed time.
+    in_host = float(worker_seconds.mean() - compute_seconds.mean())
     return (
-        line.iteration_seconds(NUM_WARM_UP),
-        line.mean_blocked_seconds(NUM_WARM_UP) + in_host,
-        line.local_steps(),
+        timeline.iteration_seconds(NUM_WARM_UP),
+        timeline.mean_blocked_seconds(NUM_WARM_UP) + in_host,
+        timeline.local_steps(),
     )
 
 
 def _interval(draws: NDArray[np.float64], *, is_ratio: bool) -> Interval:
-    """Where one more draw lies in 95 of 100 cases (Student's t), on a logarithmic scale for what is a ratio."""
+    """Returns the 95 % prediction interval for one more draw (Student's t). Ratios use a logarithmic scale."""
     values = np.log(draws) if is_ratio else draws
     half_width = student_t.ppf(0.975, len(values) - 1) * values.std(ddof=1) * math.sqrt(1 + 1 / len(values))
     ends = [float(values.mean() + sign * half_width) for sign in (0, -1, 1)]

@@ -1,8 +1,10 @@
-"""What to take on a cluster, and why: who has the baseline's accuracy first.
+"""Recommends the algorithm that is predicted to reach the baseline's accuracy first on a cluster, and explains why.
 
-Shorter iterations bring that accuracy sooner, and what was lost of it in the experiments (`accuracy.py`) takes more
-epochs to make up for. Of those that kept it within the tolerance the one is taken that is first by both. What has
-shorter iterations still is named, with what is known of it.
+Shorter iterations reach that accuracy sooner, but accuracy that a variant lost in the experiments (`accuracy.py`) must
+be recovered with extra epochs. Among the variants that stayed within the tolerance, the one with the shortest resulting
+time is chosen. A variant with even shorter iterations is mentioned together with its accuracy evidence.
+
+All accuracies come from small image classifiers, so every sentence that relies on them says so.
 """
 
 from __future__ import annotations
@@ -15,49 +17,60 @@ from pushreduce.simulation.accuracy import Accuracies
 from pushreduce.simulation.planning import Prediction, baseline
 
 WORTH_IT = 1.05
-"""The least speed-up for which another algorithm than the baseline is recommended, or one that asks more of the
-training than another one."""
+"""The minimum speed-up for recommending a variant over the baseline, or over a less demanding variant."""
 
 MAX_LOCAL_STEPS = 6.0
-"""The most local steps an average of what is recommended though it never waits."""
+"""The maximum number of local steps per average at which a variant that never waits can be recommended."""
+
+_ON_CLASSIFIERS = "on small image classifiers"
+# `accuracies.csv` does not cover the two cases in which damped Pipe-SGD did worse, so the advice has to name them.
+_DAMPING_LOSSES = "lost quality in language-model fine-tuning and on LeNet-5"
+_DAMPING_FIGURES = (
+    "Compare it with all-reduce on your own model first: with one seed each, damped Pipe-SGD was 2 points behind on "
+    "LeNet-5, and in 30 steps of fine-tuning distilgpt2 on 2 ranks it reached 73 % of all-reduce's loss reduction "
+    "(57 % with --compression-rank 8)."
+)
 
 
 def choose(predictions: Sequence[Prediction], accuracies: Accuracies) -> Prediction:
-    """What is recommended for one number of ranks: the baseline, unless another has its accuracy over 5 % sooner.
+    """Chooses the variant for one number of ranks. It is the baseline unless another reaches its accuracy over 5 %
+    sooner.
 
-    Of those that kept it, the first in the order of `variants()` that has it as soon as the soonest, within 5 %.
+    Among the variants that kept the accuracy and are within 5 % of the best, the first in the order of `variants()`
+    wins.
     """
     gains = [(each, speed_up_to_accuracy(each, accuracies)) for each in _faster(predictions)]
     rivals = [(each, gain) for each, gain in gains if gain > WORTH_IT]
     if not rivals:
-        return _of_baseline(predictions)
+        return _baseline_prediction(predictions)
     most = max(gain for _, gain in rivals)
     return next(each for each, gain in rivals if gain * WORTH_IT >= most)
 
 
 def speed_up_to_accuracy(each: Prediction, accuracies: Accuracies) -> float:
-    """The baseline's time until its final accuracy over this one's; 0 unless it is known to keep that."""
+    """Returns the speed-up in reaching the baseline's final accuracy, or 0 if the variant is not known to keep it."""
     charged = accuracies.charged(each.variant, each.num_workers)
     if charged is None or accuracies.verdict(each.variant, each.num_workers) != "kept":
         return 0.0
     return each.speed_up.value / charged.epochs_factor
 
 
-def _of_baseline(predictions: Sequence[Prediction]) -> Prediction:
+def _baseline_prediction(predictions: Sequence[Prediction]) -> Prediction:
     return next(each for each in predictions if each.variant == baseline())
 
 
 def _faster(predictions: Sequence[Prediction], than: float = 1.0) -> list[Prediction]:
-    """Those that may be recommended and gain what is worth it, over a speed-up."""
+    """Returns the recommendable variants whose speed-up exceeds `than` by the factor `WORTH_IT`."""
     return [
         each for each in predictions if _may_be_recommended(each) and each.speed_up.value > WORTH_IT * than
     ]
 
 
 def _may_be_recommended(each: Prediction) -> bool:
-    """Not what is shown for comparison, and nothing whose workers go on alone for long without being asked to.
+    """Excludes variants that are shown only for comparison, and those that would take many unrequested local steps.
 
-    What never waits always wins, however rarely it averages; how many steps the others take a user has set.
+    A variant that never waits always has the shortest iterations, however rarely it averages. For all other variants,
+    the user sets the number of local steps.
     """
     return bool(each.variant.options) and (
         not each.variant.never_waits or each.local_steps <= MAX_LOCAL_STEPS
@@ -65,12 +78,18 @@ def _may_be_recommended(each: Prediction) -> bool:
 
 
 def recommend(predictions: Sequence[Prediction], accuracies: Accuracies) -> list[str]:
-    """What to take, with its reason, for every range of ranks where both are the same; `predictions` of all numbers."""
+    """Returns one paragraph of advice for each range of rank counts that has the same choice for the same reason.
+
+    Args:
+        predictions: The predictions for all numbers of ranks.
+    """
     by_num_ranks: dict[int, list[Prediction]] = {}
     for each in predictions:
         by_num_ranks.setdefault(each.num_ranks, []).append(each)
-    # The baseline is taken where nothing is faster, and where what is faster may lose accuracy.
-    choices = [(choose(of_one, accuracies), bool(_faster(of_one))) for of_one in by_num_ranks.values()]
+    # The baseline is chosen for one of two reasons: no variant is faster, or the faster ones may lose accuracy.
+    choices = [
+        (choose(same_size, accuracies), bool(_faster(same_size))) for same_size in by_num_ranks.values()
+    ]
     ranges = [
         [choice for choice, _ in group]
         for _, group in groupby(choices, lambda each: (each[0].variant, each[1]))
@@ -79,60 +98,82 @@ def recommend(predictions: Sequence[Prediction], accuracies: Accuracies) -> list
 
 
 def _advice(chosen: Sequence[Prediction], others: Sequence[Prediction], accuracies: Accuracies) -> str:
-    """`others` are all predictions for the last number of ranks in `chosen`, whose times are the reason."""
+    """Returns the advice for one range. `others` holds all predictions for its largest rank count, whose times are
+    quoted.
+    """
     first, last = chosen[0].num_ranks, chosen[-1]
     ranks = f"{first} ranks" if first == last.num_ranks else f"{first} to {last.num_ranks} ranks"
-    measure = _of_baseline(others)
-    waits = f"With {last.num_ranks} {measure.variant.name} waits {_waiting(measure)} of an iteration"
-    if last.variant == measure.variant:
-        rivals = _faster(others)
-        take = f"take PyTorch DDP or {measure.variant.options}. {waits}"
-        if not rivals:
-            return f"{ranks}: nothing to gain, {take}; no other is {WORTH_IT - 1:.0%} faster."
-        unsettled = [each for each in rivals if _may_be_sooner(each, accuracies)]
-        if not unsettled:
-            return f"{ranks}: {take}; all that are faster lost more accuracy than their speed is worth."
-        candidate = max(unsettled, key=lambda each: _promise(each, accuracies))
-        return (
-            f"{ranks}: {take}; of those that are faster none is known to have its accuracy sooner. "
-            f"Worth a short run: {_but(candidate, accuracies)}."
-        )
+    if last.variant == baseline():
+        return f"{ranks}: {_advice_for_baseline(last, others, accuracies)}"
+    reference = _baseline_prediction(others)
     evidence = accuracies.evidence(last.variant, last.num_workers)
     charged = accuracies.charged(last.variant, last.num_workers)
-    assert evidence is not None, "nothing is recommended that was not measured"
+    assert evidence is not None, "only measured variants are recommended"
     assert charged is not None
-    least = last.speed_up.low / charged.epochs_factor
-    reasons = [
-        f"{ranks}: take {last.variant.options}. {waits}, "
-        f"{last.variant.name} {_waiting(last)}: {last.speed_up:.2f} times as fast.",
-        f"It kept {measure.variant.name}'s accuracy with {evidence.num_workers} workers: top-1 {evidence} points.",
+    exception = f" but {_DAMPING_LOSSES}" if _is_damped_pipesgd(last) else ""
+    sentences = [
+        f"{ranks}: use {last.variant.options}, which kept {reference.variant.name}'s accuracy {_ON_CLASSIFIERS} "
+        f"(top-1 {evidence} points with {evidence.num_workers} workers){exception}.",
+        f"With {last.num_ranks} ranks, it is predicted to be {last.speed_up:.2f} times as fast, because it waits "
+        f"{_waiting(last)} per iteration where {reference.variant.name} waits {_waiting(reference)}.",
     ]
     if charged.epochs_factor > WORTH_IT:
-        gain = speed_up_to_accuracy(last, accuracies)
-        reasons.append(
-            f"With the epochs that make up for {charged.points:.2f} it is {gain:.2f} times as fast."
+        sentences.append(
+            f"Counting the extra epochs needed to recover {-charged.points:.2f} points {_ON_CLASSIFIERS}, it is "
+            f"{speed_up_to_accuracy(last, accuracies):.2f} times as fast."
         )
+    least = last.speed_up.low / charged.epochs_factor
     if least <= WORTH_IT:
-        reasons.append(f"Not certain: it may be {least:.2f} times as fast only.")
-    faster = _faster(others, than=last.speed_up.value)
-    rival = [f"Faster still: {_but(max(faster, key=_speed), accuracies)}."] if faster else []
-    return " ".join([*reasons, *rival])
+        sentences.append(f"The gain is uncertain, since it may be only {least:.2f} times as fast.")
+    if exception:
+        sentences.append(_DAMPING_FIGURES)
+    if faster := _faster(others, than=last.speed_up.value):
+        sentences.append(f"An even faster option is {_describe(max(faster, key=_speed), accuracies)}.")
+    return " ".join(sentences)
+
+
+def _advice_for_baseline(chosen: Prediction, others: Sequence[Prediction], accuracies: Accuracies) -> str:
+    use = f"use PyTorch DDP or {chosen.variant.options}"
+    waits = f"With {chosen.num_ranks} ranks, {chosen.variant.name} waits {_waiting(chosen)} per iteration."
+    rivals = _faster(others)
+    if not rivals:
+        return f"{use}, because no other algorithm is predicted to be {WORTH_IT - 1:.0%} faster. {waits}"
+    unsettled = [each for each in rivals if _may_be_sooner(each, accuracies)]
+    if not unsettled:
+        return (
+            f"{use}, because every faster algorithm lost more accuracy {_ON_CLASSIFIERS} than its speed is worth. "
+            f"{waits}"
+        )
+    candidate = max(unsettled, key=lambda each: _trial_priority(each, accuracies))
+    return (
+        f"{use}, because the experiments {_ON_CLASSIFIERS} do not show that a faster algorithm reaches the same "
+        f"accuracy sooner. {waits} A short trial run may be worthwhile with {_describe(candidate, accuracies)}."
+    )
+
+
+def _is_damped_pipesgd(each: Prediction) -> bool:
+    options = each.variant.options
+    return options.startswith("--algorithm pipesgd") and "--damped-rank 0" not in options
 
 
 def _may_be_sooner(each: Prediction, accuracies: Accuracies) -> bool:
-    """Not what lost the accuracy, even on data that are alike, nor what gains nothing at its interval's good end."""
-    alike = replace(accuracies, is_skewed=False)
-    if any(known.verdict(each.variant, each.num_workers) == "lost" for known in (accuracies, alike)):
+    """Returns whether a variant may reach the baseline's accuracy sooner, although the evidence does not show it.
+
+    That is ruled out if it lost accuracy on these or on IID data, or gains nothing even at its interval's upper end.
+    """
+    iid = replace(accuracies, is_skewed=False)
+    if any(known.verdict(each.variant, each.num_workers) == "lost" for known in (accuracies, iid)):
         return False
     charged = accuracies.charged(each.variant, each.num_workers)
-    if charged is None or charged.num_workers > each.num_workers:  # fewer may lose less
+    # With fewer workers than were measured, the loss may be smaller.
+    if charged is None or charged.num_workers > each.num_workers:
         return True
     at_best = replace(charged, points=charged.points_at_best)
     return each.speed_up.value > WORTH_IT * at_best.epochs_factor
 
 
-def _promise(each: Prediction, accuracies: Accuracies) -> tuple[int, bool, float]:
-    """The more, the sooner it is to be tried: most workers with which it kept the accuracy, any evidence, speed."""
+def _trial_priority(each: Prediction, accuracies: Accuracies) -> tuple[int, bool, float]:
+    """Returns a sort key: the most workers with which it kept the accuracy, whether it has evidence, and its speed."""
     is_measured = accuracies.evidence(each.variant, each.num_workers) is not None
     return accuracies.kept_with(each.variant), is_measured, each.speed_up.value
 
@@ -146,15 +187,19 @@ def _waiting(each: Prediction) -> str:
     return f"{1e3 * max(0.0, exposed):.1f} of {1e3 * iteration:.1f} ms"
 
 
-def _but(each: Prediction, accuracies: Accuracies) -> str:
-    """A variant that is faster than what is recommended, and what is known of its accuracy."""
+def _describe(each: Prediction, accuracies: Accuracies) -> str:
+    """Describes a variant that is faster than the recommended one, together with the evidence on its accuracy."""
     evidence = accuracies.evidence(each.variant, each.num_workers)
     if evidence is not None and evidence.verdict(accuracies.tolerance) != "lost":
         evidence = accuracies.charged(each.variant, each.num_workers)
     if evidence is not None:
-        known = f"top-1 {evidence} points with {evidence.num_workers} workers"
+        known = f"top-1 {evidence} points {_ON_CLASSIFIERS} with {evidence.num_workers} workers"
     elif num_workers := accuracies.kept_with(each.variant):
-        known = f"kept the accuracy with {num_workers} workers, not measured with more"
+        known = f"it kept the accuracy {_ON_CLASSIFIERS} with {num_workers} workers and was not measured with more"
     else:
-        known = "accuracy not measured"
-    return f"{each.variant.options}, {each.speed_up.value:.2f} times as fast ({known})"
+        known = "its accuracy was not measured"
+    if _is_damped_pipesgd(each):
+        known += f"; it {_DAMPING_LOSSES}"
+    return (
+        f"{each.variant.options}, which is predicted to be {each.speed_up.value:.2f} times as fast ({known})"
+    )

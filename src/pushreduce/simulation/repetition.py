@@ -1,6 +1,6 @@
-"""How often something is timed, and at which sizes, within a budget of time: the same on all ranks.
+"""Decides how often each operation is timed and up to which size, within a time budget and identically on all ranks.
 
-Owns warm-ups, repetitions, and where a ladder of sizes ends. What is timed is `measurement.py`'s.
+This module handles the warm-up calls and the repetitions. The timed operations are in `measurement.py`.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ from pushreduce.simulation.calibration import Kind
 T = TypeVar("T")
 
 READY_SECONDS = 5e-3
-"""After a barrier, which ranks leave up to a millisecond apart: until all of them wait for what comes."""
-_ALWAYS_BYTES = 1 << 20
-"""Sizes up to this one are measured even where the budget is too small for them."""
+"""The pause after a barrier until all ranks are ready to receive. Ranks leave a barrier up to a millisecond apart."""
+_ALWAYS_MEASURED_BYTES = 1 << 20
+"""Sizes up to this one are measured even if the budget is too small for them."""
 _NUM_REPETITIONS = (5, 25)
-_NUM_WARM_UPS = 2  # the first of a name are negotiated in full; every slot and buffer must have been touched
+# The first all-reduces under a new name need a full negotiation, and every slot and buffer must be touched once.
+_NUM_WARM_UPS = 2
 _SHARES: dict[Kind, float] = {
     "message": 0.1,
     "sum": 0.02,
@@ -26,15 +27,15 @@ _SHARES: dict[Kind, float] = {
     "put": 0.3,
     "in-host sum": 0.03,
 }
-"""Of the budget."""
+"""The fraction of the time budget for each kind of measurement."""
 
 
 class Repetition:
-    """One rank's part; every method is collective.
+    """One rank's schedule of repeated measurements. Every method is collective.
 
     Args:
-        budget_seconds: of all measurements together, roughly.
-        say: told what comes next, on every rank.
+        budget_seconds: The approximate total time for all measurements.
+        say: A progress callback, which is called on every rank with the name of the next measurement.
     """
 
     def __init__(
@@ -43,20 +44,20 @@ class Repetition:
         self._communicator, self._budget_seconds, self._say = communicator, budget_seconds, say
 
     def ladder(self, kind: Kind, sizes: Sequence[int]) -> Iterator[int]:
-        """The sizes in turn, smallest first, as far as the budget of this kind reaches."""
+        """Yields the sizes in ascending order until the budget for this kind of measurement runs out."""
         self.start(kind)
         for index, num_bytes in enumerate(sizes):
             self._num_sizes_left = len(sizes) - index
-            if num_bytes > _ALWAYS_BYTES:
+            if num_bytes > _ALWAYS_MEASURED_BYTES:
                 growth = num_bytes / sizes[index - 1]
                 fewest_seconds = (_NUM_WARM_UPS + _NUM_REPETITIONS[0]) * growth * self._repetition_seconds
-                if self._told_by_root(self._seconds_left() < fewest_seconds):
+                if self._from_rank_0(self._seconds_left() < fewest_seconds):
                     return
             self._say(f"{kind}s of {format_bytes(num_bytes)}")
             yield num_bytes
 
     def start(self, kind: Kind) -> None:
-        """Lets the budget of this kind begin to run; `ladder` does so itself."""
+        """Starts the budget for this kind of measurement. `ladder` calls this itself."""
         self._deadline = self._communicator.clock.now() + _SHARES[kind] * self._budget_seconds
         self._num_sizes_left = 1
         self._repetition_seconds = 0.0
@@ -65,7 +66,9 @@ class Repetition:
         return self._deadline - self._communicator.clock.now()
 
     def repeat(self, one: Callable[[int], T | None]) -> list[T]:
-        """What `one(0)`, `one(1)`, ... bring on all ranks, but None; the first ones, warming up, are left out."""
+        """Calls `one(0)`, `one(1)`, ... and returns the results of all ranks, without the warm-up calls and None
+        values.
+        """
         clock = self._communicator.clock
         for repetition in range(_NUM_WARM_UPS):
             one(repetition)
@@ -74,17 +77,17 @@ class Repetition:
         self._repetition_seconds = clock.now() - start
         fewest, most = _NUM_REPETITIONS
         affordable = self._seconds_left() / self._num_sizes_left / max(self._repetition_seconds, 1e-9)
-        num_repetitions = self._told_by_root(int(min(most, max(fewest, affordable))))
+        num_repetitions = self._from_rank_0(int(min(most, max(fewest, affordable))))
         found += [one(_NUM_WARM_UPS + repetition) for repetition in range(1, num_repetitions)]
         return [each for rank in self._communicator.allgather(found) for each in rank if each is not None]
 
-    def _told_by_root(self, value: T) -> T:
-        """Rank 0's `value`: ranks whose clocks say different things must go on alike."""
+    def _from_rank_0(self, value: T) -> T:
+        """Returns rank 0's `value`, so that all ranks make the same decision even if their clocks disagree."""
         return self._communicator.allgather(value)[0]
 
 
 def format_bytes(num_bytes: int) -> str:
-    """In the largest binary unit that leaves a whole number."""
+    """Formats a size in the largest of the units B, KiB and MiB in which it is at least 1."""
     for unit, power in (("MiB", 20), ("KiB", 10)):
         if num_bytes >= 1 << power:
             return f"{num_bytes / (1 << power):.4g} {unit}"

@@ -1,8 +1,8 @@
-"""Holds a run made with `--trace` against the oracle: the same events and batches must give the same
-parameters.
+"""Checks a run that was recorded with `--trace` against the oracle, an independent float64 version of its algorithm.
 
-Owns recomputing the run's gradients in float64. The algorithms are their rooms' (`oracle.py`); batches, model and loss
-are the workload's own, which the oracle does not check. Files are `traces.py`'s, the verdict `cli/replay.py`'s.
+The same events and batches must produce the same parameters. This module recomputes the run's gradients in float64 and
+passes them to the algorithm's `oracle.py`. The batches, the model and the loss come from the workload, so the oracle
+does not check them. `traces.py` reads the files, and `cli/replay.py` judges the differences.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ from pushreduce.workloads.interface import Workload
 
 @dataclass(frozen=True)
 class Difference:
-    """Between a rank's final parameters and the oracle's."""
+    """The difference between a rank's final parameters and the oracle's."""
 
     rank: int
     num_steps: int
     absolute: float
-    """Largest over the parameters."""
+    """The largest absolute difference over all parameters."""
     relative: float
-    """The same by the oracle's largest parameter."""
+    """`absolute` divided by the largest magnitude among the oracle's parameters."""
 
 
 def replay_run(run_dir: Path, settings: Settings, workloads: Sequence[Workload]) -> list[Difference]:
-    """Replays the trace in `run_dir`; one difference a rank.
+    """Replays the trace in `run_dir` and returns one difference per rank.
 
     Args:
-        run_dir: of a run from its first step on (not resumed).
-        settings: the run's.
-        workloads: one a rank, as the run had them.
+        run_dir: The directory of a run that was traced from its first step, without being resumed.
+        settings: The settings of the run.
+        workloads: The workload of each rank, built as in the run.
 
     Raises:
-        ValueError: what is there is no whole trace of such a run, or the run cannot be replayed; one line.
-        OSError: a file is missing.
+        ValueError: The directory holds no complete trace of such a run, or the run cannot be replayed.
+        OSError: A file is missing.
     """
     replayed, num_steps = _replay(run_dir, settings, workloads)
     differences = []
@@ -61,7 +61,7 @@ def replay_run(run_dir: Path, settings: Settings, workloads: Sequence[Workload])
 
 
 def _replay(run_dir: Path, settings: Settings, workloads: Sequence[Workload]) -> tuple[Vector, list[int]]:
-    """The oracle's final parameters by rank, float64 [num_ranks, d], and every rank's number of steps."""
+    """Returns the oracle's final parameters, float64 [num_ranks, d], and each rank's number of steps."""
     traces = [read_trace(run_dir, rank, len(workloads)) for rank in range(len(workloads))]
     workers = _ranks_of_workers(traces)
     events = [[e for e in traces[ranks[0]] if e["event"] != "worker"] for ranks in workers]
@@ -70,7 +70,7 @@ def _replay(run_dir: Path, settings: Settings, workloads: Sequence[Workload]) ->
     initial = read_vector(run_dir / "trace.initial.pt", gradient.num_parameters)
     spec = algorithms.spec(settings.algorithm)
     if spec.oracle is None:
-        raise ValueError(f"{spec.title} has no oracle: it cannot be replayed")
+        raise ValueError(f"{spec.title} has no oracle, so its runs cannot be replayed")
     replay, rule = algorithms.load(spec.oracle), build_rule(settings.optimizer, gradient.parameters)
     replayed = replay(initial, events, gradient, rule, settings.of_algorithm, seed=settings.seed)
     worker_of_rank = {rank: worker for worker, ranks in enumerate(workers) for rank in ranks}
@@ -79,17 +79,23 @@ def _replay(run_dir: Path, settings: Settings, workloads: Sequence[Workload]) ->
 
 
 def _ranks_of_workers(traces: Sequence[Sequence[Event]]) -> list[list[int]]:
-    """Every worker's ranks. Where a host is one, all its ranks say so first, and the lowest has the other events."""
+    """Returns the ranks of each worker.
+
+    If a whole host is one worker, each of its ranks starts its trace with a "worker" event, and the lowest rank records
+    all the other events.
+    """
     workers: dict[int, list[int]] = {}
     for rank, trace in enumerate(traces):
         ranks = trace[0]["ranks"] if trace and trace[0]["event"] == "worker" else [rank]
         if rank not in ranks or workers.setdefault(ranks[0], ranks) != ranks:
-            raise ValueError(f"rank {rank}: the traces disagree about workers: are they of one run?")
+            raise ValueError(
+                f"rank {rank}: the traces disagree about the workers: check that they come from one run"
+            )
     return [workers[first] for first in sorted(workers)]
 
 
 def build_rule(settings: OptimizerSettings, parameters: Sequence[nn.Parameter]) -> Rule:
-    """The oracle's form of the run's optimizer; `parameters` are the model's, in its order."""
+    """Returns the oracle's equivalent of the run's optimizer. `parameters` are the model's parameters, in order."""
     does_decay = [
         np.full(parameter.numel(), settings.decay_norms_and_biases or parameter.dim() > 1)
         for parameter in parameters
@@ -104,14 +110,15 @@ def build_rule(settings: OptimizerSettings, parameters: Sequence[nn.Parameter]) 
 
 
 class _Gradient:
-    """`global_view.Gradient` of a run: its own batches and model, in float64. Steps must be asked for in
-    order.
+    """The gradient function (`global_view.Gradient`) of a run, computed in float64 from the run's batches and model.
+
+    The steps of each worker must be requested in order.
 
     Args:
-        workloads: one a rank.
-        workers: the ranks of each; all of a worker's take a batch in each of its steps.
-        num_samples: of every step, by worker.
-        accumulation_steps: batches of a rank and step.
+        workloads: The workload of each rank.
+        workers: The ranks of each worker. All of them contribute batches to each of the worker's steps.
+        num_samples: The number of samples in each step, by worker.
+        accumulation_steps: The number of batches per rank and step.
     """
 
     def __init__(
@@ -128,10 +135,10 @@ class _Gradient:
         self.parameters = list(self._model.parameters())
         if not all(parameter.requires_grad for parameter in self.parameters):
             raise ValueError(
-                "the model has frozen parameters, which a trace does not hold: it cannot be replayed"
+                "the model has frozen parameters, which a trace does not record, so the run cannot be replayed"
             )
         self.num_parameters = sum(parameter.numel() for parameter in self.parameters)
-        self._is_known_to_repeat = False
+        self._is_known_deterministic = False
 
     def __call__(self, worker: int, step: int, x: Vector) -> Vector:
         vector_to_parameters(torch.from_numpy(x), self.parameters)
@@ -142,25 +149,25 @@ class _Gradient:
                 for batch in islice(self._batches[rank], self._accumulation_steps)
             ]
             own_samples = sum(batch.num_samples for batch in batches)
-            total += own_samples * self._repeatable_mean(rank, batches)
+            total += own_samples * self._deterministic_mean(rank, batches)
             num_samples += own_samples
         traced = self._num_samples[worker][step]
         if num_samples != traced:
             raise ValueError(
-                f"worker {worker}, step {step}: {traced} samples in the trace, {num_samples} in the batch: are "
-                "data and settings those of the run?"
+                f"worker {worker}, step {step}: the trace has {traced} samples but the batch has {num_samples}: "
+                "use the same data and settings as the run"
             )
         return (total / num_samples).numpy()
 
-    def _repeatable_mean(self, rank: int, batches: list[Batch]) -> torch.Tensor:
+    def _deterministic_mean(self, rank: int, batches: list[Batch]) -> torch.Tensor:
         gradient = self._mean(rank, batches)
-        if not self._is_known_to_repeat:
+        if not self._is_known_deterministic:
             again = self._mean(rank, batches)
             if not torch.allclose(gradient, again, rtol=1e-6, atol=1e-9 * float(gradient.abs().max())):
                 raise ValueError(
-                    "the model draws random numbers in training (dropout?): it cannot be replayed"
+                    "the model draws random numbers in training (as dropout does), so the run cannot be replayed"
                 )
-            self._is_known_to_repeat = True
+            self._is_known_deterministic = True
         return gradient
 
     def _mean(self, rank: int, batches: list[Batch]) -> torch.Tensor:
@@ -170,7 +177,7 @@ class _Gradient:
             gradients = torch.autograd.grad(loss, self.parameters, allow_unused=True)
             if any(gradient is None for gradient in gradients):
                 raise ValueError(
-                    "a parameter has no gradient, which a trace does not tell: it cannot be replayed"
+                    "a parameter has no gradient, which a trace does not record, so the run cannot be replayed"
                 )
             total += batch.num_samples * parameters_to_vector(gradients)
         return total / sum(batch.num_samples for batch in batches)

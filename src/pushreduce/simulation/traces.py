@@ -1,4 +1,4 @@
-"""The files of a run made with `--trace`, read back: events by rank, first and final parameters."""
+"""Reads the files that a run with `--trace` writes: each rank's events, and the initial and final parameters."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ from pushreduce.algorithms.oracles.global_view import Event, Vector
 
 
 def read_num_ranks(run_dir: Path) -> int:
-    """The size of the run, from rank 0's trace."""
+    """Returns the number of ranks of the run, as recorded in rank 0's trace."""
     return int(_read_events(run_dir / "trace.rank0.jsonl")[0].get("size", 0))
 
 
 def read_trace(run_dir: Path, rank: int, size: int) -> list[Event]:
-    """The events of a rank, without the first, which must be its start."""
+    """Returns a rank's events after the first one, which must be its start event."""
     path = run_dir / f"trace.rank{rank}.jsonl"
     start, *events = _read_events(path)
     if start != {"event": "start", "rank": rank, "size": size}:
-        raise ValueError(f"{path}: begins with {start}, not with the start of rank {rank} of {size}")
+        raise ValueError(f"{path} begins with {start}, not with the start event of rank {rank} of {size}")
     return events
 
 
 def _read_events(path: Path) -> list[Event]:
     lines = path.read_text().splitlines()
     if not lines:
-        raise ValueError(f"{path}: empty; was the run cut short?")
+        raise ValueError(f"{path} is empty; the run may have been interrupted")
     events = []
     for number, line in enumerate(lines, start=1):
         try:
             events.append(json.loads(line))
         except json.JSONDecodeError as error:
             raise ValueError(
-                f"{path}, line {number}: no JSON ({error.msg}); was the run cut short?"
+                f"{path}, line {number}, is not valid JSON ({error.msg}); the run may have been interrupted"
             ) from error
     return events
 
@@ -44,9 +44,9 @@ def read_vector(path: Path, num_parameters: int) -> Vector:
     try:
         vector = torch.load(path, map_location="cpu", weights_only=True)
     except (RuntimeError, EOFError, pickle.UnpicklingError) as error:
-        raise ValueError(f"{path}: no tensor file; was the run cut short?") from error
+        raise ValueError(f"{path} is not a tensor file; the run may have been interrupted") from error
     if vector.shape != (num_parameters,):
         raise ValueError(
-            f"{path}: shape {tuple(vector.shape)}, but the model has {num_parameters} parameters"
+            f"{path} has shape {tuple(vector.shape)}, but the model has {num_parameters} parameters"
         )
     return vector.double().numpy()

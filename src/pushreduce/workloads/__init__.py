@@ -1,6 +1,7 @@
-"""The catalogue of workloads, what is trained on what: one line a kind. `build_workload` is the way in.
+"""The registry of workloads. A workload is a family of data sets together with the models that are trained on them.
 
-Importing it costs nothing: data sets and models are imported when they are asked for.
+`build_workload` is the entry point. Importing this package is cheap, because data sets and models are imported only
+when they are needed.
 """
 
 from __future__ import annotations
@@ -20,14 +21,16 @@ _SPECS: dict[str, WorkloadSpec] = {}
 
 
 def register(spec: WorkloadSpec) -> None:
-    """Makes a workload known by its data sets' names to all programs of this process.
+    """Registers a workload, so that its data sets can be selected by name anywhere in this process.
 
     Raises:
-        ValueError: another one has its name, or one of its data sets.
+        ValueError: A registered workload has the same name or one of the same data sets.
     """
     for other in _SPECS.values():
         if other.name == spec.name or set(other.datasets) & set(spec.datasets):
-            raise ValueError(f"workload {spec.name}: its name or a data set of it is registered already")
+            raise ValueError(
+                f"workload {spec.name}: its name or one of its data sets is registered already; rename it"
+            )
     _SPECS[spec.name] = spec
 
 
@@ -37,25 +40,25 @@ register(translation.SPEC)
 
 
 def specs() -> dict[str, WorkloadSpec]:
-    """All registered workloads by name, in order."""
+    """Returns all registered workloads by name, in the order of registration."""
     return dict(_SPECS)
 
 
 def spec(dataset: str) -> WorkloadSpec:
-    """The workload that a data set belongs to.
+    """Returns the spec of the workload that a data set belongs to.
 
     Raises:
-        ValueError: there is no such data set.
+        ValueError: No workload has a data set of this name.
     """
     for each in _SPECS.values():
         if dataset in each.datasets:
             return each
     known = ", ".join(name for each in _SPECS.values() for name in each.datasets)
-    raise ValueError(f"no data set is named {dataset}: known are {known}")
+    raise ValueError(f"no data set is named {dataset}: choose one of {known}")
 
 
 def resolve(settings: DataSettings) -> DataSettings:
-    """With the data set's own model where none is given."""
+    """Returns the settings with the workload's default model filled in if no model is given."""
     if settings.model is not None:
         return settings
     return replace(settings, model=spec(settings.dataset).default_model)
@@ -64,16 +67,21 @@ def resolve(settings: DataSettings) -> DataSettings:
 def build_workload(
     settings: DataSettings, own_settings: Any = None, *, seed: int, rank: int, size: int
 ) -> Workload:
-    """This rank's share of the data set. Local: ranks agree by computing the same from settings and seed.
+    """Opens the data set and returns the workload of one rank.
+
+    The call does not communicate. The ranks agree on the partition because each computes it from the same settings and
+    the same seed.
 
     Args:
-        own_settings: the workload's own section; None: its defaults.
-        seed: deals the shards and orders and augments the samples; not the validation set; not below 0.
-        rank: of `size` ranks.
+        own_settings: The workload's own settings section. If it is None, the defaults are used.
+        seed: A non-negative seed for the partition and for the order and augmentation of the training samples. It does
+            not affect the split of the validation set.
+        rank: The rank whose shard is returned, out of `size` ranks.
 
     Raises:
-        ValueError: one line with the remedy: missing, empty or damaged data set; unknown model; fewer samples than
-            ranks; an explicit batch larger than the smallest shard; shard settings that do not fit.
+        ValueError: The data set is missing, empty or damaged, the model is unknown, there are fewer samples than ranks,
+            an explicit batch size exceeds the smallest shard, or the shard settings are invalid. The message is one
+            line and includes the remedy.
     """
     return workload_of_rank(settings, own_settings, seed=seed, size=size)(rank)
 
@@ -81,15 +89,16 @@ def build_workload(
 def workload_of_rank(
     settings: DataSettings, own_settings: Any = None, *, seed: int, size: int
 ) -> Callable[[int], Workload]:
-    """`build_workload` for several ranks of one process: the data set is opened, and its samples dealt, only once.
+    """Returns a function that builds the workload of any rank, for processes that run several ranks.
 
-    The data set stays in memory, whole, as long as what is returned does; a rank's workload holds its share only.
+    Unlike repeated calls of `build_workload`, this opens and partitions the data set only once. The returned function
+    keeps the whole data set in memory, whereas each rank's workload holds only its own shard.
 
     Raises:
-        ValueError: as `build_workload`.
+        ValueError: For the same reasons as `build_workload`.
     """
-    of = spec(settings.dataset)
-    if own_settings is None and of.settings is not None:
-        own_settings = of.settings()
-    deal: Callable[..., Callable[[int], Workload]] = of.load_builder()
-    return deal(resolve(settings), own_settings, seed=seed, size=size)
+    workload_spec = spec(settings.dataset)
+    if own_settings is None and workload_spec.settings is not None:
+        own_settings = workload_spec.settings()
+    builder: Callable[..., Callable[[int], Workload]] = workload_spec.load_builder()
+    return builder(resolve(settings), own_settings, seed=seed, size=size)

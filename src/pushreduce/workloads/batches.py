@@ -1,11 +1,11 @@
-"""The order in which a rank sees its samples, and the reading of them in batches.
+"""The order in which a rank sees its samples, and the loading of those samples in batches.
 
-Owns passes without replacement, the random numbers of augmentation, loader processes and exact resume. Knows
-nothing of what a sample is: a `Source` turns a `Request` into tensors.
+This module handles sampling without replacement, the random numbers for augmentation, loader processes and exact
+resuming. It does not know what a sample is, because a `Source` turns each `Request` into tensors.
 
-A sample's place in the rank's endless stream is its *position*. Order and augmentation are functions of
-(seed, rank, position) alone, hence independent of batch size, loader processes and restarts, and no process-
-wide generator is touched.
+A rank makes repeated passes over its shard, and the index of a sample in this endless stream is its *position*. The
+order and the augmentation depend only on (seed, rank, position). They are therefore independent of the batch size, the
+number of loader processes and restarts, and they use no global random number generator.
 """
 
 from __future__ import annotations
@@ -24,28 +24,29 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 WORDS_PER_SAMPLE = 4
-"""Random numbers for the augmentation of one sample: a block of the counter-based generator Philox4x64."""
+"""The number of 64-bit random numbers for augmenting one sample: one block of the counter-based generator Philox4x64.
+"""
 _ORDER, _AUGMENTATION = 1, 2
 
 
 class Batch(NamedTuple):
-    """Samples along dimension 0 of both tensors."""
+    """Inputs and targets, with the samples along dimension 0 of both tensors."""
 
     inputs: Tensor
     targets: Tensor
     sample_count: int | None = None
-    """Of samples, where they are not what dimension 0 counts: the tokens of some sentences."""
+    """The number of samples if it differs from the size of dimension 0, as when a sample is a token of a sentence."""
     rows: np.ndarray | None = None
-    """Where a workload wants to know again what it is: numbers in the source, int64, one along dimension 0 each."""
+    """The source index of each row (int64), for workloads that need to look the rows up again."""
 
     @property
     def num_samples(self) -> int:
         return self.targets.shape[0] if self.sample_count is None else self.sample_count
 
     def to(self, device: torch.device, dtype: torch.dtype) -> Batch:
-        """On `device`; floating-point inputs in `dtype`, whole numbers (labels, tokens) as they are.
+        """Moves the batch to `device` and casts floating-point inputs to `dtype`. Labels and tokens keep their type.
 
-        Their type is changed there: changed before, an accelerator's would not come from pinned memory any more.
+        The cast happens on the device. A cast before the transfer would make a copy that is not in pinned memory.
         """
         inputs = self.inputs.to(device, non_blocking=True)
         if inputs.is_floating_point():
@@ -54,26 +55,29 @@ class Batch(NamedTuple):
 
 
 class Request(NamedTuple):
-    """The samples of one batch."""
+    """A description of the samples to load for one batch."""
 
     rows: np.ndarray
-    """Their numbers in the source, int64 [batch]."""
+    """The indices of the samples in the source, int64 [batch]."""
     words: np.ndarray | None
-    """Random numbers for their augmentation, uint64 [batch, WORDS_PER_SAMPLE]; None: none (validation)."""
+    """Random numbers for augmentation, uint64 [batch, WORDS_PER_SAMPLE], or None for no augmentation (validation)."""
 
 
 class Loaded(NamedTuple):
-    """What a source makes of a request. Errors travel as text: exceptions cross processes as tracebacks."""
+    """The result of loading a request.
+
+    Errors are returned as text, because an exception in a loader process would reach the rank as a whole traceback.
+    """
 
     batch: Batch
     skipped_files: tuple[str, ...] = ()
-    """Corrupt files that were replaced by others (training) or left out (validation)."""
+    """The corrupt files that were replaced by other files (training) or left out (validation)."""
     error: str | None = None
-    """One line for the user; the batch is not to be used."""
+    """A one-line message for the user. If it is set, the batch must not be used."""
 
 
 class Source(Protocol):
-    """Samples that can be read by number. Picklable where it is read by loader processes."""
+    """A collection of samples that can be read by index. It must be picklable if loader processes read it."""
 
     def __getitem__(self, request: Request) -> Loaded: ...
 
@@ -81,24 +85,24 @@ class Source(Protocol):
 
 
 class Order(Protocol):
-    """Which samples make up a rank's batches, without end: a function of the position at which a batch begins."""
+    """An endless sequence of batch requests for one rank. Each request is a function of the batch's start position."""
 
     stride: int
-    """Positions that a batch takes."""
+    """The number of positions by which one batch advances the stream."""
 
     def request(self, position: int) -> Request: ...
 
     def state_at(self, position: int) -> dict[str, Any]:
-        """By which a new order, perhaps of another batch size, finds what has not had its turn before `position`."""
+        """Returns the state from which a new order, even one with another batch size, continues at `position`."""
         ...
 
     def resume(self, state: dict[str, Any]) -> int:
-        """The position at which to go on after `state`; earlier ones mean nothing any more."""
+        """Restores `state` and returns the position to resume from. Positions from before the call become invalid."""
         ...
 
 
 class SampleStream:
-    """Concatenated permutations of one rank's samples, in batches of constant size; a position is a sample's."""
+    """Concatenated permutations of one rank's samples, cut into batches of constant size. Positions count samples."""
 
     def __init__(self, num_samples: int, batch_size: int, *, seed: int, rank: int) -> None:
         assert num_samples > 0
@@ -107,18 +111,19 @@ class SampleStream:
         self._seed = seed
         self._rank = rank
         self._order: tuple[int, np.ndarray] = (-1, np.empty(0, dtype=np.int64))
-        self._generator_position = -1  # none yet
+        self._generator_position = -1  # The generator has not been positioned yet.
         self._generator = np.random.Philox()
 
     def request(self, position: int) -> Request:
-        """The samples at `stride` consecutive positions, which may belong to several passes."""
+        """Returns the request for `stride` consecutive positions, which may span several passes."""
         rows = []
         start, end = position, position + self.stride
         while start < end:
             pass_number, offset = divmod(start, self._num_samples)
-            rows.append(self._order_of(pass_number)[offset : offset + end - start])
+            rows.append(self._permutation(pass_number)[offset : offset + end - start])
             start += len(rows[-1])
-        if self._generator_position != position:  # making one takes longer than all its numbers for a batch
+        # The generator is reused if possible, because creating one takes longer than drawing a batch's numbers.
+        if self._generator_position != position:
             self._generator = np.random.Philox(
                 np.random.SeedSequence([self._seed, self._rank, _AUGMENTATION])
             )
@@ -133,7 +138,7 @@ class SampleStream:
     def resume(self, state: dict[str, Any]) -> int:
         return int(state["position"])
 
-    def _order_of(self, pass_number: int) -> np.ndarray:
+    def _permutation(self, pass_number: int) -> np.ndarray:
         if self._order[0] != pass_number:
             rng = np.random.default_rng([self._seed, self._rank, _ORDER, pass_number])
             self._order = (pass_number, rng.permutation(self._num_samples))
@@ -141,7 +146,7 @@ class SampleStream:
 
 
 def requests_in_order(num_samples: int, batch_size: int) -> Iterator[Request]:
-    """All samples of a source once, for validation."""
+    """Returns requests that cover every sample of a source once, in order and without augmentation."""
     rows = np.arange(num_samples)
     return (Request(rows[start : start + batch_size], None) for start in range(0, num_samples, batch_size))
 
@@ -149,14 +154,14 @@ def requests_in_order(num_samples: int, batch_size: int) -> Iterator[Request]:
 def load_batches(
     source: Source, requests: Iterator[Request], num_loader_workers: int, skipped_files: set[str]
 ) -> Iterator[Batch]:
-    """Reads the requests in order, here or in loader processes; batches without a sample are left out.
+    """Loads the requests in order and yields the batches that are not empty.
 
     Args:
-        num_loader_workers: processes; 0: read in this one.
-        skipped_files: corrupt files are added to it as their batch is handed out.
+        num_loader_workers: The number of loader processes. If it is 0, this process loads the samples.
+        skipped_files: A set to which the names of corrupt files are added when their batch is yielded.
 
     Raises:
-        ValueError: a sample cannot be read.
+        ValueError: A sample cannot be read.
     """
     for loaded in _load(source, requests, num_loader_workers):
         if loaded.error is not None:
@@ -167,7 +172,10 @@ def load_batches(
 
 
 class TrainBatches:
-    """Endless batches of a rank's samples in their order. The position is of what was handed out, not read."""
+    """An endless, resumable iterator over a rank's training batches.
+
+    Its position counts the batches that it has returned, not those that loader processes have prefetched.
+    """
 
     def __init__(
         self,
@@ -189,8 +197,8 @@ class TrainBatches:
 
     def __next__(self) -> Batch:
         if self._batches is None:
-            # Without this object in it: loader processes end with what reads from them, at once, and not in a search
-            # for garbage, where torch waits 5 s for each.
+            # The generator must not refer to this object. Without a reference cycle, the loader processes stop as soon
+            # as this iterator is dropped. In the garbage collector, torch would wait 5 s for each of them.
             requests = _requests(self._order, self._position)
             self._batches = load_batches(
                 self._source, requests, self._num_loader_workers, self._skipped_files
@@ -200,9 +208,9 @@ class TrainBatches:
         except RuntimeError as error:
             if not str(error).startswith("DataLoader worker (pid"):
                 raise
-            # A scheduler that signals every process of the job also ends the loaders, while the rank
-            # still has steps to do up to its last checkpoint.
-            warnings.warn(f"{error}; this rank reads its samples itself from now on", stacklevel=2)
+            # A scheduler that signals every process of the job also kills the loaders, while the rank still has to take
+            # the steps up to its last checkpoint.
+            warnings.warn(f"{error}; this rank loads its samples itself from now on", stacklevel=2)
             self._num_loader_workers = 0
             self._batches = None
             return next(self)
@@ -210,15 +218,15 @@ class TrainBatches:
         return batch
 
     def state_dict(self) -> dict[str, Any]:
-        """Where the next batch begins; after loading it the same samples follow, augmented the same way.
+        """Returns the position of the next batch. Loading it reproduces the same samples with the same augmentation.
 
-        With another batch size the samples left of a pass follow, each once.
+        If the batch size changes, the remaining samples of the current pass still follow exactly once each.
         """
         return self._order.state_at(self._position)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._position = self._order.resume(state)
-        self._batches = None  # ends loader processes, which have read ahead of another position
+        self._batches = None  # This stops the loader processes, which have prefetched from the old position.
 
 
 def _requests(order: Order, position: int) -> Iterator[Request]:
@@ -228,7 +236,7 @@ def _requests(order: Order, position: int) -> Iterator[Request]:
 
 
 class _Flag:
-    """An event without a lock. A loader that was killed while it held the lock would block the rank for ever."""
+    """A lock-free event. With a lock, a loader that is killed while holding it would block the rank forever."""
 
     def __init__(self, shared: Any) -> None:
         self._shared = shared
@@ -241,40 +249,43 @@ class _Flag:
 
 
 class _LoaderContext(multiprocessing.context.ForkServerContext):
-    def Event(self) -> Any:  # noqa: N802  # DataLoader makes its "done" event by this name
+    def Event(self) -> Any:  # noqa: N802 # DataLoader calls this to create its "done" event.
         return _Flag(self.RawValue("b", False))
 
 
 def _load(source: Source, requests: Iterator[Request], num_loader_workers: int) -> Iterator[Loaded]:
     if num_loader_workers == 0:
         return (source[request] for request in requests)
-    # A fork of this process would inherit MPI's and Horovod's threads and locks in an undefined state.
+    # A plain fork of this process would inherit the threads and locks of MPI and Horovod in an undefined state.
     context = _LoaderContext()
     context.set_forkserver_preload(["pushreduce.workloads.loader_server"])
     loader: DataLoader[Any] = DataLoader(
-        source,  # type: ignore[arg-type]  # a Dataset by its methods
-        sampler=requests,  # any iterable will do
-        batch_size=None,  # a request is a batch already
-        collate_fn=_as_it_is,
+        source,  # type: ignore[arg-type] # It has the methods of a Dataset.
+        sampler=requests,  # DataLoader accepts any iterable.
+        batch_size=None,  # Each request is already a whole batch.
+        collate_fn=_identity,
         num_workers=num_loader_workers,
         multiprocessing_context=context,
-        worker_init_fn=_end_with_the_rank,
-        generator=torch.Generator(),  # else it draws a number from the global generator
+        worker_init_fn=_exit_with_rank,
+        generator=torch.Generator(),  # Otherwise DataLoader draws its seed from the global generator.
     )
     return iter(loader)
 
 
-def _as_it_is(loaded: Any) -> Any:
+def _identity(loaded: Any) -> Any:
     return loaded
 
 
-def _end_with_the_rank(_worker: int) -> None:
-    """torch watches the parent process, which is the fork server here: that lives as long as its children."""
+def _exit_with_rank(_worker: int) -> None:
+    """Makes this loader process exit when its rank does.
 
-    def wait_and_end() -> None:
+    torch only watches the direct parent. Here that is the fork server, which lives as long as its children do.
+    """
+
+    def wait_and_exit() -> None:
         rank = multiprocessing.parent_process()
         assert rank is not None
         rank.join()
         os._exit(1)
 
-    threading.Thread(target=wait_and_end, daemon=True).start()
+    threading.Thread(target=wait_and_exit, daemon=True).start()

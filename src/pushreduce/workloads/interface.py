@@ -1,4 +1,4 @@
-"""What the training loop knows of a workload: batches, a loss, what is measured, samples to look at."""
+"""The interface between the training loop and a workload: batches, a loss, validation metrics and example outputs."""
 
 from __future__ import annotations
 
@@ -13,88 +13,88 @@ from pushreduce.workloads.metric import Metric
 
 
 class ImageSamples(NamedTuple):
-    """Some validation images and what a model makes of them, to be looked at."""
+    """A few validation images with the model's predictions, for display."""
 
     title: str
     captions: list[str]
-    """One an image."""
+    """One caption per image."""
     images: Tensor
-    """float32 [N, C, H, W] in 0..1, as many as captions."""
+    """The images, float32 [N, C, H, W] with values in [0, 1]."""
 
 
 class TextSamples(NamedTuple):
-    """Some validation texts and what a model makes of them, to be read: a table."""
+    """A table of a few validation texts with the model's outputs, for display."""
 
     title: str
     headings: tuple[str, ...]
     rows: Sequence[tuple[str, ...]]
-    """One a sample, with a plain text below every heading."""
+    """One row per sample, with plain text for each heading."""
 
 
 Samples = ImageSamples | TextSamples
 
 
 class Workload(ABC):
-    """One rank's share of a data set, with the model that is trained on it."""
+    """One rank's shard of a data set, together with the model that is trained on it."""
 
     name: str
     metrics: tuple[Metric, ...]
-    """As its room declares them; a definition may be added."""
+    """The metrics of the workload's `WorkloadSpec`, possibly with their `definition` filled in."""
     sample_noun: str
-    """Likewise."""
+    """The plural noun for the samples, as in the workload's `WorkloadSpec`."""
     num_train_samples: int
-    """Of all ranks together."""
+    """The number of training samples of all ranks together."""
     num_validation_samples: int
-    """Of all ranks together."""
+    """The number of validation samples of all ranks together."""
     shard_sizes: list[int]
-    """Training samples of every rank."""
+    """The number of training samples of each rank."""
     batch_size_per_rank: int
-    """Samples of a training batch; at most, where they come in wholes of several, as a sentence's tokens do."""
+    """The number of samples in a training batch. It is an upper bound if samples come in groups, as tokens do."""
 
     @property
     @abstractmethod
     def num_skipped(self) -> int:
-        """Corrupt files that this rank has met and skipped so far."""
+        """The number of corrupt files that this rank has skipped so far."""
 
     @abstractmethod
     def build_model(self) -> nn.Module:
-        """A new float32 model on the CPU, initialised from torch's global generator, which the caller seeds.
+        """Builds a float32 model on the CPU, initialised from torch's global generator, which the caller seeds.
 
         Raises:
-            ValueError: the model does not fit the data.
+            ValueError: The model does not fit the data.
         """
 
     def files_of_model(self) -> dict[str, bytes]:
-        """Name -> content of what a saved model means nothing without, such as a vocabulary: kept beside it."""
+        """Returns the files that must be stored next to a saved model, such as its vocabulary, as contents by name."""
         return {}
 
     @abstractmethod
     def train_batches(self) -> TrainBatches:
-        """This rank's endless training batches from the first sample on."""
+        """Returns this rank's endless iterator of training batches, starting at the first sample."""
 
     @abstractmethod
     def validation_batches(self) -> Iterator[Batch]:
-        """This rank's part of the validation set, once, in a fixed order.
+        """Yields this rank's part of the validation set once, in a fixed order.
 
-        The parts are disjoint, differ by at most one sample (or whole of several), and make up the set: none is there
-        twice, so with more ranks than samples a rank has no batch.
+        The parts of all ranks are disjoint and cover the set. Their sizes differ by at most one sample, or one group of
+        samples such as a sentence. No sample is repeated, so with more ranks than samples some ranks get no batch.
         """
 
     @abstractmethod
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """The mean loss of the batch's samples, a scalar that `backward()` can start from."""
+        """Returns the mean loss over the batch's samples, as a scalar on which `backward()` can be called."""
 
     @abstractmethod
     def score(self, model: nn.Module, batch: Batch) -> dict[str, float]:
-        """Sums over the batch, which are added up over batches and ranks for `measure`; always the same names.
+        """Returns sums over the batch, which the caller adds up over batches and ranks and passes to `measure`.
 
-        Keeps no graph, and leaves `model.eval()` to the caller.
+        The keys are the same for every batch. No autograd graph is kept, and the caller must call `model.eval()`.
         """
 
     @abstractmethod
     def measure(self, sums: Mapping[str, float]) -> dict[str, float]:
-        """`validation_loss` and the value of every metric by its name, from sums of `score`; empty: of no sample."""
+        """Computes `validation_loss` and every metric from the totals of `score`, or returns {} without samples."""
 
     @abstractmethod
     def samples(self, model: nn.Module, batch: Batch, num_samples: int) -> Samples | None:
-        """The first samples of a batch with what the model makes of them; None: there is nothing to look at."""
+        """Returns the first samples of a batch with the model's outputs, or None if there is nothing to display."""

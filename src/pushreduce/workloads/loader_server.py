@@ -1,8 +1,8 @@
-"""Imported once, by the server process that loader processes are forked from, and by nothing else.
+"""The module that the fork server of the loader processes preloads. Nothing else may import it.
 
-The loaders of a rank share the memory of torch through it, and are spared the seconds of importing it. It
-leaves the process group, because Ctrl-C and launchers signal whole groups while the rank still needs its
-loaders for the steps up to its last checkpoint; it ends when the rank does.
+Because the server imports torch once, a rank's loaders share that memory and do not spend seconds importing it. The
+server also leaves the process group. Ctrl-C and launchers signal whole groups, but the rank still needs its loaders for
+the steps up to its last checkpoint. The server exits when the rank does.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""What a workload measures, for whoever records, shows and compares it. No torch."""
+"""The description of a validation metric, for code that records, displays or compares it. It does not import torch."""
 
 from __future__ import annotations
 
@@ -7,30 +7,30 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Metric:
-    """A quality of a model on the validation set, one number."""
+    """A single number that measures a model's quality on the validation set."""
 
     name: str
-    """In the record, the summary and results.csv, with its unit: top1_percent."""
+    """The key in the metrics record, the summary and results.csv. It includes the unit, as in "top1_percent"."""
     title: str
-    """For people: top-1."""
+    """The name for display, such as "top-1"."""
     unit: str = ""
     higher_is_better: bool = True
     form: str = "{:.2f}"
-    """How its value is printed, without the unit."""
+    """The format string for the value, without the unit."""
     definition: str = ""
-    """What else must be the same for values to be comparable; empty: nothing."""
+    """Anything else that must match for two values to be comparable, such as the vocabulary. It may be empty."""
 
     def show(self, value: float | None) -> str:
-        """The value with its unit; "-" where there is none."""
+        """Formats a value with its unit, or returns "-" for None."""
         return "-" if value is None else f"{self.form.format(value)} {self.unit}".rstrip()
 
     @property
     def label(self) -> str:
-        """Title and unit: top-1 %."""
+        """The title followed by the unit, such as "top-1 %"."""
         return f"{self.title} {self.unit}".rstrip()
 
     @property
     def axis(self) -> str:
-        """What an axis says: "top-1 (%)", "perplexity (lower is better)"."""
+        """The label for a plot axis, such as "top-1 (%)" or "perplexity (lower is better)"."""
         remarks = [self.unit] * bool(self.unit) + ["lower is better"] * (not self.higher_is_better)
         return f"{self.title} ({', '.join(remarks)})" if remarks else self.title

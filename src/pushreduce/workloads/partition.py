@@ -1,4 +1,4 @@
-"""How training samples are dealt to ranks: arithmetic on indices, the same on all ranks from one seed."""
+"""IID and non-IID partitions of the training samples over the ranks. All ranks compute the same indices from a seed."""
 
 from __future__ import annotations
 
@@ -7,49 +7,54 @@ from collections.abc import Sequence
 import numpy as np
 
 _IID, _DIRICHLET = 1, 2
-"""Keep the two ways of dealing from sharing random numbers under one seed."""
+"""Stream identifiers that keep the two partition methods from sharing random numbers for the same seed."""
 _SMALLEST_SHARE = 1e-12
-"""Dirichlet draws of small concentration underflow to 0, and a row or column of zeros cannot be scaled."""
+"""A floor for Dirichlet draws. At low concentration they underflow to 0, and an all-zero row or column cannot be
+scaled.
+"""
 _MAX_SCALINGS = 200
 _LARGEST_DEFAULT_BATCH = 32
 
 
 def compute_shard_sizes(num_samples: int, size: int, proportions: Sequence[float] | None = None) -> list[int]:
-    """Samples of every rank: equal (they differ by 1 at most), or as near to `proportions` as possible.
+    """Returns the number of samples of each rank, as close to `proportions` as possible.
+
+    Without `proportions`, the sizes differ by at most 1.
 
     Raises:
-        ValueError: fewer samples than ranks, proportions that do not fit, or a rank that would have no
-        sample.
+        ValueError: There are fewer samples than ranks, the proportions are invalid, or a rank would get no sample.
     """
     if num_samples < size:
-        raise ValueError(f"{num_samples} training samples cannot be dealt to {size} ranks; start fewer ranks")
+        raise ValueError(
+            f"{num_samples} training samples cannot be partitioned over {size} ranks; start fewer ranks"
+        )
     if proportions is None:
         proportions = [1.0] * size
     if len(proportions) != size:
         raise ValueError(
-            f"--shard-proportions has {len(proportions)} numbers for {size} ranks; give one number a rank"
+            f"--shard-proportions has {len(proportions)} numbers for {size} ranks; give one number per rank"
         )
     shares = np.asarray(proportions, dtype=np.float64)
     if not (np.isfinite(shares).all() and (shares > 0).all()):
         raise ValueError("--shard-proportions must be positive numbers")
-    shares /= shares.max()  # their sum might overflow
+    shares /= shares.max()  # Otherwise their sum could overflow.
     exact = num_samples * (shares / shares.sum())
     sizes = np.floor(exact).astype(np.int64)
     largest_remainders = np.argsort(sizes - exact, kind="stable")[: num_samples - int(sizes.sum())]
     sizes[largest_remainders] += 1
     if sizes.min() == 0:
         raise ValueError(
-            f"--shard-proportions leave rank {int(sizes.argmin())} without a sample; make them less unequal"
+            f"--shard-proportions leaves rank {int(sizes.argmin())} without a sample; make them more even"
         )
     assert sizes.sum() == num_samples
     return [int(s) for s in sizes]
 
 
 def resolve_batch_size(batch_size: int | None, shard_sizes: Sequence[int]) -> int:
-    """The samples of a batch on every rank: as given, else as many as the smallest shard has, up to 32.
+    """Returns the batch size per rank. If `batch_size` is None, it is the smaller of 32 and the smallest shard.
 
     Raises:
-        ValueError: it is less than 1, or more than the smallest shard has.
+        ValueError: The given batch size is less than 1 or exceeds the smallest shard.
     """
     smallest = min(shard_sizes)
     if batch_size is None:
@@ -58,14 +63,14 @@ def resolve_batch_size(batch_size: int | None, shard_sizes: Sequence[int]) -> in
         raise ValueError(f"--batch-size-per-rank must be 1 or more, not {batch_size}")
     if batch_size > smallest:
         raise ValueError(
-            f"--batch-size-per-rank {batch_size} is larger than the smallest shard, {smallest} samples of "
-            f"rank {shard_sizes.index(smallest)}; take a smaller batch or fewer ranks"
+            f"--batch-size-per-rank {batch_size} is larger than the smallest shard, {smallest} samples on "
+            f"rank {shard_sizes.index(smallest)}; use a smaller batch size or fewer ranks"
         )
     return batch_size
 
 
 def partition_iid(shard_sizes: Sequence[int], seed: int) -> list[np.ndarray]:
-    """Deals all samples at random: for every rank its sample numbers, int64, ascending."""
+    """Partitions the samples uniformly at random and returns each rank's sample indices, int64, in ascending order."""
     order = np.random.default_rng([seed, _IID]).permutation(sum(shard_sizes))
     return [np.sort(shard) for shard in np.split(order, np.cumsum(shard_sizes)[:-1])]
 
@@ -73,27 +78,28 @@ def partition_iid(shard_sizes: Sequence[int], seed: int) -> list[np.ndarray]:
 def partition_dirichlet(
     labels: np.ndarray, shard_sizes: Sequence[int], alpha: float, seed: int
 ) -> list[np.ndarray]:
-    """Deals all samples with class shares that differ by rank: for every rank its sample numbers, ascending.
+    """Partitions the samples with a different class distribution per rank (non-IID), and returns sorted indices.
 
-    Every rank draws its class shares from Dirichlet(alpha p), p the shares in the whole set (Hsu, Qi and
-    Brown 2019), after which dealing rank by rank would leave the last ranks what the others did not want.
-    Here all ranks are treated alike: the table of draws is scaled in turn along its rows and columns
-    (iterative proportional fitting) until ranks have their sizes and classes their counts, rounded down, and
-    the few samples left over are placed so that both are met exactly.
+    Each rank draws its class distribution from Dirichlet(alpha p), where p is the class distribution of the whole set
+    (Hsu, Qi and Brown 2019). Filling the shards one after another would leave the last ranks with whatever classes
+    remain. To treat all ranks equally, the table of draws is instead rescaled alternately by rows and by columns
+    (iterative proportional fitting) until it matches the shard sizes and the class counts. It is then rounded down, and
+    the few remaining samples are placed so that both totals are met exactly.
 
     Args:
-        labels: class of every sample, int64 [num_samples].
-        shard_sizes: they add up to num_samples.
-        alpha: concentration; small is skewed, infinity would be equal class shares.
+        labels: The class of each sample, int64 [num_samples].
+        shard_sizes: The number of samples of each rank. They must add up to num_samples.
+        alpha: The concentration. Small values give skewed shards, and the limit of infinity gives IID shards.
 
     Raises:
-        ValueError: alpha is not positive.
+        ValueError: `alpha` is not a positive, finite number.
     """
     assert sum(shard_sizes) == len(labels)
     if not (np.isfinite(alpha) and alpha > 0):
         raise ValueError(f"--dirichlet-alpha must be a positive number, not {alpha}")
     rng = np.random.default_rng([seed, _DIRICHLET])
-    labels = np.unique(labels, return_inverse=True)[1]  # a class without samples could not be scaled
+    # The labels are renumbered, because a class without samples could not be scaled.
+    labels = np.unique(labels, return_inverse=True)[1]
     class_counts = np.bincount(labels)
     counts = _draw_counts(np.asarray(shard_sizes), class_counts, alpha, rng)
     owner = np.empty(len(labels), dtype=np.int64)
@@ -106,7 +112,7 @@ def partition_dirichlet(
 def _draw_counts(
     shard_sizes: np.ndarray, class_counts: np.ndarray, alpha: float, rng: np.random.Generator
 ) -> np.ndarray:
-    """Samples of each class on each rank, int64 [ranks, classes], with the given row and column sums."""
+    """Draws the number of samples per rank and class, int64 [ranks, classes], with the given row and column sums."""
     concentration = np.maximum(alpha * class_counts / class_counts.sum(), _SMALLEST_SHARE)
     table = np.maximum(rng.dirichlet(concentration, size=len(shard_sizes)), _SMALLEST_SHARE)
     for _ in range(_MAX_SCALINGS):
@@ -115,8 +121,8 @@ def _draw_counts(
             break
         table *= (shard_sizes / row_sums)[:, None]
         table *= class_counts / table.sum(axis=0)
-    # Columns are right and rows nearly; cut the rows that are too large, so that rounding down exceeds
-    # neither.
+    # The column sums are exact and the row sums nearly so. Shrinking the rows that are too large ensures that the
+    # rounded-down counts exceed neither total.
     table *= np.minimum(1.0, shard_sizes / table.sum(axis=1))[:, None]
     counts = np.floor(table * (1 - 1e-12)).astype(np.int64)
     missing_rows = shard_sizes - counts.sum(axis=1)

@@ -1,4 +1,4 @@
-"""The settings that all workloads share: what is trained on what, and how the data is divided over the ranks."""
+"""The settings that all workloads share: the data set, the model and the partition of the data over the ranks."""
 
 from __future__ import annotations
 
@@ -10,37 +10,44 @@ from pushreduce.settings.section import OnlyWith, Section
 
 @dataclass(frozen=True)
 class DataSettings(Section):
-    """What is trained on what, and how the data is divided over the ranks."""
+    """The data set, the model and the partition of the data over the ranks."""
 
     dataset: str = "digits"
-    """One of the data sets of a workload in the catalogue (`workloads/__init__.py`)."""
+    """Name of the data set. It must belong to a registered workload."""
     data_dir: str | None = None
-    """Where the data set's files are; default: data/DATASET below the working directory."""
+    """Directory that contains the data set's files. The default is data/DATASET in the working directory."""
     download: bool = False
-    """Fetch fashion-mnist or cifar10 from the internet if it is not in data_dir."""
+    """Download fashion-mnist or cifar10 if it is not in the data directory."""
     model: str | None = None
-    """Images: mlp (51 thousand parameters), lenet (62 thousand), cnn (260 thousand; the default), resnet18-cifar, or
-    the name of any torchvision classifier. Text: gpt-nano (150 thousand and 64 a token of the vocabulary), gpt-tiny (1
-    million and 128; the default), gpt-10m, or gpt2 (124 million with GPT-2's vocabulary). Translation: transformer-tiny
-    (the default), transformer-micro (a third of its layers' weights), transformer-base, or transformer-big."""
+    """Model to train. For images, choose mlp (51,000 parameters), lenet (62,000), cnn (260,000, the default),
+    resnet18-cifar or any torchvision classifier. For text, choose gpt-nano (150,000 parameters plus 64 per vocabulary
+    entry), gpt-tiny (1 million plus 128 per entry, the default), gpt-10m or gpt2 (124 million with GPT-2's vocabulary).
+    For translation, choose transformer-tiny (the default), transformer-micro (a third as many weights in its layers),
+    transformer-base or transformer-big.
+    """
     batch_size_per_rank: int | None = None
-    """Samples of one backward pass on one rank; default: the smaller of 32 and the smallest shard. Translation: target
-    tokens, padding included; default: up to 2048."""
+    """Number of samples in one backward pass on one rank. The default is the smaller of 32 and the smallest shard. For
+    translation, it counts target tokens including padding, and the default is at most 2048.
+    """
     dropout: float | None = None
-    """Share of the values inside a Transformer that training leaves out; default: the model's own."""
+    """Dropout probability in the Transformer models. The default depends on the model."""
     label_smoothing: float = 0.0
-    """Share of the probability that the training's loss gives to all classes alike (Szegedy et al. 2016)."""
+    """Fraction of the target probability that the training loss spreads evenly over all classes (Szegedy et al. 2016).
+    """
     shards: Literal["iid", "dirichlet"] = "iid"
-    """How samples are dealt to ranks: at random, or with class shares from Dirichlet(dirichlet_alpha)."""
+    """How the training samples are partitioned over the ranks. iid assigns them uniformly at random. dirichlet is
+    non-IID and draws each rank's class distribution from a Dirichlet distribution (see --dirichlet-alpha).
+    """
     dirichlet_alpha: float = 0.1
-    """Concentration of the class shares with --shards dirichlet; small is more skewed."""
+    """Concentration of the class distributions with --shards dirichlet. Smaller values give more skewed shards."""
     shard_proportions: tuple[float, ...] | None = None
-    """Relative shard sizes, one number a rank (1 1 2 4); default: equal."""
+    """Relative shard sizes, one number per rank (for example, 1 1 2 4). By default, the shards are equally large."""
     num_loader_workers: int | None = None
-    """Processes a rank that read and augment samples from files; default: the cores of the host that its ranks leave,
-    1 to 16."""
+    """Number of processes per rank that load and augment image files. By default, the ranks of a host share the CPU
+    cores that they leave free, with 1 to 16 processes per rank.
+    """
     skip_corrupt: bool = False
-    """Skip unreadable files and count them, instead of stopping at the first."""
+    """Skip and count unreadable files instead of stopping at the first one."""
 
     INTERVALS: ClassVar = {
         "batch_size_per_rank": "[1, inf)",

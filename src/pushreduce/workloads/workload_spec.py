@@ -1,4 +1,4 @@
-"""What a workload says of itself: its data sets, and where it is built. No torch, no NumPy."""
+"""The declaration of a workload: its data sets, metrics and builder. This module imports neither torch nor NumPy."""
 
 from __future__ import annotations
 
@@ -13,29 +13,33 @@ from pushreduce.workloads.metric import Metric
 
 @dataclass(frozen=True)
 class WorkloadSpec:
-    """One kind of workload. `deal` is given as "module:name" and imported when it is needed."""
+    """The registry entry of one kind of workload."""
 
     name: str
-    """Of its section of the settings."""
+    """The name of the workload and of its settings section."""
     datasets: tuple[str, ...]
-    """The values of `--dataset` that are its."""
+    """The values of `--dataset` that select this workload."""
     summary: str
-    """For `--help`: what its data sets are."""
+    """A description of its data sets for `--help`."""
     deal: str
-    """(DataSettings, its section, seed=, size=) -> rank -> `contract.Workload`; opens the data set once."""
+    """The function that opens and partitions the data set, given as "module:name" and imported on first use.
+
+    It takes (DataSettings, the workload's own settings, seed=, size=) and returns a function from a rank to its
+    `interface.Workload`.
+    """
     metrics: tuple[Metric, ...]
-    """What is measured beside the loss; the first is the headline, by which runs are compared."""
+    """The validation metrics besides the loss. The first is the headline metric, by which runs are compared."""
     default_model: str
-    """What `--model` is where it is not given."""
+    """The model that is used if `--model` is not given."""
     sample_noun: str
-    """What a sample is, in the plural: images."""
+    """The plural noun for the samples, such as "images"."""
     settings: type[Section] | None = None
-    """Its section; None: it has no settings of its own."""
+    """The class of the workload's own settings section, or None if it has none."""
     uses: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """Of the shared settings (`settings.DataSettings`) those that not all data sets use: with which of its they do."""
+    """For each field of `DataSettings` that only some data sets use, the data sets of this workload that use it."""
 
     def load_builder(self) -> Any:
-        """The function that `deal` names."""
+        """Imports and returns the function that opens and partitions the data set."""
         return resolve_name(self.deal)
 
     def __hash__(self) -> int:

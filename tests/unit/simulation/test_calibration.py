@@ -1,4 +1,4 @@
-"""The fit of a cluster model to times: it finds the numbers that they were made from, and says how well."""
+"""Tests that fitting a cluster model recovers the parameters behind the times and reports honest uncertainties."""
 
 from __future__ import annotations
 
@@ -85,8 +85,8 @@ def test_exact_times_are_explained_exactly(drawn: dict) -> None:
         assert found == pytest.approx(true, rel=1e-5)
 
 
-def test_the_numbers_behind_noisy_times_lie_within_their_intervals() -> None:
-    """95 % each: of 9 numbers in 40 repetitions, more than 10 % outside would happen once in a thousand trials."""
+def test_true_parameters_lie_within_the_fitted_intervals() -> None:
+    """With 95 % intervals for 9 parameters in 40 fits, more than 10 % would fall outside about once in 1000 trials."""
     outside = 0
     for seed in range(40):
         model = fitted(MODEL, samples_of(MODEL, noise=0.1, seed=seed)).model
@@ -107,7 +107,7 @@ def test_more_noise_is_more_uncertain() -> None:
 
 
 def test_a_model_that_does_not_fit_is_uncertain_and_says_so() -> None:
-    """The averages of a network whose long messages are slower the more ranks there are, which no number expresses."""
+    """Distorts the all-reduce times in a way that no parameter of the model can express."""
     samples = samples_of(MODEL, noise=0.01)
     bent = [
         replace(each, seconds=tuple(s * (1 + 0.3 * (-1) ** index) for s in each.seconds))
@@ -123,7 +123,7 @@ def test_a_model_that_does_not_fit_is_uncertain_and_says_so() -> None:
     )
 
 
-def test_nothing_is_below_zero_where_averages_are_faster_than_the_links() -> None:
+def test_parameters_stay_non_negative_if_all_reduces_are_faster_than_the_links() -> None:
     fast = replace(MODEL, link_bits_per_second=1.3e9, average_seconds_per_byte=0.0)
     samples = [
         sample if sample.kind != "average" else of_fast
@@ -135,7 +135,7 @@ def test_nothing_is_below_zero_where_averages_are_faster_than_the_links() -> Non
     assert 1e9 < calibration.model.link_bits_per_second < 1.3e9
 
 
-def test_what_nothing_depends_on_stays_zero() -> None:
+def test_unmeasured_parameters_stay_zero() -> None:
     alone = replace(MODEL, ranks_per_host=1)
     model = fitted(alone, samples_of(alone)).model
     assert model.in_host_latency_seconds == model.in_host_seconds_per_byte == 0.0
@@ -153,13 +153,13 @@ def test_what_nothing_depends_on_stays_zero() -> None:
     ],
     ids=["none", "one size", "averages only", "no time"],
 )
-def test_times_that_do_not_suffice_are_one_line(samples: list[Sample], message: str) -> None:
+def test_insufficient_measurements_give_a_one_line_error(samples: list[Sample], message: str) -> None:
     with pytest.raises(ValueError, match=message) as caught:
         fitted(MODEL, samples)
     assert "\n" not in str(caught.value)
 
 
-def test_links_too_fast_to_be_seen_are_as_fast_as_the_noise_allows_and_uncertain() -> None:
+def test_an_unmeasurably_fast_link_gets_a_high_but_uncertain_rate() -> None:
     fast = replace(MODEL, link_bits_per_second=1e15)
     model = fitted(fast, samples_of(fast, noise=0.3)).model
     assert model.link_bits_per_second > 1e10
@@ -167,7 +167,7 @@ def test_links_too_fast_to_be_seen_are_as_fast_as_the_noise_allows_and_uncertain
 
 
 @given(st.lists(st.floats(1e-3, 1e3), min_size=1, max_size=60))
-def test_the_interval_of_a_median_holds_it(seconds: list[float]) -> None:
+def test_the_confidence_interval_contains_the_median(seconds: list[float]) -> None:
     sample = Sample("message", 8, 2, tuple(seconds))
     low, high = sample.interval_seconds
     assert min(seconds) <= low <= sample.median_seconds <= high <= max(seconds)
@@ -190,9 +190,9 @@ def test_the_distribution_of_a_step_is_found() -> None:
     assert steps.rank_slowness == pytest.approx((0.8, 0.8, 0.8, 1.6), rel=0.05)
 
 
-def test_ranks_that_differ_by_chance_only_are_alike() -> None:
+def test_ranks_that_differ_only_by_chance_count_as_equally_fast() -> None:
     assert all(fit_steps(steps_of([0.3] * 8, 0.3, 20, seed)).rank_slowness is None for seed in range(50))
 
 
-def test_steps_that_always_take_the_same_have_no_jitter() -> None:
+def test_constant_step_times_have_no_jitter() -> None:
     assert fit_steps([[0.25] * 10] * 3) == StepTimes(0.25, 0.0, None, 0.0, 0.0)

@@ -1,4 +1,4 @@
-"""Calibrating a simulated cluster finds the model that it was made from: the measurements time what they say."""
+"""Tests that calibrating a simulated cluster recovers its model, so each measurement times what it claims to."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ MODEL = ClusterModel(
 
 
 class VirtualMPI:
-    """`BelowTheCommunicator` as the model has it; every call must be made by all ranks."""
+    """A `BelowTheCommunicator` that returns the model's times. All ranks must make every call."""
 
     def __init__(self, communicator, model: ClusterModel) -> None:
         self._communicator, self._model = communicator, model
@@ -127,9 +127,7 @@ def test_noise_is_seen_as_uncertainty() -> None:
 @pytest.mark.parametrize(
     ("num_ranks", "ranks_per_host", "says"), [(1, 1, "start two or more"), (3, 2, "in blocks")]
 )
-def test_clusters_that_cannot_be_described_are_refused_on_all_ranks_alike(
-    num_ranks, ranks_per_host, says
-) -> None:
+def test_unsupported_layouts_raise_the_same_error_on_all_ranks(num_ranks, ranks_per_host, says) -> None:
     def body(communicator):
         with pytest.raises(ValueError, match=says) as caught:
             Measurer(

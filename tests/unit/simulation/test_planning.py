@@ -1,4 +1,4 @@
-"""Predictions and the recommendation: what must follow from a cluster's numbers, on small clusters."""
+"""Tests the predictions and the recommendation that must follow from the parameters of small clusters."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MODEL = ClusterModel(
     num_hosts=8, link_bits_per_second=1e9, latency_seconds=50e-6, step_seconds=0.2, step_jitter=0.1
 )
 SIZES = [100_000] * 100
-"""80 ms on the link."""
+"""These parameters take 80 ms to send over the link."""
 
 
 @pytest.fixture(autouse=True)
@@ -48,7 +48,7 @@ def by_name(predictions: list[Prediction]) -> dict[str, Prediction]:
     ("ranks_per_host", "counts"),
     [(1, [2, 4, 8, 16]), (4, [2, 4, 8, 16]), (3, [3, 6, 12]), (6, [3, 6, 12]), (32, [2, 4, 8, 16]), (17, [])],
 )
-def test_numbers_of_ranks_fill_hosts_or_lie_in_one(ranks_per_host: int, counts: list[int]) -> None:
+def test_rank_counts_fill_whole_hosts_or_fit_in_one(ranks_per_host: int, counts: list[int]) -> None:
     assert rank_counts(replace(MODEL, ranks_per_host=ranks_per_host), 16) == counts
 
 
@@ -78,11 +78,12 @@ def test_a_fast_link_leaves_nothing_to_gain() -> None:
     assert choose(predictions, Accuracies()).variant == baseline()
     (sentence,) = recommend(predictions, Accuracies())
     assert sentence.startswith(
-        "8 ranks: nothing to gain, take PyTorch DDP or --algorithm allreduce. With 8 SGD-AR waits"
+        "8 ranks: use PyTorch DDP or --algorithm allreduce, because no other algorithm is predicted to be 5% faster. "
+        "With 8 ranks, SGD-AR waits"
     )
 
 
-def test_uncertainty_widens_the_interval_and_its_absence_leaves_that_of_chance() -> None:
+def test_model_uncertainty_widens_the_prediction_interval() -> None:
     still = replace(MODEL, step_jitter=0.0)
     exact = by_name(predict(still, SIZES, 4, seed=0))
     for each in exact.values():
@@ -91,7 +92,7 @@ def test_uncertainty_widens_the_interval_and_its_absence_leaves_that_of_chance()
     of = by_name(predict(vague, SIZES, 4, seed=0))
     averaging = of["SGD-AR, no overlap"].iteration_seconds
     assert averaging.low < exact["SGD-AR, no overlap"].iteration_seconds.value < averaging.high
-    # 120 ms of 320 on the link, 30 % uncertain: about 11 %, with a small sample's factor of 1.5
+    # The link takes 120 of 320 ms and is 30 % uncertain. That gives about 11 %, times 1.5 for the small sample.
     assert 0.05 < averaging.high / averaging.value - 1 < 0.4
     hidden = of["LASGD(inf)"].iteration_seconds
     assert hidden.high - hidden.low < 1e-9
@@ -107,11 +108,11 @@ def test_whole_hosts_are_workers_where_hosts_have_several_ranks() -> None:
     assert not any(each.variant.worker_is_host for each in predict(model, SIZES, 4, seed=0))
     of = by_name(predict(model, SIZES, 16, seed=0))
     assert of["LASGD(1) of hosts"].exposed_seconds.value > 0.001
-    # Four ranks of a host send one message a round, not four that share its link.
+    # The four ranks of a host send one message per round, instead of four messages that share its link.
     assert of["SGP of hosts"].iteration_seconds.high < of["SGP"].iteration_seconds.low
 
 
-def test_without_a_bound_on_local_steps_nobody_waits_and_averages_are_rare() -> None:
+def test_unbounded_local_steps_avoid_waiting_but_make_averages_rare() -> None:
     slow = replace(MODEL, link_bits_per_second=MODEL.link_bits_per_second / 300)
     predictions = predict(slow, SIZES, 4, seed=0)
     of = by_name(predictions)
@@ -122,7 +123,7 @@ def test_without_a_bound_on_local_steps_nobody_waits_and_averages_are_rare() -> 
 
 
 @pytest.mark.parametrize("variant", [each for each in variants() if each.options], ids=lambda each: each.name)
-def test_recommended_options_are_the_programs(variant: planning.Variant) -> None:
+def test_recommended_options_are_valid_training_options(variant: planning.Variant) -> None:
     settings = parse(variant.options.split())
     assert (settings.worker == "host") == variant.worker_is_host
 
@@ -132,7 +133,7 @@ def test_names_and_programs_are_unique() -> None:
     assert variants()[1] == baseline()
 
 
-# -- tables and picture ----------------------------------------------------------------------------------------------
+# Tables and plot
 
 
 def test_tables_hold_every_prediction(tmp_path: Path) -> None:
@@ -157,7 +158,7 @@ def test_tables_hold_every_prediction(tmp_path: Path) -> None:
     assert (tmp_path / "plan.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_the_example_is_a_cluster() -> None:
+def test_the_example_cluster_file_loads() -> None:
     example = load_cluster_model(Path(__file__).parents[3] / "hostfiles" / "ten_gigabit.yaml")
     assert example.link_bits_per_second < 10e9
     assert np.isfinite(example.average_seconds(100_000_000, 8))

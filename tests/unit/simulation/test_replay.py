@@ -1,6 +1,6 @@
-"""The trace of a training run, replayed by the independent oracle: for every algorithm on a simulated cluster.
+"""Replays a traced run of every algorithm on a simulated cluster with the independent oracle.
 
-Real ranks, a process each, are in `tests/end_to_end/test_replay.py`.
+Runs with one real process per rank are tested in `tests/end_to_end/test_replay.py`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ COMMON = (
     "--trace --dtype float64 --epochs 1 --shard-proportions 1 2 --dataset synthetic --image-size 8 "
     "--num-synthetic-samples 400 --batch-size-per-rank 8 --model mlp"
 )
-OPTIONS = {  # of algorithms whose defaults leave out much
+OPTIONS = {  # These options enable features that the defaults would leave untested.
     "dpsgd": "--mixing after --correction d2",
     "localsgd": "--local-steps 4 --delay-steps 4 --num-fragments 3 --outer nesterov --averaged-steps 3",
     "pipesgd": "--pipeline-steps 2 --sent-rank 4",
@@ -33,7 +33,7 @@ def test_the_oracle_reaches_the_parameters_of_the_run(
     settings = parse(["--algorithm", name, *COMMON.split(), *OPTIONS.get(name, "").split()])
 
     def body(communicator) -> bool:
-        def take_time() -> None:  # asked after every step
+        def take_time() -> None:  # The loop calls this after every step.
             communicator.clock.sleep(0.01 * (1 + communicator.rank))
 
         return build(settings, communicator, tmp_path, stop_signal=take_time).run()

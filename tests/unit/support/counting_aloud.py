@@ -1,4 +1,4 @@
-"""A language of few words, and its translation, for tests: a corpus of it, prepared as a user would have it."""
+"""A tiny English-German corpus of number words for tests, prepared in the same way as a user's corpus."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def translate(text: str) -> str:
 
 
 def write_corpus(directory: Path, *, vocabulary_size: int = 300, seed: int = 0) -> Path:
-    """200 pairs for training, 23 for validation; the directory."""
+    """Writes and prepares 200 training pairs and 23 validation pairs, and returns the directory."""
     rng = np.random.default_rng(seed)
     for name, number in (("train", 200), ("validation", 23)):
         texts = [" ".join(rng.choice(list(WORDS), rng.integers(2, 9))) for _ in range(number)]

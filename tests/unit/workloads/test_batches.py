@@ -1,4 +1,4 @@
-"""The sample stream: passes without replacement, constant batches, exact resume, no generator disturbed."""
+"""Tests the sample stream: passes without replacement, constant batch size, exact resuming and no global randomness."""
 
 import multiprocessing
 import subprocess
@@ -43,7 +43,7 @@ def make_batches(
 HERE_OR_IN_A_LOADER = pytest.mark.parametrize(
     "num_loader_workers", [0, pytest.param(1, marks=pytest.mark.slow)]
 )
-"""The first loader process of a test process waits for torch."""
+"""The loader case is slow, because the first loader of a test process has to wait for torch to be imported."""
 
 
 def assert_equal(first: list[Batch], second: list[Batch]) -> None:
@@ -97,7 +97,7 @@ def test_resumes_at_the_next_sample(num_loader_workers: int) -> None:
     resumed = make_batches(17, 5, num_loader_workers=num_loader_workers)
     resumed.load_state_dict(state)
     assert_equal(list(islice(resumed, 8)), undisturbed[4:])
-    # Going back drops what was read ahead.
+    # Loading an earlier state discards the prefetched batches.
     resumed.load_state_dict(state)
     assert_equal(list(islice(resumed, 2)), undisturbed[4:6])
 
@@ -111,7 +111,7 @@ def test_the_global_generators_are_left_alone(num_loader_workers: int) -> None:
 
 
 @HERE_OR_IN_A_LOADER
-def test_an_error_is_one_line_wherever_it_was_met(num_loader_workers: int) -> None:
+def test_a_read_error_is_one_line_with_or_without_loader_processes(num_loader_workers: int) -> None:
     batches = TrainBatches(
         Numbers(4, corrupt=(2,)),
         SampleStream(4, 4, seed=0, rank=0),
@@ -122,7 +122,7 @@ def test_an_error_is_one_line_wherever_it_was_met(num_loader_workers: int) -> No
 
 
 @pytest.mark.slow
-def test_loses_no_sample_with_a_loader_process() -> None:
+def test_no_sample_is_lost_when_a_loader_process_is_killed() -> None:
     undisturbed = list(islice(make_batches(17, 5), 12))
     others = set(multiprocessing.active_children())
     batches = make_batches(17, 5, num_loader_workers=1)
@@ -130,7 +130,7 @@ def test_loses_no_sample_with_a_loader_process() -> None:
     (loader,) = set(multiprocessing.active_children()) - others
     loader.kill()
     loader.join()
-    with pytest.warns(UserWarning, match="reads its samples itself"):
+    with pytest.warns(UserWarning, match="loads its samples itself"):
         rest = list(islice(batches, 9))
     assert_equal(first + rest, undisturbed)
 
@@ -147,7 +147,7 @@ if __name__ == "__main__":
     print(*[loader.pid for loader in multiprocessing.active_children()], flush=True)
     time.sleep(3600)
 """
-    # The loaders hold the pipe too: its end of file says that the last of them is gone.
+    # The loaders inherit the pipe, so its end of file means that the last of them has exited.
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as rank:
         assert rank.stdout is not None
         assert len(rank.stdout.readline().split()) == 2

@@ -1,4 +1,4 @@
-"""How many processes read ahead for a rank: hosts, launchers and jobs that are made up."""
+"""Tests the default number of loader processes per rank on simulated hosts with various CPU affinities."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from pushreduce.communication.simulated.communicator import SimulatedCluster
     ("cores_of_ranks", "expected"),
     [
         ([range(32)] * 4, 7),
-        ([range(8), range(8, 16)], 7),  # bound by the launcher
-        ([range(96, 104)] * 2, 3),  # a job that has eight cores of a large host
+        ([range(8), range(8, 16)], 7),  # The launcher has bound each rank to its cores.
+        ([range(96, 104)] * 2, 3),  # The job has eight cores of a large host.
         ([range(2)] * 2, 1),
         ([range(2)] * 8, 1),
         ([range(128)], 16),

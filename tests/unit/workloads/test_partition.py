@@ -1,4 +1,4 @@
-"""Every sample is dealt exactly once, in the sizes asked for, the same way on every rank."""
+"""Tests that partitions assign every sample exactly once, have the requested sizes and depend only on the seed."""
 
 import numpy as np
 import pytest
@@ -42,7 +42,7 @@ def test_each_sample_is_in_exactly_one_shard(
 ) -> None:
     rng = np.random.default_rng(seed)
     shard_sizes = rng.integers(1, samples_per_rank + 1, size=size).tolist()
-    # Squared, so that classes differ in size and some may be missing.
+    # Squaring makes the classes differ in size, and some may be missing.
     labels = (rng.random(sum(shard_sizes)) ** 2 * num_classes).astype(np.int64)
     assert_is_partition(partition_iid(shard_sizes, seed), shard_sizes)
     assert_is_partition(partition_dirichlet(labels, shard_sizes, alpha, seed), shard_sizes)
@@ -68,26 +68,28 @@ def test_smaller_alpha_skews_more_and_a_large_one_not_at_all() -> None:
 
     distances = [mean_distance_from_uniform(alpha) for alpha in (0.1, 1.0, 10.0, 1e5)]
     assert distances == sorted(distances, reverse=True)
-    # 0.9 would be one class a rank.
+    # A distance of 0.9 would mean one class per rank.
     assert distances[0] > 0.6
     assert distances[-1] < 0.02
 
 
-def test_the_first_and_the_last_rank_are_skewed_alike() -> None:
-    """Dealing rank by rank would leave the last ranks what the others did not want."""
+def test_the_first_and_the_last_rank_are_equally_skewed() -> None:
+    """Filling the shards one after another would leave the last ranks with whatever classes remain."""
     labels = np.repeat(np.arange(10), 400)
     shard_sizes = compute_shard_sizes(len(labels), 8)
-    deals = [partition_dirichlet(labels, shard_sizes, 0.5, seed) for seed in range(60)]
-    class_counts = np.array([[np.bincount(labels[shard], minlength=10) for shard in deal] for deal in deals])
+    partitions = [partition_dirichlet(labels, shard_sizes, 0.5, seed) for seed in range(60)]
+    class_counts = np.array(
+        [[np.bincount(labels[shard], minlength=10) for shard in partition] for partition in partitions]
+    )
     largest_share = (class_counts.max(axis=2) / class_counts.sum(axis=2)).mean(axis=0)
     assert abs(largest_share[0] - largest_share[-1]) < 0.1
 
 
-def test_the_seed_decides_and_nothing_else() -> None:
+def test_partitions_depend_only_on_the_seed() -> None:
     labels = np.arange(300) % 7
     shard_sizes = [100, 120, 80]
-    for deal in (partition_iid, lambda sizes, seed: partition_dirichlet(labels, sizes, 0.5, seed)):
-        first, again, other = deal(shard_sizes, 3), deal(shard_sizes, 3), deal(shard_sizes, 4)
+    for partition in (partition_iid, lambda sizes, seed: partition_dirichlet(labels, sizes, 0.5, seed)):
+        first, again, other = partition(shard_sizes, 3), partition(shard_sizes, 3), partition(shard_sizes, 4)
         assert all(np.array_equal(a, b) for a, b in zip(first, again, strict=True))
         assert not all(np.array_equal(a, b) for a, b in zip(first, other, strict=True))
 
@@ -95,7 +97,7 @@ def test_the_seed_decides_and_nothing_else() -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ((3, 4), "3 training samples cannot be dealt to 4 ranks"),
+        ((3, 4), "3 training samples cannot be partitioned over 4 ranks"),
         ((10, 2, (1.0, 1.0, 2.0)), "3 numbers for 2 ranks"),
         ((10, 2, (1.0, -1.0)), "positive"),
         ((10, 2, (1.0, float("nan"))), "positive"),

@@ -1,4 +1,4 @@
-"""What holds of every workload: a new one adds a small data set to `SMALL`, and is held by all of these."""
+"""Tests that apply to every workload. A new workload is covered by adding a small data set to `SMALL`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from pushreduce.workloads.language.settings import LanguageSettings
 from pushreduce.workloads.settings import DataSettings
 from pushreduce.workloads.translation.settings import TranslationSettings
 
-Deal = Callable[[int], list[Workload]]
+BuildRanks = Callable[[int], list[Workload]]
 
 
 def digits(_: Path) -> tuple[DataSettings, Section | None]:
@@ -46,19 +46,19 @@ SMALL: dict[str, Callable[[Path], tuple[DataSettings, Section | None]]] = {
     "language": tokens,
     "translation": sentences,
 }
-"""By the workload's name: what makes a small data set in a directory, and the settings that open it."""
+"""For each workload, a function that writes a small data set to a directory and returns the settings to open it."""
 
 
 @pytest.fixture(scope="module", params=workloads.specs())
-def deal(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Deal:
-    """A number of ranks -> one workload as they have it."""
+def build_ranks(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> BuildRanks:
+    """Returns a function that builds the workloads of all ranks for a given number of ranks."""
     settings, own = SMALL[request.param](tmp_path_factory.mktemp(request.param))
     return lambda size: list(map(workloads.workload_of_rank(settings, own, seed=1, size=size), range(size)))
 
 
 @pytest.fixture(scope="module")
-def ranks(deal: Deal) -> list[Workload]:
-    return deal(3)
+def ranks(build_ranks: BuildRanks) -> list[Workload]:
+    return build_ranks(3)
 
 
 def test_ranks_together_have_all_samples(ranks: list[Workload]) -> None:
@@ -97,12 +97,12 @@ def test_models_follow_from_the_seed_and_learn(ranks: list[Workload]) -> None:
     assert losses[-1] < losses[0]
 
 
-def test_what_is_measured_does_not_depend_on_the_number_of_ranks(deal: Deal, ranks: list[Workload]) -> None:
+def test_metrics_do_not_depend_on_the_number_of_ranks(build_ranks: BuildRanks, ranks: list[Workload]) -> None:
     torch.manual_seed(0)
     model = ranks[0].build_model().double()
     by_rank = [score(model, workload)[0] for workload in ranks]
     measured = ranks[0].measure({name: sum(sums[name] for sums in by_rank) for name in by_rank[0]})
-    (alone,) = deal(1)
+    (alone,) = build_ranks(1)
     assert measured == pytest.approx(alone.measure(score(model, alone)[0]))
     declared = workloads.spec(alone.name).metrics
     assert [*measured] == ["validation_loss", *(metric.name for metric in declared)]

@@ -1,1 +1,1 @@
-"""What workloads share: their loss; those of text also attention, and vocabularies of pieces of words."""
+"""Parts that workloads share: the loss and, for text, attention and subword vocabularies."""

@@ -1,6 +1,6 @@
-"""Multi-head attention (Vaswani et al. 2017, section 3.2) on torch's fused kernel, and what goes with it.
+"""Multi-head attention (Vaswani et al. 2017, section 3.2) on torch's fused kernel, and other Transformer parts.
 
-Keys and values are handed in, and so can be kept: those of what was decoded before, and of the source sentence.
+The caller passes in the keys and values, so that it can cache those of earlier tokens and of the source sentence.
 """
 
 from __future__ import annotations
@@ -14,29 +14,29 @@ from torch.nn import functional
 
 
 class KeysAndValues(NamedTuple):
-    """What can be attended to, each [batch, heads, length, width / heads]."""
+    """The keys and values that queries attend to, each [batch, heads, length, width / heads]."""
 
     keys: Tensor
     values: Tensor
 
     def followed_by(self, others: KeysAndValues) -> KeysAndValues:
-        """With further positions behind these."""
+        """Returns these keys and values with the positions of `others` appended."""
         return KeysAndValues(
             torch.cat([self.keys, others.keys], dim=2), torch.cat([self.values, others.values], dim=2)
         )
 
     def select(self, rows: Tensor) -> KeysAndValues:
-        """Of these rows of the batch, int64 [new batch]."""
+        """Returns the given rows of the batch. `rows` is int64 [new batch]."""
         return KeysAndValues(self.keys.index_select(0, rows), self.values.index_select(0, rows))
 
 
 class Attention(nn.Module):
-    """Attention in `num_heads` parts of the width; biases everywhere, dropout on the weights.
+    """Multi-head attention with a bias in every projection and dropout on the attention weights.
 
     Args:
-        width: of inputs and outputs; a multiple of `num_heads`.
-        num_heads: parts that attend apart.
-        dropout: share of the weights that training leaves out.
+        width: The size of the input and output features. It must be a multiple of `num_heads`.
+        num_heads: The number of attention heads.
+        dropout: The probability of dropping an attention weight in training.
     """
 
     def __init__(self, width: int, num_heads: int, dropout: float = 0.0) -> None:
@@ -48,21 +48,21 @@ class Attention(nn.Module):
         self.to_output = nn.Linear(width, width)
 
     def keys_and_values(self, x: Tensor) -> KeysAndValues:
-        """Of positions [batch, length, width]."""
+        """Projects `x` [batch, length, width] to keys and values."""
         keys, values = self.to_keys_and_values(x).chunk(2, dim=-1)
-        return KeysAndValues(self._in_heads(keys), self._in_heads(values))
+        return KeysAndValues(self._split_heads(keys), self._split_heads(values))
 
     def forward(
         self, x: Tensor, seen: KeysAndValues, *, mask: Tensor | None = None, is_causal: bool = False
     ) -> Tensor:
-        """What the positions `x` [batch, length, width] see in `seen`, as many of them and as wide.
+        """Lets the positions `x` [batch, length, width] attend to `seen`, and returns a tensor of the shape of `x`.
 
         Args:
-            mask: True where a position may be seen, to be broadcast to [batch, heads, length, length of `seen`].
-            is_causal: position i sees those up to i; without a mask.
+            mask: True where attention is allowed. It is broadcast to [batch, heads, length, length of `seen`].
+            is_causal: Whether position i attends only to positions up to i. It cannot be combined with `mask`.
         """
         attended = functional.scaled_dot_product_attention(
-            self._in_heads(self.to_queries(x)),
+            self._split_heads(self.to_queries(x)),
             seen.keys,
             seen.values,
             attn_mask=mask,
@@ -71,21 +71,21 @@ class Attention(nn.Module):
         )
         return self.to_output(attended.transpose(1, 2).flatten(2))
 
-    def _in_heads(self, x: Tensor) -> Tensor:
+    def _split_heads(self, x: Tensor) -> Tensor:
         return x.unflatten(-1, (self._num_heads, -1)).transpose(1, 2)
 
 
 def feed_forward(width: int, inner_width: int, activation: nn.Module, dropout: float = 0.0) -> nn.Sequential:
-    """The two linear layers behind an attention, position by position."""
+    """Builds the position-wise feed-forward network of two linear layers that follows an attention layer."""
     return nn.Sequential(
         nn.Linear(width, inner_width), activation, nn.Dropout(dropout), nn.Linear(inner_width, width)
     )
 
 
 def sinusoids(positions: Tensor, width: int) -> Tensor:
-    """Vaswani et al. 2017, section 3.5, of such positions: float32 [..., width].
+    """Returns the sinusoidal encodings of `positions` (Vaswani et al. 2017, section 3.5), float32 [..., width].
 
-    Sines are in even columns, cosines in odd ones.
+    The even columns hold sines and the odd columns hold cosines.
     """
     frequencies = torch.exp(
         torch.arange(0, width, 2, device=positions.device) * (-math.log(10_000.0) / width)

@@ -1,4 +1,4 @@
-"""The cross-entropy of any classifier, be its classes those of images or tokens."""
+"""The cross-entropy loss of a classifier, whether it predicts image classes or tokens."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from torch.nn import functional
 
 
 def cross_entropy(logits: Tensor, targets: Tensor, **options: object) -> Tensor:
-    """torch's, with its options, in float32 at least."""
+    """Computes torch's cross-entropy with the given options, in float32 or a wider type."""
     return functional.cross_entropy(at_least_float32(logits), targets, **options)  # type: ignore[arg-type]
 
 
 def at_least_float32(logits: Tensor) -> Tensor:
-    """For sums of what comes of them: in bfloat16 that of a few hundred losses would lose whole units."""
+    """Promotes logits to at least float32. In bfloat16, a sum of a few hundred losses would be off by whole units."""
     return logits.to(torch.promote_types(logits.dtype, torch.float32))

@@ -1,7 +1,7 @@
-"""Vocabularies of pieces of words (byte-pair encoding; Sennrich et al. 2016), by SentencePiece.
+"""Subword vocabularies (byte-pair encoding; Sennrich et al. 2016), implemented with SentencePiece.
 
-Owns the file, the numbers of the special tokens, and what is wrong with either in one line. In which directory it lies
-and what it is trained on is the workload's.
+This module reads, writes and validates the vocabulary file and fixes the IDs of the special tokens. Each workload
+decides where the file is stored and which text it is trained on. A "piece" is SentencePiece's word for a subword.
 """
 
 from __future__ import annotations
@@ -20,18 +20,19 @@ import sentencepiece
 from pushreduce.settings.atomic_file import write_atomically
 
 VOCABULARY = "vocabulary.model"
-"""The file's name, beside the tokens or the weights that mean nothing without it."""
+"""The name of the vocabulary file. It is stored next to the tokens or weights that depend on it."""
 PADDING, UNKNOWN, BEGIN, END = range(4)
 _LONGEST_LINE = 2**16 - 1
-"""Bytes. SentencePiece leaves longer lines out, by default those over 4192: of some texts, where a line is a document,
-all."""
+"""The longest training line in bytes. SentencePiece skips longer lines, and its default limit of 4192 would skip every
+line of some texts that have one document per line.
+"""
 
 
 class Vocabulary:
-    """The pieces in the file at `path`.
+    """A subword vocabulary, loaded from the file at `path`.
 
     Raises:
-        ValueError: there is no such file, or it is none of `train_vocabulary`'s.
+        ValueError: The file does not exist or was not written by `train_vocabulary`.
     """
 
     def __init__(self, path: Path) -> None:
@@ -40,42 +41,51 @@ class Vocabulary:
             self._pieces = sentencepiece.SentencePieceProcessor(model_proto=self.content)
         except OSError as error:
             raise ValueError(
-                f"no vocabulary at {path} ({error.strerror}): make it, or correct the path"
+                f"no vocabulary at {path} ({error.strerror}): prepare the data first, or correct the path"
             ) from error
         except (
             RuntimeError,
             UnicodeDecodeError,
-        ) as error:  # the latter, where its words for it are damaged, too
-            raise ValueError(f"{path} is no vocabulary: make it anew") from error
-        own = (self._pieces.pad_id(), self._pieces.unk_id(), self._pieces.bos_id(), self._pieces.eos_id())
-        if own != (PADDING, UNKNOWN, BEGIN, END):
-            raise ValueError(f"{path} numbers its special tokens otherwise: make it anew by this program")
+        ) as error:  # UnicodeDecodeError occurs when SentencePiece's own message contains damaged bytes.
+            raise ValueError(f"{path} is not a SentencePiece vocabulary: prepare the data again") from error
+        special_ids = (
+            self._pieces.pad_id(),
+            self._pieces.unk_id(),
+            self._pieces.bos_id(),
+            self._pieces.eos_id(),
+        )
+        if special_ids != (PADDING, UNKNOWN, BEGIN, END):
+            raise ValueError(
+                f"{path} uses other IDs for the special tokens: create the vocabulary with "
+                "pushreduce prepare-text or pushreduce prepare-translation"
+            )
         self.path = path
         self.size: int = self._pieces.get_piece_size()
         self.token_type = np.min_scalar_type(self.size - 1)
-        """The smallest that its tokens fit into, unsigned."""
+        """The smallest unsigned integer type that holds every token ID."""
         self.digest = hashlib.sha256(self.content).hexdigest()[:16]
-        """By which vocabularies are told apart."""
+        """A short hash of the file that identifies the vocabulary."""
 
     def encode(self, lines: Sequence[str]) -> list[np.ndarray]:
-        """The tokens of every line, int32, without special ones."""
+        """Returns the int32 token IDs of each line, without special tokens."""
         return [np.array(tokens, dtype=np.int32) for tokens in self._pieces.encode(list(lines))]
 
     def decode(self, sentences: Iterable[Iterable[int]]) -> list[str]:
-        """The text of tokens; special ones leave none."""
+        """Returns the text of each token sequence. Special tokens produce no text."""
         decoded: list[str] = self._pieces.decode([[int(token) for token in each] for each in sentences])
         return decoded
 
 
 def train_vocabulary(lines: Iterable[str], path: Path, *, size: int, normalise: bool = True) -> None:
-    """Writes a vocabulary of `size` pieces of `lines` to `path`. What no piece covers is spelled in bytes.
+    """Trains a subword vocabulary on `lines` and writes it to `path`. Text that no subword covers is encoded as bytes.
 
     Args:
-        size: special tokens and the 256 bytes included.
-        normalise: by Unicode's NFKC, and runs of blanks to one; else text comes back as it was.
+        size: The number of pieces, including the special tokens and the 256 byte values.
+        normalise: Whether to apply Unicode NFKC and collapse runs of whitespace. If it is False, decoding reproduces
+            the text exactly.
 
     Raises:
-        ValueError: the text has too little for so many pieces.
+        ValueError: The text is too small for a vocabulary of this size.
     """
     model = BytesIO()
     train = partial(
@@ -90,7 +100,7 @@ def train_vocabulary(lines: Iterable[str], path: Path, *, size: int, normalise: 
         normalization_rule_name="nmt_nfkc" if normalise else "identity",
         remove_extra_whitespaces=normalise,
         add_dummy_prefix=normalise,
-        allow_whitespace_only_pieces=not normalise,  # indentation
+        allow_whitespace_only_pieces=not normalise,  # This lets indentation become a token.
         pad_id=PADDING,
         unk_id=UNKNOWN,
         bos_id=BEGIN,
@@ -101,18 +111,24 @@ def train_vocabulary(lines: Iterable[str], path: Path, *, size: int, normalise: 
         _call_interruptibly(train)
     except RuntimeError as error:
         reason = " ".join(str(error).split())[-160:]
-        raise ValueError(f"no vocabulary of {size} pieces can be made of this text ({reason})") from error
+        raise ValueError(
+            f"cannot train a vocabulary of {size} subwords on this text ({reason}): "
+            "change --vocabulary-size or use more text"
+        ) from error
     write_atomically(path, model.getvalue())
 
 
 def _call_interruptibly(function: Callable[[], object]) -> None:
-    """Calls what computes outside Python for minutes, during which no signal would be heard in the main thread."""
+    """Calls `function` in another thread and waits for it, so that Ctrl-C still works.
+
+    The function runs native code for minutes, during which the main thread could not run Python's signal handlers.
+    """
     outcome: Future[object] = Future()
 
     def call() -> None:
         try:
             function()
-        except BaseException as error:  # raised again by who waits
+        except BaseException as error:  # The waiting thread re-raises it.
             outcome.set_exception(error)
         else:
             outcome.set_result(None)

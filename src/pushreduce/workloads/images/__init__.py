@@ -1,4 +1,4 @@
-"""Image classification: digits, Fashion-MNIST, CIFAR-10, ImageNet as folders or as shards, synthetic images."""
+"""Image classification on digits, Fashion-MNIST, CIFAR-10, ImageNet (directories or shards) and synthetic images."""
 
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.metric import Metric
@@ -9,8 +9,8 @@ _DATASETS = ("digits", "fashion-mnist", "cifar10", "imagefolder", "webdataset", 
 SPEC = WorkloadSpec(
     name="images",
     datasets=_DATASETS,
-    summary="digits comes with scikit-learn; imagefolder is the ImageNet layout (train/CLASS/*, val/CLASS/* or val/*), "
-    "webdataset its shards (train-*.tar, val-*.tar)",
+    summary="digits comes with scikit-learn, imagefolder reads the ImageNet layout (train/CLASS/* and val/CLASS/* or "
+    "val/*), and webdataset reads tar shards (train-*.tar and val-*.tar)",
     deal="pushreduce.workloads.images.workload:partition_images",
     metrics=(Metric("top1_percent", "top-1", "%"),),
     default_model="cnn",
@@ -21,6 +21,6 @@ SPEC = WorkloadSpec(
         "download": ("fashion-mnist", "cifar10"),
         "num_loader_workers": ("imagefolder", "webdataset"),
         "skip_corrupt": ("imagefolder", "webdataset"),
-        "shards": _DATASETS,  # text has no classes
+        "shards": _DATASETS,  # A partition by class needs labels, which text does not have.
     },
 )

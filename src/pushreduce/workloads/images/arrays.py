@@ -38,7 +38,7 @@ _CIFAR10_PADDING = 4
 
 
 class ImageArrays(ImageSplit):
-    """Images as uint8 [N, C, H, W], of which `white` is the brightest, normalised batch by batch."""
+    """In-memory images, uint8 [N, C, H, W], that are normalised batch by batch. `white` is the largest pixel value."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class ImageArrays(ImageSplit):
         white: int = 255,
         crop_padding: int | None = None,
     ) -> None:
-        """With `crop_padding`, training images are shifted by up to so many pixels, and mirrored."""
+        """If `crop_padding` is given, training images are randomly shifted by up to that many pixels and mirrored."""
         assert images.dtype == np.uint8
         self.labels = labels.astype(np.int64)
         self._images = torch.from_numpy(images)
@@ -75,12 +75,12 @@ class ImageArrays(ImageSplit):
 
 
 def crop_and_flip(images: Tensor, padding: int, words: np.ndarray) -> Tensor:
-    """The standard augmentation of CIFAR: pad with black, crop to the old size at random, mirror half.
+    """Applies the standard CIFAR augmentation: black padding, a random crop to the original size and a random flip.
 
     Args:
-        images: uint8 [N, C, H, W].
-        padding: pixels on each side.
-        words: random numbers, uint64 [N, 3 or more]: row, column, mirror.
+        images: The images, uint8 [N, C, H, W].
+        padding: The number of pixels to add on each side.
+        words: Random numbers, uint64 [N, 3 or more], that choose each image's row offset, column offset and flip.
     """
     num_images, _, height, width = images.shape
     padded = functional.pad(images, (padding, padding, padding, padding))
@@ -94,7 +94,7 @@ def crop_and_flip(images: Tensor, padding: int, words: np.ndarray) -> Tensor:
 
 
 def open_digits(_settings: DataSettings, _own: ImageSettings, _seed: int) -> ImageDataset:
-    """8x8 handwritten digits (1 797, inside scikit-learn); every fifth of each class is for validation."""
+    """Opens scikit-learn's 1,797 handwritten 8x8 digits. Every fifth image of each class is used for validation."""
     from sklearn.datasets import load_digits
 
     digits = load_digits()
@@ -114,10 +114,10 @@ def open_digits(_settings: DataSettings, _own: ImageSettings, _seed: int) -> Ima
 
 
 def open_fashion_mnist(settings: DataSettings, _own: ImageSettings, _seed: int) -> ImageDataset:
-    """28x28 articles of clothing (60 000 + 10 000), from the four idx files, compressed or not.
+    """Opens Fashion-MNIST (60,000 + 10,000 images of clothing, 28x28) from its four idx files, gzipped or not.
 
-    They are looked for in data_dir, where torchvision puts them below it, and, unless data_dir is set, where
-    Debian's package dataset-fashion-mnist does.
+    The files may be in `data_dir` or in the subdirectory that torchvision creates there. If `data_dir` is not set, the
+    directory of the Debian package dataset-fashion-mnist is searched as well.
     """
     directory = Path(settings.data_dir or "data/fashion-mnist")
     if settings.download:
@@ -136,7 +136,7 @@ def open_fashion_mnist(settings: DataSettings, _own: ImageSettings, _seed: int) 
         labels = read_idx(_find_fashion_mnist(f"{prefix}-labels-idx1-ubyte", folders))
         if images.shape != (len(labels), 28, 28) or not len(labels) or labels.max() > 9:
             raise ValueError(
-                f"the {prefix} files of Fashion-MNIST in {directory} do not belong together; fetch them anew"
+                f"the {prefix} images and labels of Fashion-MNIST in {directory} do not match; download them again"
             )
         splits.append(ImageArrays(images[:, None], labels, normalisation))
     train, validation = splits
@@ -144,7 +144,7 @@ def open_fashion_mnist(settings: DataSettings, _own: ImageSettings, _seed: int) 
 
 
 def open_cifar10(settings: DataSettings, _own: ImageSettings, _seed: int) -> ImageDataset:
-    """32x32 colour photographs (50 000 + 10 000), as torchvision stores them; augmented in training."""
+    """Opens CIFAR-10 (50,000 + 10,000 colour images, 32x32) as torchvision stores it. Training images are augmented."""
     from torchvision.datasets import CIFAR10
 
     directory = Path(settings.data_dir or "data/cifar10")
@@ -152,12 +152,12 @@ def open_cifar10(settings: DataSettings, _own: ImageSettings, _seed: int) -> Ima
         with _download("CIFAR-10", directory):
             CIFAR10(str(directory), download=True)
     try:
-        # They are pickled, and torchvision opens no others than those whose MD5 it knows.
+        # The files are pickles, so it matters that torchvision opens only files whose MD5 checksum it knows.
         train, validation = (CIFAR10(str(directory), train=is_train) for is_train in (True, False))
     except RuntimeError as error:
         raise ValueError(
-            f"no complete CIFAR-10 in {directory}; fetch it with --download, or set --data-dir to the folder "
-            "that holds cifar-10-batches-py"
+            f"no complete CIFAR-10 in {directory}; add --download, or set --data-dir to the directory "
+            "that contains cifar-10-batches-py"
         ) from error
     normalisation = Normalisation((0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616))
     train_split, validation_split = (
@@ -173,16 +173,16 @@ def open_cifar10(settings: DataSettings, _own: ImageSettings, _seed: int) -> Ima
 
 
 def read_idx(path: Path) -> np.ndarray:
-    """The array in a file of the idx format of MNIST, uint8, compressed where the name ends in .gz.
+    """Reads a uint8 array from a file in MNIST's idx format. A file whose name ends in .gz is decompressed.
 
     Raises:
-        ValueError: damaged or another format.
+        ValueError: The file is damaged or has another format.
     """
     try:
         content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-        raise ValueError(f"{path} is damaged ({error}); fetch it anew") from error
-    # Big-endian: element type and number of dimensions, then the dimensions, then the elements.
+        raise ValueError(f"{path} is damaged ({error}); download it again") from error
+    # The file is big-endian. It holds the element type, the number of dimensions, their sizes and the elements.
     magic = int.from_bytes(content[:4], "big")
     num_dimensions = magic & 0xFF
     header_size = 4 + 4 * num_dimensions
@@ -192,9 +192,9 @@ def read_idx(path: Path) -> np.ndarray:
         or shape is None
         or len(content) - header_size != math.prod(shape.tolist())
     ):
-        raise ValueError(f"{path} is damaged or not an idx file; fetch it anew")
+        raise ValueError(f"{path} is damaged or not an idx file; download it again")
     elements = np.frombuffer(content, dtype=np.uint8, offset=header_size)
-    return elements.reshape(shape).copy()  # torch wants it writable
+    return elements.reshape(shape).copy()  # torch needs a writable array.
 
 
 def _find_fashion_mnist(name: str, folders: list[Path]) -> Path:
@@ -203,14 +203,14 @@ def _find_fashion_mnist(name: str, folders: list[Path]) -> Path:
             if path.is_file():
                 return path
     raise ValueError(
-        f"no {name}.gz of Fashion-MNIST in {folders[0]}; on Debian run scripts/get_fashion_mnist.sh "
-        f"{folders[0]}, elsewhere add --download, or set --data-dir"
+        f"no {name}.gz of Fashion-MNIST in {folders[0]}; add --download, or set --data-dir to the directory that "
+        f"contains it (the Debian package dataset-fashion-mnist installs it in {_DEBIAN_FASHION_MNIST})"
     )
 
 
 @contextmanager
 def _download(name: str, directory: Path) -> Iterator[None]:
-    """One rank of a host downloads, the others wait and find the files there; failures become one line."""
+    """Lets one rank per host download while the others wait, and turns a failure into a one-line error."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
         with open(directory / ".download.lock", "w") as lock:
@@ -220,5 +220,5 @@ def _download(name: str, directory: Path) -> Iterator[None]:
         reason = str(error).splitlines()[0]
         raise ValueError(
             f"{name} could not be downloaded to {directory} ({reason}); "
-            "copy it there from a machine with internet"
+            "copy it there from a machine with internet access"
         ) from error

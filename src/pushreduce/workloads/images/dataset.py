@@ -1,4 +1,4 @@
-"""What an image data set is to `workload.py`: two splits, cut down to a rank's share and read by number."""
+"""The interface of an image data set: two splits that can be reduced to a rank's shard and read by index."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from pushreduce.workloads.batches import Loaded, Request
 
 
 class ImageSplit(ABC):
-    """Labelled images: a `Source` of float32 [batch, C, H, W], normalised, and int64 [batch]."""
+    """Labelled images. As a `Source`, it returns normalised float32 [batch, C, H, W] and int64 labels [batch]."""
 
     labels: np.ndarray
-    """Class of every image, int64 [num_images]."""
+    """The class of each image, int64 [num_images]."""
 
     def __len__(self) -> int:
         return len(self.labels)
 
     @abstractmethod
     def select(self, rows: np.ndarray) -> ImageSplit:
-        """A split of these images only, which holds no others in memory."""
+        """Returns a split that contains only these images and keeps no others in memory."""
 
     @abstractmethod
     def __getitem__(self, request: Request) -> Loaded: ...
@@ -34,17 +34,17 @@ class ImageSplit(ABC):
 
 @dataclass(frozen=True)
 class Normalisation:
-    """Pixels in 0..1 -> (pixel - mean) / std, by channel."""
+    """A per-channel normalisation that maps a pixel value in [0, 1] to (pixel - mean) / std."""
 
     mean: tuple[float, ...]
     std: tuple[float, ...]
 
     def apply(self, images: Tensor) -> Tensor:
-        """New float32 images [N, C, H, W]."""
+        """Returns normalised copies of the images, float32 [N, C, H, W]."""
         return (images - _by_channel(self.mean)).div_(_by_channel(self.std))
 
     def undo(self, images: Tensor) -> Tensor:
-        """New float32 images [N, C, H, W] with pixels in 0..1, up to rounding."""
+        """Inverts `apply` and returns new float32 images [N, C, H, W] with pixel values in [0, 1], up to rounding."""
         return images * _by_channel(self.std) + _by_channel(self.mean)
 
 
@@ -53,19 +53,19 @@ class ImageDataset:
     train: ImageSplit
     validation: ImageSplit
     image_shape: tuple[int, int, int]
-    """Channels, height, width of what the model is given."""
+    """The channels, height and width of the model's input."""
     class_names: list[str]
     normalisation: Normalisation
 
 
 @contextmanager
 def drawing_from(word: np.uint64) -> Iterator[None]:
-    """Inside, torchvision's transforms draw what this random number decides.
+    """Seeds torchvision's random transforms with `word` for the duration of the context.
 
-    They do so from the process-wide generator, which belongs to the model, and is as it was afterwards.
+    The transforms draw from torch's global generator. The model uses that generator too, so its state is restored.
     """
     with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(int(word) >> 1)  # a signed 64-bit number
+        torch.default_generator.manual_seed(int(word) >> 1)  # The seed must fit a signed 64-bit integer.
         yield
 
 

@@ -1,8 +1,8 @@
-"""Images as files that are decoded at every use: with the standard transforms of ImageNet, whatever holds the bytes.
+"""Image files that are decoded on every access and given the standard ImageNet transforms.
 
-Owns decoding, augmentation, and what becomes of damaged files. Where the bytes lie is a `Files`': folders
-(`folders.py`) or shards (`shards.py`). Imports torchvision, so it is itself imported only when such a data set is
-opened.
+This module handles decoding, augmentation and damaged files. A `Files` object supplies the bytes, from directories
+(`folders.py`) or tar shards (`shards.py`). The module imports torchvision, so it is imported only when such a data set
+is opened.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pushreduce.workloads.settings import DataSettings
 
 _IMAGENET = Normalisation((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
 _RESIZE_TO_CROP = 256 / 224
-_DAMAGE = (
+_DECODING_ERRORS = (
     SyntaxError,
     ValueError,
     EOFError,
@@ -35,33 +35,33 @@ _DAMAGE = (
     zlib.error,
     Image.DecompressionBombError,
 )
-"""What Pillow raises on damaged files, besides an OSError without an errno."""
+"""The exceptions that Pillow raises for damaged files, in addition to an OSError without an errno."""
 
-# Damaged EXIF leaves the pixels intact, and ImageNet has such files: a warning for each would fill the log.
+# Damaged EXIF data leaves the pixels intact. ImageNet has such files, and a warning for each would flood the log.
 warnings.filterwarnings("ignore", message=r"(?i).*(exif|truncated file read|metadata)", category=UserWarning)
 
 
 class Files(Protocol):
-    """Encoded images by number. Picklable, and small: every loader process of every rank has a copy."""
+    """Encoded images, addressed by index. It must be picklable and small, because every loader process gets a copy."""
 
     def read(self, row: int) -> bytes:
-        """What the file holds. Raises OSError."""
+        """Returns the content of the file, or raises OSError."""
 
     def name(self, row: int) -> str:
-        """Where a person finds the file."""
+        """Returns the location of the file, for use in messages."""
 
     def select(self, rows: np.ndarray) -> Files:
-        """These only."""
+        """Returns a collection of only these files."""
 
 
 class EncodedImages(ImageSplit):
-    """Images decoded at every use.
+    """A split whose images are decoded on every access.
 
     Args:
-        files: the images.
-        labels: their classes, int64 [num_images].
-        image_size: side of the crop, pixels.
-        skip_corrupt: whether damaged files are left out and counted, instead of ending the run.
+        files: The encoded images.
+        labels: The class of each image, int64 [num_images].
+        image_size: The side length of the crop in pixels.
+        skip_corrupt: Whether damaged files are skipped and counted instead of stopping the run.
     """
 
     def __init__(self, files: Files, labels: np.ndarray, image_size: int, *, skip_corrupt: bool) -> None:
@@ -84,8 +84,8 @@ class EncodedImages(ImageSplit):
     def __getitem__(self, request: Request) -> Loaded:
         images, rows, skipped = [], [], []
         for i, row in enumerate(request.rows.tolist()):
-            # In training a corrupt file is replaced by the next in the shard, so positions stay what they
-            # are.
+            # In training, a corrupt file is replaced by the next one in the shard, so that the positions of the other
+            # samples do not shift.
             num_candidates = 1 if request.words is None else len(self)
             for candidate in ((row + k) % len(self) for k in range(num_candidates)):
                 try:
@@ -101,7 +101,7 @@ class EncodedImages(ImageSplit):
                     continue
                 except OSError as error:
                     return self._failed(
-                        f"{self._files.name(candidate)}: {error.strerror}; put it back, or remove its name"
+                        f"{self._files.name(candidate)}: {error.strerror}; restore it, or remove it from the data set"
                     )
                 images.append(self._transform(image, None if request.words is None else request.words[i, 0]))
                 rows.append(candidate)
@@ -109,50 +109,51 @@ class EncodedImages(ImageSplit):
             else:
                 if request.words is not None:
                     return self._failed(
-                        f"{self._files.name(row)}: nor is any other image of this rank's shard readable"
+                        f"{self._files.name(row)} and all other images in this rank's shard are unreadable; "
+                        "download the data set again"
                     )
         if not images:
-            return Loaded(self._no_batch(), tuple(skipped))
+            return Loaded(self._empty_batch(), tuple(skipped))
         inputs = _IMAGENET.apply(torch.stack(images).float().div_(255))
         return Loaded(Batch(inputs, torch.from_numpy(self.labels[rows])), tuple(skipped))
 
     def _transform(self, image: Image.Image, word: np.uint64 | None) -> Tensor:
-        """uint8 [3, image_size, image_size]."""
+        """Returns a uint8 crop [3, image_size, image_size]. It is the validation crop if `word` is None."""
         if word is None:
             return self._validation_transform(image)
         with drawing_from(word):
             return self._train_transform(image)
 
     def _failed(self, error: str) -> Loaded:
-        return Loaded(self._no_batch(), error=error)
+        return Loaded(self._empty_batch(), error=error)
 
-    def _no_batch(self) -> Batch:
+    def _empty_batch(self) -> Batch:
         inputs = torch.empty(0, 3, self._image_size, self._image_size)
         return Batch(inputs, torch.empty(0, dtype=torch.int64))
 
 
 class CorruptImageError(Exception):
-    """The bytes are not a whole image. One line."""
+    """The bytes are not a complete image. The message is one line."""
 
 
 def decode(content: bytes) -> Image.Image:
-    """The image as RGB, whatever its format, mode (grey, CMYK, palette, with transparency) and metadata.
+    """Decodes an image to RGB, whatever its format, mode (greyscale, CMYK, palette, transparency) and metadata.
 
-    As torchvision's own loader has it: a rotation that is only noted in the metadata is not carried out.
+    Like torchvision's own loader, this ignores a rotation that is only recorded in the metadata.
 
     Raises:
-        CorruptImageError: it is none, or damaged.
+        CorruptImageError: The content is not an image or is damaged.
     """
     if not content:
-        raise CorruptImageError("empty")
+        raise CorruptImageError("empty file")
     try:
         with Image.open(BytesIO(content)) as image:
             if image.mode == "P" and "transparency" in image.info:
                 return image.convert("RGBA").convert("RGB")
             return image.convert("RGB")
     except UnidentifiedImageError as error:
-        raise CorruptImageError("of no known format") from error
-    except (OSError, *_DAMAGE) as error:
+        raise CorruptImageError("unknown format") from error
+    except (OSError, *_DECODING_ERRORS) as error:
         reason = str(error).splitlines()[0] if str(error) else type(error).__name__
         raise CorruptImageError(reason) from error
 
@@ -164,7 +165,7 @@ def image_dataset(
     validation: tuple[Files, np.ndarray],
     class_names: list[str],
 ) -> ImageDataset:
-    """The data set of two splits, each given as files and their classes."""
+    """Builds a data set from two splits, each given as its files and their labels."""
     train_split, validation_split = (
         EncodedImages(files, labels, own.image_size, skip_corrupt=settings.skip_corrupt)
         for files, labels in (train, validation)

@@ -1,4 +1,4 @@
-"""Folders of image files as ImageNet has them: train/CLASS/*, and val/CLASS/* or val/* with labels in a file."""
+"""Image directories in the ImageNet layout: train/CLASS/*, and either val/CLASS/* or val/* with a label file."""
 
 from __future__ import annotations
 
@@ -18,11 +18,14 @@ from pushreduce.workloads.images.validation_labels import read_validation_labels
 from pushreduce.workloads.settings import DataSettings
 
 _KAGGLE = Path("ILSVRC", "Data", "CLS-LOC")
-"""Where the archive of Kaggle's competition has train and val."""
+"""The directory that contains train and val in the archive of Kaggle's ImageNet competition."""
 
 
 class FolderFiles:
-    """Files below a folder. Their names are one array: a million strings take 100 MB in every process."""
+    """The image files under a directory.
+
+    The names are stored in one array, because a million Python strings would take 100 MB in every process.
+    """
 
     def __init__(self, folder: Path, names: np.ndarray) -> None:
         self._folder = os.fsencode(folder)
@@ -30,9 +33,9 @@ class FolderFiles:
 
     @staticmethod
     def of_paths(folder: Path, paths: Iterable[str | Path]) -> FolderFiles:
-        """Those at `paths`, which lie below `folder`."""
-        skipped = len(os.fsencode(folder)) + 1
-        return FolderFiles(folder, np.array([os.fsencode(path)[skipped:] for path in paths]))
+        """Returns the collection of the files at `paths`, which must all be under `folder`."""
+        prefix_length = len(os.fsencode(folder)) + 1
+        return FolderFiles(folder, np.array([os.fsencode(path)[prefix_length:] for path in paths]))
 
     def read(self, row: int) -> bytes:
         with open(self._path(row), "rb") as file:
@@ -49,7 +52,7 @@ class FolderFiles:
 
 
 def open_image_folder(settings: DataSettings, own: ImageSettings, _seed: int) -> ImageDataset:
-    """Classes are the names of the training folders in alphabetical order."""
+    """Opens an ImageNet-style directory. The classes are the subdirectories of train, in alphabetical order."""
     directory = Path(settings.data_dir or "data/imagefolder")
     root = directory / _KAGGLE if (directory / _KAGGLE).is_dir() else directory
     train = _scan(root / "train")
@@ -65,7 +68,7 @@ def open_image_folder(settings: DataSettings, own: ImageSettings, _seed: int) ->
         if classes != validation.classes:
             different = sorted(set(classes) ^ set(validation.classes))
             raise ValueError(
-                f"train and val in {root} must hold the same classes; only one of them has "
+                f"train and val in {root} must contain the same classes; only one of them has "
                 + ", ".join(different[:5])
                 + (f" and {len(different) - 5} more" if len(different) > 5 else "")
             )
@@ -86,12 +89,12 @@ def open_image_folder(settings: DataSettings, own: ImageSettings, _seed: int) ->
 def _scan(folder: Path) -> Any:
     if not folder.is_dir():
         raise ValueError(
-            f"no folder {folder}; --data-dir must hold train and val, each with one folder of images a class"
+            f"no directory {folder}; --data-dir must contain train and val, each with one subdirectory per class"
         )
     try:
         return ImageFolder(str(folder))
-    except FileNotFoundError as error:  # no class, or a class without an image
+    except FileNotFoundError as error:  # There is no class, or a class has no image.
         reason = str(error).splitlines()[0]
         raise ValueError(
-            f"{reason.rstrip('. ')}; put images there, one folder a class, or remove the empty folder"
+            f"{reason.rstrip('. ')}; give each class a directory of images, and remove empty directories"
         ) from error

@@ -1,7 +1,7 @@
-"""Tables in files of MATLAB, version 5 to 7.2: arrays of structures with numbers and words.
+"""A minimal reader for MATLAB files (versions 5 to 7.2) that hold struct arrays of numbers and strings.
 
-SciPy reads all that such files can hold, but where one is damaged it may end the process by a segmentation fault.
-The format: MathWorks, "MAT-File Format", chapter 1.
+SciPy can read everything in such files, but a damaged file can crash it with a segmentation fault. The format is
+described in chapter 1 of "MAT-File Format" by MathWorks.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ _NUMBERS = {
     9: "<f8",
     12: "<i8",
     13: "<u8",
-    16: "u1",  # the last three are characters
+    16: "u1",  # The last three types hold characters.
     17: "<u2",
     18: "<u4",
 }
 
 
 def read_columns(content: bytes, variable: str, fields: tuple[str, ...]) -> list[list[np.ndarray]]:
-    """For every field its values in all structures of the array `variable`: numbers, or a word's characters.
+    """Returns, for each field, its value in every struct of the array `variable`, as numbers or character codes.
 
     Raises:
-        ValueError, LookupError, struct.error, zlib.error: it is another file, or damaged.
+        ValueError, LookupError, struct.error, zlib.error: The file has another format or is damaged.
     """
     if content[_HEADER_BYTES - 2 : _HEADER_BYTES] != _LITTLE_ENDIAN:
-        raise ValueError("no such file, or of a big-endian machine")
+        raise ValueError("not a little-endian MATLAB file")
     for kind, matrix in _elements(content[_HEADER_BYTES:]):
         if kind != _MATRIX:
             continue
@@ -61,16 +61,17 @@ def _read_value(matrix: bytes) -> np.ndarray:
 
 
 def _elements(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """Kind and content of the elements that follow one another."""
+    """Yields the type and content of each consecutive data element."""
     start = 0
     while start < len(data):
         kind, size = struct.unpack_from("<II", data, start)
         start += 8
-        if kind >> 16:  # up to 4 bytes stand in the place of their number, and that beside the kind
+        # A small element packs its size next to its type, and its data (up to 4 bytes) takes the place of the size.
+        if kind >> 16:
             kind, size, start = kind & 0xFFFF, kind >> 16, start - 4
         content = data[start : start + size]
         if len(content) < size:
-            raise ValueError("cut off")
+            raise ValueError("the file is truncated")
         start += size
         if kind == _COMPRESSED:
             yield from _elements(zlib.decompress(content))

@@ -1,6 +1,6 @@
-"""Training batches whose images are mixed in pairs: mixup (Zhang et al. 2018) and CutMix (Yun et al. 2019).
+"""Batch augmentation that mixes pairs of images: mixup (Zhang et al. 2018) and CutMix (Yun et al. 2019).
 
-Imports torchvision, so it is itself imported only where batches are mixed.
+The module imports torchvision, so it is imported only when mixing is enabled.
 """
 
 from __future__ import annotations
@@ -10,21 +10,22 @@ from torchvision.transforms import v2
 from pushreduce.workloads.batches import Batch, Loaded, Request, Source
 from pushreduce.workloads.images.dataset import drawing_from
 
-_WORD = 3
-"""Of the first sample's random numbers: those before it are for the augmentation of single images."""
+_MIXING_WORD = 3
+"""The index of the random number of a batch's first sample that seeds the mixing. Per-image augmentation uses the rest.
+"""
 
 
 class MixedImages:
-    """A `Source` of another's training batches, each mixed by one of the two, with a share drawn for the batch.
+    """A `Source` that applies mixup or CutMix to the batches of another source, with one mixing ratio per batch.
 
-    Their targets are the classes' probabilities, float32 [batch, num_classes]. Which samples share a batch depends on
-    its size, and so does what they are mixed with; the draws depend on seed, rank and position alone, as all others.
+    The targets become class probabilities, float32 [batch, num_classes]. An image's partner comes from the same batch
+    and therefore depends on the batch size. The random draws depend only on seed, rank and position, as all others do.
 
     Args:
-        source: of float32 images [batch, C, H, W] and classes, int64 [batch].
-        num_classes: of the data set.
-        mixup_alpha: both parameters of the Beta distribution that an image's share is drawn from; 0: no mixup.
-        cutmix_alpha: the same for the share of its area. Where neither is 0, half of the batches are of each kind.
+        source: A source of float32 images [batch, C, H, W] and int64 labels [batch].
+        num_classes: The number of classes in the data set.
+        mixup_alpha: Both parameters of the Beta distribution of the mixup ratio. 0 disables mixup.
+        cutmix_alpha: The same for CutMix's area ratio. If both are enabled, each is applied to half of the batches.
     """
 
     def __init__(self, source: Source, num_classes: int, *, mixup_alpha: float, cutmix_alpha: float) -> None:
@@ -38,9 +39,10 @@ class MixedImages:
         return len(self._source)
 
     def __getitem__(self, request: Request) -> Loaded:
-        assert request.words is not None  # a validation batch is scored by its classes
+        # Validation batches are never mixed, because they are scored by their labels.
+        assert request.words is not None
         loaded = self._source[request]
         if loaded.error is not None:
             return loaded
-        with drawing_from(request.words[0, _WORD]):
+        with drawing_from(request.words[0, _MIXING_WORD]):
             return loaded._replace(batch=Batch(*self._mix(loaded.batch.inputs, loaded.batch.targets)))

@@ -1,4 +1,4 @@
-"""Image classifiers by name. Torchvision is imported only for those that come from it."""
+"""Image classifiers, selected by name. Torchvision is imported only for the models that come from it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _OWN_MODELS = ("mlp", "lenet", "cnn", "resnet18-cifar")
 
 
 def check_model_name(name: str) -> None:
-    """ValueError, with similar names, unless `build_model` knows the name."""
+    """Raises a ValueError that suggests similar names if `build_model` does not know `name`."""
     if name in _OWN_MODELS:
         return
     from torchvision import models
@@ -25,12 +25,12 @@ def check_model_name(name: str) -> None:
 
 
 def build_model(name: str, image_shape: tuple[int, int, int], num_classes: int) -> nn.Module:
-    """A new float32 classifier on the CPU: [batch, *image_shape] -> logits [batch, num_classes].
+    """Builds a float32 classifier on the CPU that maps [batch, *image_shape] to logits [batch, num_classes].
 
-    Initialised from torch's global generator.
+    The weights are initialised from torch's global generator.
 
     Raises:
-        ValueError: unknown model, or one that cannot take such images.
+        ValueError: The model is unknown or does not accept images of this shape.
     """
     check_model_name(name)
     if name == "mlp":
@@ -45,11 +45,10 @@ def build_model(name: str, image_shape: tuple[int, int, int], num_classes: int) 
 
 
 class SmallCNN(nn.Sequential):
-    """Three convolutions with GroupNorm and two linear layers.
+    """A network of three convolutions with GroupNorm and two linear layers, for images of at least 8x8 pixels.
 
-    260 602 parameters for 1x28x28 and 10 classes. Takes any image from 8x8. Small images keep their
-    resolution in the first layer, and the last pooling leaves 2 to 5 pixels a side:
-    the linear layer stays small.
+    It has 260,602 parameters for 1x28x28 images and 10 classes. Small images keep their resolution in the first layer.
+    The last pooling leaves 2 to 5 pixels per side, which keeps the first linear layer small.
     """
 
     def __init__(self, image_shape: tuple[int, int, int], num_classes: int) -> None:
@@ -81,9 +80,9 @@ class SmallCNN(nn.Sequential):
 
 
 def _build_mlp(image_shape: tuple[int, int, int], num_classes: int) -> nn.Module:
-    """One hidden layer of 64: a step takes a fraction of a millisecond, so that many simulated ranks fit one processor.
+    """Builds a perceptron with one hidden layer of 64 units (50,890 parameters for 1x28x28 images and 10 classes).
 
-    50 890 parameters for 1x28x28 and 10 classes.
+    A step takes a fraction of a millisecond, so one CPU can simulate many ranks.
     """
     return nn.Sequential(
         nn.Flatten(),
@@ -94,9 +93,9 @@ def _build_mlp(image_shape: tuple[int, int, int], num_classes: int) -> nn.Module
 
 
 def _build_lenet(image_shape: tuple[int, int, int], num_classes: int) -> nn.Module:
-    """LeNet-5 (LeCun et al. 1998) with ReLU and maxima: a convolutional network as quick as the multilayer perceptron.
+    """Builds LeNet-5 (LeCun et al. 1998) with ReLU and max pooling, a convolutional network as fast as the MLP.
 
-    61 706 parameters for 1x28x28 and 10 classes. Raises ValueError for images below 12x12.
+    It has 61,706 parameters for 1x28x28 images and 10 classes. Images smaller than 12x12 raise a ValueError.
     """
     num_channels, height, width = image_shape
     if min(height, width) < 12:
@@ -119,7 +118,7 @@ def _build_lenet(image_shape: tuple[int, int, int], num_classes: int) -> nn.Modu
 
 
 def _build_resnet18_cifar(num_channels: int, num_classes: int) -> nn.Module:
-    """ResNet-18 for small images: a 3x3 stem that keeps the resolution, and no max-pooling."""
+    """Builds a ResNet-18 for small images, with a 3x3 stem that keeps the resolution and no max pooling."""
     from torchvision.models import resnet18
 
     model = resnet18(weights=None, num_classes=num_classes, zero_init_residual=True)
@@ -134,19 +133,19 @@ def _build_torchvision(name: str, image_shape: tuple[int, int, int], num_classes
 
     if image_shape[0] != 3:
         raise ValueError(
-            f"the model {name} takes colour images and these are grey; use --model cnn or resnet18-cifar"
+            f"the model {name} needs colour images, but these are greyscale; use --model cnn or resnet18-cifar"
         )
     options = {}
     builder = models.get_model_builder(name)
     if builder.__module__ == models.resnet.__name__:
-        # Every residual block begins as the identity, as in Goyal et al. 2017, section 5.1: what a large learning rate
-        # needs, and no recipe since does without.
+        # Every residual block starts as the identity, as in Goyal et al. 2017, section 5.1. Large learning rates need
+        # this, and it has been standard in training recipes since.
         options = {"zero_init_residual": True}
     elif name in ("googlenet", "inception_v3"):
-        # Their auxiliary classifiers would make the output of training a tuple of three losses to weigh.
+        # With their auxiliary classifiers, these models would return a tuple in training, whose losses need weighting.
         options = {"aux_logits": False, "init_weights": True}
     model = builder(weights=None, num_classes=num_classes, **options)
-    # Many architectures have a smallest or only image size and say so no earlier than in forward().
+    # Many architectures have a minimum or fixed image size, which they check only in forward().
     model.eval()
     try:
         with torch.no_grad():

@@ -1,4 +1,4 @@
-"""The settings of image data sets alone."""
+"""The settings that are specific to image data sets."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ from pushreduce.settings.section import OnlyWith, Section
 
 @dataclass(frozen=True)
 class ImageSettings(Section):
-    """Images (used by the image data sets only)."""
+    """Image settings (used only by the image data sets)."""
 
     image_size: int = 224
-    """Side in pixels of the training crop (imagefolder, webdataset) or of the image (synthetic)."""
+    """Side length in pixels of the training crop (imagefolder, webdataset) or of the generated images (synthetic)."""
     mixup_alpha: float = 0.0
-    """Mix training images in pairs, by shares from Beta(mixup_alpha, mixup_alpha); 0: do not."""
+    """Enable mixup, which blends pairs of training images in a ratio drawn from Beta(alpha, alpha). 0 disables it."""
     cutmix_alpha: float = 0.0
-    """Paste a part of another image into each, by shares from Beta(cutmix_alpha, cutmix_alpha); 0: do not. With
-    mixup_alpha: one or the other, batch by batch."""
+    """Enable CutMix, which pastes a patch of another image into each training image. The patch's share of the area is
+    drawn from Beta(alpha, alpha). 0 disables it. Together with --mixup-alpha, each batch gets one of the two at random.
+    """
     num_synthetic_samples: int = 8192
-    """Training images of the synthetic data set; a quarter as many for validation."""
+    """Number of training images in the synthetic data set. The validation set has a quarter as many."""
     num_synthetic_classes: int = 10
-    """Classes of the synthetic data set."""
+    """Number of classes in the synthetic data set."""
 
     INTERVALS: ClassVar = {
         "image_size": "[1, inf)",

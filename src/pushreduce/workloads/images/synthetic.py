@@ -1,4 +1,4 @@
-"""Synthetic colour images: no files, any size, any number, and something to learn."""
+"""A learnable data set of synthetic colour images of any size and number, which needs no files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _NOISE_TO_PATTERN = 2.0
 
 
 class SyntheticImages(ImageSplit):
-    """Image i = the smooth pattern of class i mod C + noise that depends on i and the seed only."""
+    """A split in which image i is the smooth pattern of class i mod C plus noise determined by i and the seed."""
 
     def __init__(self, indices: np.ndarray, num_classes: int, image_size: int, seed: int) -> None:
         self.labels = indices % num_classes
@@ -27,8 +27,8 @@ class SyntheticImages(ImageSplit):
         self._seed = seed
         generator = torch.Generator().manual_seed(seed)
         self._patterns = torch.randn(num_classes, 3, _PATTERN_SIDE, _PATTERN_SIDE, generator=generator)
-        # An image's noise is a cut-out of this: drawing it anew for every batch would take longer than a step
-        # of the models that this data set is to measure.
+        # Each image's noise is a crop of this tensor. Drawing new noise for every batch would take longer than a
+        # training step of the models that this data set is meant to benchmark.
         self._noise = torch.randn(3, 2 * image_size, 2 * image_size, generator=generator) * _NOISE_TO_PATTERN
 
     def select(self, rows: np.ndarray) -> SyntheticImages:
@@ -46,7 +46,7 @@ class SyntheticImages(ImageSplit):
 
 
 def open_synthetic(settings: DataSettings, own: ImageSettings, seed: int) -> ImageDataset:
-    """num_synthetic_samples training images [3, image_size, image_size], a quarter as many for validation."""
+    """Generates `num_synthetic_samples` square colour images for training and a quarter as many for validation."""
     num_samples, num_classes = own.num_synthetic_samples, own.num_synthetic_classes
     num_validation = num_samples // _NUM_SAMPLES_PER_VALIDATION_SAMPLE
     train, validation = (
@@ -58,6 +58,6 @@ def open_synthetic(settings: DataSettings, own: ImageSettings, seed: int) -> Ima
         validation=validation,
         image_shape=(3, own.image_size, own.image_size),
         class_names=[str(label) for label in range(num_classes)],
-        # So that about two standard deviations are between black and white when such an image is shown.
+        # When an image is displayed, about two standard deviations then fit between black and white.
         normalisation=Normalisation((0.5,) * 3, (0.1,) * 3),
     )

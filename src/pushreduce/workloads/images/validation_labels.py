@@ -1,7 +1,8 @@
-"""The classes of ImageNet's validation images where they lie in one folder, from the files that come with them.
+"""Labels for ImageNet validation images that are all in one directory, read from the accompanying label file.
 
-Three forms are known: the ground truth of the official development kit, which has a numbering of its own; Kaggle's
-`LOC_val_solution.csv`; and Caffe's `val.txt`. Classes are the training folders, hence WordNet's names for them.
+Three formats are supported: the ground truth of the official development kit (which has its own class numbering),
+Kaggle's `LOC_val_solution.csv` and Caffe's `val.txt`. Class names are those of the training directories, which are
+WordNet IDs.
 """
 
 from __future__ import annotations
@@ -23,15 +24,15 @@ _GROUND_TRUTH = "ILSVRC2012_validation_ground_truth.txt"
 def read_validation_labels(
     directories: Sequence[Path], images: Sequence[Path], classes: Sequence[str]
 ) -> np.ndarray:
-    """The class of every image, int64 [num_images], as a number in `classes`.
+    """Returns the label of each image as an index into `classes`, int64 [num_images].
 
     Args:
-        directories: where the labels may lie, or the unpacked development kit.
-        images: of the validation set.
-        classes: names of the training folders, in alphabetical order.
+        directories: The directories to search for a label file or the unpacked development kit.
+        images: The paths of the validation images.
+        classes: The names of the training directories, in alphabetical order.
 
     Raises:
-        ValueError: there are no labels, or they do not fit images or classes.
+        ValueError: There is no label file, or it does not match the images or the classes.
     """
     for directory in directories:
         for folder in (directory, directory / _KIT):
@@ -44,8 +45,8 @@ def read_validation_labels(
             path = directory / "val.txt"
             return _match(path, _from_caffe(path, classes), images, classes)
     raise ValueError(
-        f"{images[0].parent} holds images without folders of classes, and there are no labels for them: put "
-        f"LOC_val_solution.csv, val.txt, or the unpacked {_KIT.parent} into {directories[0]}"
+        f"{images[0].parent} has no class subdirectories, and there are no labels for its images: put "
+        f"LOC_val_solution.csv, val.txt or the unpacked {_KIT.parent} into {directories[0]}"
     )
 
 
@@ -57,62 +58,67 @@ def _match(
     for i, image in enumerate(images):
         name = class_of_stem.get(image.stem)
         if name is None:
-            raise ValueError(f"{path} has no class for {image}: remove the image, or fetch the labels anew")
+            raise ValueError(
+                f"{path} has no class for {image}: remove the image, or download the labels again"
+            )
         if name not in numbers:
             raise ValueError(
-                f"{image} is of class {name}, which has no folder in train: add the folder, or remove the image"
+                f"{image} is of class {name}, which has no directory in train: add one, or remove the image"
             )
         labels[i] = numbers[name]
     return labels
 
 
 @contextmanager
-def _refusing_other_forms(path: Path, form: str) -> Iterator[None]:
-    """Around the reading of `path`, which may be cut off or anything else."""
+def _reporting_parse_errors(path: Path, form: str) -> Iterator[None]:
+    """Turns any failure to parse `path`, which may be truncated or of another format, into a one-line ValueError."""
     try:
         yield
-    except Exception as error:  # what is raised depends on where it is damaged
+    except Exception as error:  # The type of the exception depends on where the file is damaged.
         if isinstance(error, OSError) and error.errno is not None:
-            raise  # by the system, which says why
-        raise ValueError(f"{path} does not hold {form}, or is damaged: fetch it anew") from error
+            raise  # An error from the operating system explains itself.
+        raise ValueError(f"{path} is damaged or does not contain {form}: download it again") from error
 
 
 def _from_kit(folder: Path, images: Sequence[Path]) -> dict[str, str]:
-    """Line i is image i's, whose name ends in its number."""
+    """Reads the development kit's ground truth, in which line i labels the image whose name ends in the number i."""
     path = folder / _GROUND_TRUTH
     meta = folder / "meta.mat"
     if not meta.is_file():
         raise ValueError(
-            f"{path} numbers classes as meta.mat of the same folder of the development kit says: put it beside it"
+            f"{path} needs the development kit's meta.mat to map its numbers to classes: put meta.mat next to it"
         )
-    with _refusing_other_forms(meta, "the classes' numbers and names"):
+    with _reporting_parse_errors(meta, "the class numbers and names"):
         numbers, words = read_columns(meta.read_bytes(), "synsets", ("ILSVRC2012_ID", "WNID"))
         names = {
             int(number.item()): "".join(map(chr, word)) for number, word in zip(numbers, words, strict=True)
         }
-    with _refusing_other_forms(path, "a number a line"):
-        of_line = [names.get(int(line), f"number {line}") for line in path.read_text().split()]
+    with _reporting_parse_errors(path, "one number per line"):
+        class_of_line = [names.get(int(line), f"number {line}") for line in path.read_text().split()]
     found = {}
     for image in images:
         number = re.search(r"_(\d+)$", image.stem)
-        if number and 0 < int(number[1]) <= len(of_line):
-            found[image.stem] = of_line[int(number[1]) - 1]
+        if number and 0 < int(number[1]) <= len(class_of_line):
+            found[image.stem] = class_of_line[int(number[1]) - 1]
     return found
 
 
 def _from_kaggle(path: Path) -> dict[str, str]:
-    """Lines `ImageId,PredictionString`; the latter is a class and a box, once or more."""
-    with _refusing_other_forms(path, "lines ImageId,PredictionString"), path.open(newline="") as file:
+    """Reads lines of the form `ImageId,PredictionString`. The second field holds one or more classes with boxes."""
+    with (
+        _reporting_parse_errors(path, "lines of the form ImageId,PredictionString"),
+        path.open(newline="") as file,
+    ):
         return {row["ImageId"]: row["PredictionString"].split()[0] for row in csv.DictReader(file)}
 
 
 def _from_caffe(path: Path, classes: Sequence[str]) -> dict[str, str]:
-    """Lines `NAME.JPEG NUMBER`, the number from 0 in the alphabetical order of the classes."""
-    with _refusing_other_forms(path, "lines NAME.JPEG NUMBER"), path.open() as file:
+    """Reads lines of the form `NAME.JPEG NUMBER`, where the classes are numbered from 0 in alphabetical order."""
+    with _reporting_parse_errors(path, "lines of the form NAME.JPEG NUMBER"), path.open() as file:
         numbers = {Path(name).stem: int(number) for name, number in map(str.split, file)}
     if max(numbers.values(), default=-1) + 1 != len(classes):
         raise ValueError(
-            f"{path} numbers {max(numbers.values(), default=-1) + 1} classes and train has {len(classes)} folders, so "
-            "that it cannot be said which is which: use LOC_val_solution.csv, which has names"
+            f"{path} has {max(numbers.values(), default=-1) + 1} classes but train has {len(classes)} directories, "
+            "so they cannot be matched: use LOC_val_solution.csv, which names the classes"
         )
     return {stem: classes[number] for stem, number in numbers.items()}

@@ -1,6 +1,6 @@
-"""Image classification: the common part of all image data sets, and the table of their names.
+"""The image classification workload, which all image data sets share.
 
-The data sets themselves are in `arrays.py` (in memory), `folders.py`, `shards.py` (both on `encoded.py`) and
+The data sets themselves are in `arrays.py` (in memory), `folders.py` and `shards.py` (both built on `encoded.py`) and
 `synthetic.py`.
 """
 
@@ -31,13 +31,13 @@ from pushreduce.workloads.settings import DataSettings
 
 
 def _open_image_folder(settings: DataSettings, own: ImageSettings, seed: int) -> ImageDataset:
-    from pushreduce.workloads.images.folders import open_image_folder  # imports torchvision: seconds
+    from pushreduce.workloads.images.folders import open_image_folder  # Importing torchvision takes seconds.
 
     return open_image_folder(settings, own, seed)
 
 
 def _open_shards(settings: DataSettings, own: ImageSettings, seed: int) -> ImageDataset:
-    from pushreduce.workloads.images.shards import open_shards  # likewise
+    from pushreduce.workloads.images.shards import open_shards  # This imports torchvision too.
 
     return open_shards(settings, own, seed)
 
@@ -55,12 +55,12 @@ _DATASETS: dict[str, Callable[[DataSettings, ImageSettings, int], ImageDataset]]
 def partition_images(
     settings: DataSettings, own: ImageSettings, *, seed: int, size: int
 ) -> Callable[[int], ImageClassification]:
-    """Opens the data set and deals it to `size` ranks; what is returned makes the workload of a rank.
+    """Opens the data set, partitions it over `size` ranks and returns a function that builds one rank's workload.
 
     Raises:
-        ValueError: with the remedy; see `build_workload`.
+        ValueError: For the reasons listed in `build_workload`.
     """
-    assert settings.model is not None  # resolved
+    assert settings.model is not None  # The default model has already been filled in.
     models.check_model_name(settings.model)
     dataset = _DATASETS[settings.dataset](settings, own, seed)
     labels = dataset.train.labels
@@ -74,16 +74,16 @@ def partition_images(
 
 
 class ImageClassification(Workload):
-    """One rank's shard of an image data set, and a classifier.
+    """One rank's shard of an image data set, together with a classifier.
 
     Args:
-        settings: as they were given; the batch size may be open in them.
-        own: how batches are mixed.
-        dataset: the whole; only this rank's share of it is kept.
-        shards: for every rank the numbers of its training samples, int64.
-        batch_size: of a rank.
-        seed: orders and augments the samples.
-        rank: whose shard.
+        settings: The data settings as the user gave them, so their batch size may be None.
+        own: The image settings, which configure mixup and CutMix.
+        dataset: The whole data set. Only this rank's part of it is kept.
+        shards: The indices of each rank's training samples, int64.
+        batch_size: The batch size per rank.
+        seed: The seed for the order and the augmentation of the samples.
+        rank: The rank that this workload belongs to.
     """
 
     metrics = SPEC.metrics
@@ -127,7 +127,9 @@ class ImageClassification(Workload):
         return models.build_model(self._model, self._image_shape, len(self._class_names))
 
     def files_of_model(self) -> dict[str, bytes]:
-        """Of folders, which a user may rename, their names: the model knows classes by their numbers."""
+        """Returns the class names of an image directory, because the model knows only indices and users may rename
+        classes.
+        """
         if self.name != "imagefolder":
             return {}
         return {"classes.txt": os.fsencode("".join(f"{name}\n" for name in self._class_names))}
@@ -135,7 +137,7 @@ class ImageClassification(Workload):
     def train_batches(self) -> TrainBatches:
         source: Source = self._train
         if any(self._mixing.values()):
-            from pushreduce.workloads.images.mixing import MixedImages  # imports torchvision: seconds
+            from pushreduce.workloads.images.mixing import MixedImages  # Importing torchvision takes seconds.
 
             source = MixedImages(source, len(self._class_names), **self._mixing)
         return TrainBatches(

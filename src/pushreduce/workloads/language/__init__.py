@@ -1,4 +1,4 @@
-"""Language models: the next token of any text, from tokenised shards."""
+"""Language modelling: next-token prediction on any text, read from tokenised shards."""
 
 from pushreduce.workloads.language.settings import LanguageSettings
 from pushreduce.workloads.metric import Metric
@@ -7,7 +7,7 @@ from pushreduce.workloads.workload_spec import WorkloadSpec
 SPEC = WorkloadSpec(
     name="language",
     datasets=("text",),
-    summary="text is what scripts/prepare_text makes of yours, for a language model",
+    summary="text is your own text for a language model, prepared with pushreduce prepare-text",
     deal="pushreduce.workloads.language.workload:partition_text",
     metrics=(Metric("perplexity", "perplexity", higher_is_better=False),),
     default_model="gpt-tiny",

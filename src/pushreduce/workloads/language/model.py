@@ -1,6 +1,6 @@
-"""GPT-2's Transformer (Radford et al. 2019): a decoder alone, normalised before each part, with learned positions.
+"""The GPT-2 architecture (Radford et al. 2019): a decoder-only, pre-norm Transformer with learned position embeddings.
 
-Owns the models' sizes by name, their initialisation, and writing on from a text with what was computed for it kept.
+This module defines the named model sizes, the initialisation and text generation with a key-value cache.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _STANDARD_DEVIATION = 0.02
 
 
 class Block(nn.Module):
-    """Attention to what came before, then two linear layers; each is added to what it was given."""
+    """Causal self-attention followed by a feed-forward network, each with a residual connection."""
 
     def __init__(self, size: Size, dropout: float) -> None:
         super().__init__()
@@ -42,10 +42,11 @@ class Block(nn.Module):
         self.dropout = nn.Dropout(dropout)
 
     def forward(self, x: Tensor, before: KeysAndValues | None = None) -> tuple[Tensor, KeysAndValues]:
-        """New values of the positions `x` [batch, length, width], and all that can be attended to after them.
+        """Returns the block's output for `x` [batch, length, width] and the keys and values of all positions so far.
 
         Args:
-            before: of earlier positions; `x` is then a single one, which needs no mask.
+            before: The cached keys and values of earlier positions. If it is given, `x` must be a single position,
+                which needs no mask.
         """
         normed = self.attention_norm(x)
         seen = self.attention.keys_and_values(normed)
@@ -57,14 +58,14 @@ class Block(nn.Module):
 
 
 class GPT(nn.Module):
-    """Tokens, int64 [batch, length] -> logits of the token after each, [batch, length, vocabulary_size].
+    """A language model that maps int64 tokens [batch, length] to next-token logits [batch, length, vocabulary_size].
 
-    The output layer has the embedding's weights. Initialised from torch's global generator.
+    The output layer shares its weights with the token embedding. Weights are initialised from torch's global generator.
 
     Args:
-        vocabulary_size: different tokens.
-        context_length: the longest sequence.
-        dropout: of embeddings, attention weights and what each part adds.
+        vocabulary_size: The number of distinct tokens.
+        context_length: The maximum sequence length.
+        dropout: The dropout probability for embeddings, attention weights and residual branches.
     """
 
     def __init__(self, size: Size, vocabulary_size: int, context_length: int, dropout: float = 0.0) -> None:
@@ -82,9 +83,9 @@ class GPT(nn.Module):
 
     @torch.no_grad()
     def write_on(self, tokens: Tensor, num_tokens: int, *, seed: int) -> Tensor:
-        """Draws so many tokens after `tokens` [batch, length], each from the model's distribution: [batch, num_tokens].
+        """Samples a continuation [batch, num_tokens] of `tokens` [batch, length] from the model's distribution.
 
-        Both lengths together are at most the context's. The seed alone decides the draws.
+        The prompt and the continuation together must fit the context length. The random draws depend only on `seed`.
         """
         assert tokens.shape[1] + num_tokens <= self.context_length
         generator = torch.Generator().manual_seed(seed)
@@ -104,12 +105,12 @@ class GPT(nn.Module):
         x = self.dropout(self.token_embedding(tokens) + self.position_embedding(positions))
         seen: list[KeysAndValues | None] = []
         for block, earlier in zip(self.blocks, before, strict=True):
-            x, now = block(x, earlier)
-            seen.append(now)
+            x, updated = block(x, earlier)
+            seen.append(updated)
         return functional.linear(self.norm(x), self.token_embedding.weight), seen
 
     def _initialise(self, num_layers: int) -> None:
-        """GPT-2's: what is added to the sum of all layers starts the smaller, the more there are (its section 2.3)."""
+        """Initialises the weights as GPT-2 does, scaling the residual branches down with depth (its section 2.3)."""
         for name, parameter in self.named_parameters():
             if name.endswith(("attention.to_output.weight", "feed_forward.3.weight")):
                 nn.init.normal_(parameter, std=_STANDARD_DEVIATION / math.sqrt(2 * num_layers))

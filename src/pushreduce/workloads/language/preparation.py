@@ -1,7 +1,7 @@
-"""Plain text made ready for language models: documents, some of them held out, a vocabulary, and tokens in shards.
+"""Turns plain text into training data for language models: a subword vocabulary and shards of tokens.
 
-Owns what a document is, which are for validation, and what the vocabulary is learnt from. It reads the text three times
-at most and holds a part of it at a time, whatever its size.
+This module splits the text into documents, holds some of them out for validation and samples the text on which the
+vocabulary is trained. It reads the text at most three times and never holds more than a part of it in memory.
 """
 
 from __future__ import annotations
@@ -19,21 +19,22 @@ from pushreduce.workloads.components.vocabulary import END, VOCABULARY, Vocabula
 from pushreduce.workloads.language.record import RECORD, Split, TextRecord
 
 VOCABULARY_CHARACTERS = 100_000_000
-"""Of more text a vocabulary is learnt from a sample: about so much is held in memory, several times over."""
+"""The approximate size of the sample on which a vocabulary is trained. Training needs several times as much memory."""
 SHARD_TOKENS = 100_000_000
-"""In a file, at most, but for its last document."""
+"""The maximum number of tokens in a shard, which its last documents may exceed."""
 _BATCH_CHARACTERS = 1_000_000
 
 
 class Documents:
-    """The documents in text files, UTF-8: a file each, or what stands between lines that separate them.
+    """The documents in a set of UTF-8 text files. A document is a whole file, or the text between separator lines.
 
     Args:
-        paths: files, and directories of which all *.txt below are taken, in the order of their names.
-        separator: such a line, blanks around it not counted; None: a file is one document.
+        paths: Files and directories. A directory contributes all *.txt files under it, in sorted order.
+        separator: The line that separates documents, ignoring whitespace around it. If it is None, each file is one
+            document.
 
     Raises:
-        ValueError: a path does not exist, or there is no file.
+        ValueError: A path does not exist, or there are no files.
     """
 
     def __init__(self, paths: Sequence[Path], separator: str | None = None) -> None:
@@ -45,16 +46,16 @@ class Documents:
             self.files += sorted(path.rglob("*.txt")) if path.is_dir() else [path]
         if not self.files:
             raise ValueError(
-                f"no *.txt in {' '.join(map(str, paths))}: name files, or the directory they are in"
+                f"no *.txt files in {' '.join(map(str, paths))}: give text files or a directory that contains some"
             )
 
     def __iter__(self) -> Iterator[str]:
-        """Those that have more than blanks. ValueError where a file is not UTF-8 text."""
+        """Yields the documents that are not blank. A file that is not UTF-8 text raises a ValueError."""
         for path in self.files:
             try:
                 yield from filter(str.strip, self._split(path))
             except UnicodeDecodeError as error:
-                raise ValueError(f"{path} is not UTF-8 text: convert it") from error
+                raise ValueError(f"{path} is not UTF-8 text: convert it to UTF-8") from error
 
     def _split(self, path: Path) -> Iterator[str]:
         with open(path, encoding="utf-8") as file:
@@ -78,62 +79,64 @@ def prepare(
     vocabulary: Path | int,
     validation_share: float,
 ) -> TextRecord:
-    """Writes the tokens of all documents, their vocabulary and a record of both; shows progress on a terminal.
+    """Writes the tokens of all documents, their vocabulary and a record of both, showing progress on a terminal.
 
-    A document is for validation or not by its content alone: equal ones are never on both sides.
+    A document is assigned to a split by the hash of its content, so duplicates never end up in both splits.
 
     Args:
-        directory: is made, and complete when it is there.
-        vocabulary: an existing one, or how many pieces a new one has.
-        validation_share: of all characters, at least this and at least one document.
+        directory: The directory to create. It appears only when it is complete.
+        vocabulary: The path of an existing vocabulary, or the size of a new one.
+        validation_share: The minimum fraction of all characters to hold out. At least one document is held out.
 
     Raises:
-        ValueError: all text is one document, or too little for the vocabulary; as `Documents`.
-        OSError: as `atomic_directory`.
+        ValueError: The text is a single document or is too small for the vocabulary, or `Documents` cannot read it.
+        OSError: For the same reasons as `atomic_directory`.
     """
     with atomic_directory(directory) as new:
-        numbers, lengths = [], []
-        for document in _bar(documents, "reading"):
-            numbers.append(_number(document))
+        hashes, lengths = [], []
+        for document in _with_progress(documents, "reading"):
+            hashes.append(_content_hash(document))
             lengths.append(len(document))
-        last_held_out = _choose_validation(np.array(numbers, np.uint64), np.array(lengths), validation_share)
+        validation_threshold = _choose_validation(
+            np.array(hashes, np.uint64), np.array(lengths), validation_share
+        )
         path = new / VOCABULARY
         if isinstance(vocabulary, Path):
             write_atomically(path, Vocabulary(vocabulary).content)
         else:
             one_in = -(-sum(lengths) // VOCABULARY_CHARACTERS)
-            text = _bar(documents, "vocabulary")
-            sample = (document for document in text if _is_sampled(document, last_held_out, one_in))
+            text = _with_progress(documents, "vocabulary")
+            sample = (document for document in text if _is_sampled(document, validation_threshold, one_in))
             lines = (line for document in sample for line in document.split("\n"))
             train_vocabulary(lines, path, size=vocabulary, normalise=False)
         pieces = Vocabulary(path)
-        splits = {name: _Shards(new, name, pieces) for name in ("train", "validation")}
-        for document in _bar(documents, "tokens"):
-            splits["validation" if _number(document) <= last_held_out else "train"].add(document)
+        splits = {name: _ShardWriter(new, name, pieces) for name in ("train", "validation")}
+        for document in _with_progress(documents, "tokens"):
+            splits["validation" if _content_hash(document) <= validation_threshold else "train"].add(document)
         counts = {name: shards.close() for name, shards in splits.items()}
         record = TextRecord(pieces.digest, pieces.size, **counts)
         write_atomically(new / RECORD, to_yaml(record).encode())
     return record
 
 
-class _Shards:
-    """The files of one split, written as they fill."""
+class _ShardWriter:
+    """A writer for the token files of one split, which writes each shard when it is full."""
 
     def __init__(self, directory: Path, name: str, vocabulary: Vocabulary) -> None:
         self._directory, self._name, self._vocabulary = directory, name, vocabulary
         self._documents: list[str] = []
         self._tokens: list[np.ndarray] = []
-        self._num_files = self._num_waiting_characters = self._num_waiting_tokens = 0
+        self._num_files = self._num_pending_characters = self._num_pending_tokens = 0
         self._num_documents = self._num_characters = self._num_tokens = 0
 
     def add(self, document: str) -> None:
         self._documents.append(document)
         self._num_documents += 1
         self._num_characters += len(document)
-        self._num_waiting_characters += len(document)
-        if self._num_waiting_characters >= _BATCH_CHARACTERS:
+        self._num_pending_characters += len(document)
+        if self._num_pending_characters >= _BATCH_CHARACTERS:
             self._encode()
-            if self._num_waiting_tokens >= SHARD_TOKENS:
+            if self._num_pending_tokens >= SHARD_TOKENS:
                 self._write()
 
     def close(self) -> Split:
@@ -144,46 +147,44 @@ class _Shards:
     def _encode(self) -> None:
         for tokens in self._vocabulary.encode(self._documents):
             self._tokens.append(np.append(tokens, END).astype(self._vocabulary.token_type))
-            self._num_waiting_tokens += len(self._tokens[-1])
-        self._documents, self._num_waiting_characters = [], 0
+            self._num_pending_tokens += len(self._tokens[-1])
+        self._documents, self._num_pending_characters = [], 0
 
     def _write(self) -> None:
         if not self._tokens:
             return
         with atomic_file(self._directory / f"{self._name}-{self._num_files:05}.npy") as file:
             np.save(file, np.concatenate(self._tokens))
-        self._num_tokens += self._num_waiting_tokens
+        self._num_tokens += self._num_pending_tokens
         self._num_files += 1
-        self._tokens, self._num_waiting_tokens = [], 0
+        self._tokens, self._num_pending_tokens = [], 0
 
 
-def _bar(documents: Iterable[str], title: str) -> Iterator[str]:
+def _with_progress(documents: Iterable[str], title: str) -> Iterator[str]:
     with tqdm(desc=title, unit=" characters", unit_scale=True, disable=None, leave=False) as bar:
         for document in documents:
             yield document
             bar.update(len(document))
 
 
-def _number(document: str) -> int:
+def _content_hash(document: str) -> int:
     return int.from_bytes(hashlib.blake2b(document.encode(), digest_size=8).digest(), "little")
 
 
-def _choose_validation(numbers: np.ndarray, lengths: np.ndarray, share: float) -> int:
-    """The largest number of a document that is held out."""
-    order = np.argsort(numbers)
+def _choose_validation(hashes: np.ndarray, lengths: np.ndarray, share: float) -> int:
+    """Returns the hash threshold for validation. Documents whose hash is at most this value are held out."""
+    order = np.argsort(hashes)
     held_out = (
-        numbers[order][np.searchsorted(np.cumsum(lengths[order]), share * lengths.sum())]
-        if len(numbers)
-        else 0
+        hashes[order][np.searchsorted(np.cumsum(lengths[order]), share * lengths.sum())] if len(hashes) else 0
     )
-    if len(numbers) == 0 or held_out == numbers.max():
+    if len(hashes) == 0 or held_out == hashes.max():
         raise ValueError(
-            "the text has too few documents to hold some out for validation: give more files, or say by "
-            "--separator which line stands between documents"
+            "the text has too few documents to hold some out for validation: give more files, or use "
+            "--separator to name the line that separates documents"
         )
     return int(held_out)
 
 
-def _is_sampled(document: str, last_held_out: int, one_in: int) -> bool:
-    number = _number(document)
-    return number > last_held_out and number % one_in == 0
+def _is_sampled(document: str, validation_threshold: int, one_in: int) -> bool:
+    value = _content_hash(document)
+    return value > validation_threshold and value % one_in == 0

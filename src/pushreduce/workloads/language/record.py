@@ -1,6 +1,6 @@
-"""What lies beside the tokens of a text: its vocabulary, and a record of what they were made of.
+"""The files that accompany a tokenised text: its vocabulary and a record of how the tokens were made.
 
-`cli/prepare_text.py` writes both, the workload reads them.
+`pushreduce prepare-text` writes both files, and the workload reads them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ class Split:
     documents: int
     characters: int
     tokens: int
-    """With the one that ends each document."""
+    """The number of tokens, including the end token of each document."""
 
 
 @dataclass(frozen=True)
@@ -27,17 +27,17 @@ class TextRecord:
     """The contents of text.yaml."""
 
     vocabulary_digest: str
-    """`Vocabulary.digest`."""
+    """The `Vocabulary.digest` of the vocabulary that produced the tokens."""
     vocabulary_size: int
     train: Split
     validation: Split
 
 
 def open_vocabulary(directory: Path) -> Vocabulary | None:
-    """The vocabulary of the tokens in `directory`; None: there is none, since they were made elsewhere.
+    """Returns the vocabulary of the tokens in `directory`, or None if another tool made them and there is none.
 
     Raises:
-        ValueError: it is damaged, or not the one that the tokens were made with.
+        ValueError: The vocabulary is damaged or is not the one that produced the tokens.
     """
     path, record = directory / VOCABULARY, directory / RECORD
     if not path.exists() and not record.exists():
@@ -47,7 +47,7 @@ def open_vocabulary(directory: Path) -> Vocabulary | None:
         expected = load_dataclass(TextRecord, record, kind="record").vocabulary_digest
         if vocabulary.digest != expected:
             raise ValueError(
-                f"{path} is not the vocabulary that the tokens beside it were made with ({vocabulary.digest}, not "
-                f"{expected}): put that one back, or run scripts/prepare_text anew"
+                f"{path} is not the vocabulary that the tokens next to it were made with (its digest is "
+                f"{vocabulary.digest}, not {expected}): restore the original, or run pushreduce prepare-text again"
             )
     return vocabulary

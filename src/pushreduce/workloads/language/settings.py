@@ -1,4 +1,4 @@
-"""The settings of language models alone."""
+"""The settings that are specific to language models."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pushreduce.settings.section import Section
 
 @dataclass(frozen=True)
 class LanguageSettings(Section):
-    """Language models (used by `--dataset text` only)."""
+    """Language model settings (used only by `--dataset text`)."""
 
     context_length: int = 256
-    """Tokens of a sequence, which is a sample: the model sees no further back."""
+    """Number of tokens in a sequence, which is the model's maximum context. One sequence counts as one sample."""
     vocabulary_size: int | None = None
-    """Different tokens, where no vocabulary.model lies beside the shards to say it (GPT-2's: 50257)."""
+    """Number of distinct tokens (50257 for GPT-2). It is needed only if the data directory has no vocabulary.model."""
 
     INTERVALS: ClassVar = {"context_length": "[2, inf)", "vocabulary_size": "[1, 4294967296]"}

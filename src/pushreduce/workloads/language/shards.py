@@ -1,7 +1,7 @@
-"""Tokens in files that are mapped, not read: what a rank holds in memory is not the text.
+"""Memory-mapped token files, so that a rank does not hold the text in memory.
 
-Owns the files' forms and the cutting into sequences: NumPy's arrays (*.npy), and bare uint16 (*.bin) as other trainers
-of GPT-2 write them. Tokens are numbers here; what they stand for is the vocabulary's.
+This module reads NumPy arrays (*.npy) and the raw uint16 files (*.bin) that other GPT-2 trainers write, and cuts them
+into sequences. It treats tokens as plain integers and does not need the vocabulary.
 """
 
 from __future__ import annotations
@@ -16,39 +16,41 @@ from pushreduce.workloads.batches import Batch, Loaded, Request
 
 
 class Sequences:
-    """The sequences of one split, a `Source`: each file is cut from its beginning, and what is left over is unused.
+    """A `Source` of the sequences of one split. Each file is cut from its start, and its remainder is not used.
 
-    A sequence is `context_length` tokens and, as targets, those one further on; so neighbours share one token.
+    A sequence has `context_length` input tokens, and its targets are the same window shifted by one token. Adjacent
+    sequences therefore share one token.
 
     Args:
-        directory: holds the files `split`*.npy or `split`*.bin, which are taken in the order of their names.
-        split: train or val, which validation begins with, too.
-        context_length: tokens of a sequence.
-        vocabulary_size: tokens must be smaller.
+        directory: The directory with the files `split`*.npy or `split`*.bin, which are read in sorted order.
+        split: The prefix of the file names, "train" or "val". The latter also matches "validation".
+        context_length: The number of tokens in a sequence.
+        vocabulary_size: The exclusive upper bound on token IDs.
 
     Raises:
-        ValueError: there is no such file, one holds no tokens, or all are shorter than a sequence.
+        ValueError: There is no such file, a file does not hold tokens, or all files are shorter than one sequence.
     """
 
     def __init__(self, directory: Path, split: str, context_length: int, vocabulary_size: int) -> None:
         paths = sorted(path for path in directory.glob(f"{split}*") if path.suffix in (".npy", ".bin"))
         if not paths:
             raise ValueError(
-                f"no {split}*.npy (nor .bin) in {directory}: make them by scripts/prepare_text, or correct --data-dir"
+                f"no {split}*.npy or {split}*.bin in {directory}: create them with pushreduce prepare-text, or "
+                "correct --data-dir"
             )
         self._files = [(path, _map_tokens(path)) for path in paths]
         self._context_length, self._vocabulary_size = context_length, vocabulary_size
         counts = [max(0, len(tokens) - 1) // context_length for _, tokens in self._files]
-        self._starts = np.concatenate([[0], np.cumsum(counts)])  # the number of each file's first sequence
+        self._starts = np.concatenate([[0], np.cumsum(counts)])  # The index of each file's first sequence.
         self._selected: np.ndarray | None = None
         if len(self) == 0:
             raise ValueError(
-                f"the {split} files in {directory} have less than one sequence of {context_length} tokens: take more "
+                f"the {split} files in {directory} have less than one sequence of {context_length} tokens: use more "
                 "text or a smaller --context-length"
             )
 
     def select(self, numbers: np.ndarray) -> Sequences:
-        """These sequences of the whole split only, int64 [any number]; the files stay mapped once."""
+        """Returns a view of the sequences with these int64 indices in the whole split. It shares the mapped files."""
         assert self._selected is None
         selected = copy.copy(self)
         selected._selected = numbers
@@ -58,7 +60,7 @@ class Sequences:
         return int(self._starts[-1]) if self._selected is None else len(self._selected)
 
     def __getitem__(self, request: Request) -> Loaded:
-        """Inputs and targets, int64 [batch, context_length] each."""
+        """Returns the inputs and targets, each int64 [batch, context_length]."""
         numbers = request.rows if self._selected is None else self._selected[request.rows]
         windows = np.empty((len(numbers), self._context_length + 1), dtype=np.int64)
         for window, number in zip(windows, numbers, strict=True):
@@ -68,8 +70,8 @@ class Sequences:
             window[:] = tokens[start : start + self._context_length + 1]
             if window.max() >= self._vocabulary_size:
                 error = (
-                    f"{path} has the token {window.max()}, and the vocabulary only {self._vocabulary_size}, from 0 on: "
-                    "take the vocabulary that the file was made with"
+                    f"{path} contains token {window.max()}, but the vocabulary has only {self._vocabulary_size} IDs: "
+                    "use the vocabulary that the file was made with"
                 )
                 return Loaded(_batch(windows[:0]), error=error)
         return Loaded(_batch(windows))
@@ -81,17 +83,19 @@ def _batch(windows: np.ndarray) -> Batch:
 
 
 def _map_tokens(path: Path) -> np.ndarray:
-    """The file's tokens, unsigned integers [num_tokens], none of them read yet."""
+    """Memory-maps a file as unsigned integers [num_tokens] without reading them."""
     try:
         if path.suffix == ".bin":
             return np.memmap(path, dtype="<u2", mode="r")
-        # Not np.load, which takes other files, too: archives, and pickled objects where it is allowed.
+        # np.load is avoided because it also accepts archives and, if allowed to, pickled objects.
         tokens: np.ndarray = np.lib.format.open_memmap(path, mode="r")
-    except Exception as error:  # what is raised depends on where the header is damaged
+    except Exception as error:  # The type of the exception depends on where the header is damaged.
         reason = (str(error).splitlines() or [type(error).__name__])[0]
-        raise ValueError(f"{path} cannot be read as tokens ({reason}): make it anew") from error
+        raise ValueError(
+            f"{path} cannot be read as tokens ({reason}): create it again with pushreduce prepare-text"
+        ) from error
     if tokens.ndim != 1 or tokens.dtype.kind != "u":
         raise ValueError(
-            f"{path} holds {tokens.dtype} in {tokens.ndim} dimensions: tokens are unsigned integers in one"
+            f"{path} holds {tokens.dtype} in {tokens.ndim} dimensions: save tokens as a 1-D array of unsigned integers"
         )
     return tokens

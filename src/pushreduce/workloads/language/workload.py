@@ -1,4 +1,4 @@
-"""Language modelling: the next token at every position, measured by perplexity."""
+"""The language modelling workload, which predicts the next token at every position and is evaluated by perplexity."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from pushreduce.workloads.language.settings import LanguageSettings
 from pushreduce.workloads.language.shards import Sequences
 from pushreduce.workloads.settings import DataSettings
 
-_NUM_SHOWN, _PROMPT_LENGTH, _WRITTEN_LENGTH = 4, 32, 64
-"""Texts that are written on after an evaluation, and at most how many tokens are given and written."""
+_NUM_SHOWN, _PROMPT_LENGTH, _CONTINUATION_LENGTH = 4, 32, 64
+"""The number of example texts generated after an evaluation, and the maximum tokens per prompt and per continuation."""
 
 
 @dataclass(frozen=True)
@@ -33,26 +33,26 @@ class Text:
     train: Sequences
     validation: Sequences
     vocabulary: Vocabulary | None
-    """None: the tokens were made elsewhere, and cannot be shown."""
+    """The vocabulary, or None if another tool made the tokens. They then cannot be displayed as text."""
     vocabulary_size: int
 
 
 def open_text(settings: DataSettings, own: LanguageSettings) -> Text:
-    """What `data_dir` holds.
+    """Opens the tokenised text in `settings.data_dir`.
 
     Raises:
-        ValueError: with the remedy: a file is missing or damaged, or they do not belong together.
+        ValueError: A file is missing or damaged, or the files do not belong together.
     """
     directory = Path(settings.data_dir or "data/text")
     vocabulary, vocabulary_size = open_vocabulary(directory), own.vocabulary_size
     if vocabulary is not None:
         if vocabulary_size not in (None, vocabulary.size):
-            raise ValueError(f"{vocabulary.path} has {vocabulary.size} tokens: leave --vocabulary-size out")
+            raise ValueError(f"{vocabulary.path} has {vocabulary.size} tokens: omit --vocabulary-size")
         vocabulary_size = vocabulary.size
     if vocabulary_size is None:
         raise ValueError(
-            f"no vocabulary in {directory}: make the text ready by scripts/prepare_text, correct --data-dir, or give "
-            "--vocabulary-size for tokens that were made elsewhere"
+            f"no vocabulary in {directory}: prepare the text with pushreduce prepare-text, correct --data-dir, or give "
+            "--vocabulary-size if another tool made the tokens"
         )
     train, validation = (
         Sequences(directory, split, own.context_length, vocabulary_size) for split in ("train", "val")
@@ -63,13 +63,13 @@ def open_text(settings: DataSettings, own: LanguageSettings) -> Text:
 def partition_text(
     settings: DataSettings, own: LanguageSettings, *, seed: int, size: int
 ) -> Callable[[int], LanguageModelling]:
-    """Opens the text and deals its sequences to `size` ranks; what is returned makes the workload of a rank.
+    """Opens the text, partitions it over `size` ranks and returns a function that builds one rank's workload.
 
     Raises:
-        ValueError: with the remedy; see `build_workload`.
+        ValueError: For the reasons listed in `build_workload`.
     """
     if settings.model not in SIZES:
-        raise ValueError(f"unknown model {settings.model!r}; for text there are {', '.join(SIZES)}")
+        raise ValueError(f"unknown model {settings.model!r}; for text, choose one of {', '.join(SIZES)}")
     text = open_text(settings, own)
     shard_sizes = partition.compute_shard_sizes(len(text.train), size, settings.shard_proportions)
     batch_size = partition.resolve_batch_size(settings.batch_size_per_rank, shard_sizes)
@@ -80,18 +80,18 @@ def partition_text(
 
 
 class LanguageModelling(Workload):
-    """One rank's share of a text, and a Transformer. A sample is a sequence: that is what batches are counted in.
+    """One rank's shard of a text, together with a GPT model. Samples and batch sizes count sequences.
 
-    All sequences are equally long, so that means over samples are means over tokens.
+    All sequences have the same length, so a mean over samples is also a mean over tokens.
 
     Args:
-        settings: as they were given; the batch size may be open in them.
-        context_length: tokens of a sequence.
-        text: the whole; only numbers of this rank's sequences are kept of it.
-        shards: for every rank the numbers of its training sequences, int64.
-        batch_size: of a rank.
-        seed: orders the sequences.
-        rank: whose share.
+        settings: The data settings as the user gave them, so their batch size may be None.
+        context_length: The number of tokens in a sequence.
+        text: The whole text. The workload keeps only the indices of this rank's sequences in memory.
+        shards: The indices of each rank's training sequences, int64.
+        batch_size: The batch size per rank.
+        seed: The seed for the order of the sequences.
+        rank: The rank that this workload belongs to.
     """
 
     sample_noun = SPEC.sample_noun
@@ -153,7 +153,7 @@ class LanguageModelling(Workload):
         if num_tokens == 0:
             return {}
         loss = sums["loss_sum"] / num_tokens
-        # torch's, since math's raises an error where a run that has diverged is beyond all numbers.
+        # torch's exp returns inf for the loss of a diverged run, where math.exp would raise OverflowError.
         return {"validation_loss": loss, "perplexity": torch.tensor(loss, dtype=torch.float64).exp().item()}
 
     def samples(self, model: nn.Module, batch: Batch, num_samples: int) -> TextSamples | None:
@@ -162,12 +162,14 @@ class LanguageModelling(Workload):
         assert isinstance(model, GPT)
         prompt_length = min(_PROMPT_LENGTH, self._context_length // 2)
         prompts = batch.inputs[: min(num_samples, _NUM_SHOWN), :prompt_length]
-        written = model.write_on(prompts, min(_WRITTEN_LENGTH, self._context_length - prompt_length), seed=0)
-        given, new = (self._vocabulary.decode(tokens.tolist()) for tokens in (prompts, written))
+        generated = model.write_on(
+            prompts, min(_CONTINUATION_LENGTH, self._context_length - prompt_length), seed=0
+        )
+        given, new = (self._vocabulary.decode(tokens.tolist()) for tokens in (prompts, generated))
         rows = list(zip(given, new, strict=True))
-        return TextSamples("text, written on", ("validation text", "how the model goes on"), rows)
+        return TextSamples("text, written on", ("validation text", "the model's continuation"), rows)
 
 
 def _loss(model: nn.Module, batch: Batch, **options: object) -> Tensor:
-    """Over all tokens."""
+    """Returns the cross-entropy over all tokens of the batch."""
     return cross_entropy(model(batch.inputs).flatten(0, 1), batch.targets.flatten(), **options)

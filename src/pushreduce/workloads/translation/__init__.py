@@ -1,4 +1,4 @@
-"""Translation: a Transformer on parallel text, as WMT's English and German."""
+"""Machine translation with a Transformer on parallel text, such as WMT English-German."""
 
 from pushreduce.workloads.metric import Metric
 from pushreduce.workloads.translation.settings import TranslationSettings
@@ -7,7 +7,7 @@ from pushreduce.workloads.workload_spec import WorkloadSpec
 SPEC = WorkloadSpec(
     name="translation",
     datasets=("translation",),
-    summary="translation is parallel text that scripts/prepare_translation has made ready",
+    summary="translation is parallel text, prepared with pushreduce prepare-translation",
     deal="pushreduce.workloads.translation.workload:partition_translation",
     metrics=(Metric("bleu", "BLEU"), Metric("token_accuracy_percent", "token accuracy", "%")),
     default_model="transformer-tiny",

@@ -1,7 +1,7 @@
-"""Pairs of sentences in batches of nearly as many tokens each, with little padding.
+"""Token-based batching of sentence pairs, with a similar number of tokens in every batch and little padding.
 
-Owns which pairs come together, and the form of a batch. A sample is a target token with the end of its sentence, so a
-batch has fewer sentences the longer they are. What a pair takes is the length of its longer sentence.
+This module decides which pairs share a batch and defines the tensors of a batch. A sample is a target token, including
+the end token, so a batch of long sentences has fewer of them. The length of a pair is that of its longer sentence.
 """
 
 from __future__ import annotations
@@ -20,30 +20,31 @@ from pushreduce.workloads.components.vocabulary import BEGIN, END, PADDING
 from pushreduce.workloads.translation.corpus import Sentences
 
 _NOISE = 0.1
-"""Of a pair's length, by which its place among others is uncertain: who is together in a pass is not in the next."""
+"""The noise added to a pair's sort key, relative to its length, so that the batches differ from pass to pass."""
 
 
 class BucketOrder:
-    """Passes without replacement over one rank's pairs, in batches; a position is a batch's, since the last resume.
+    """An `Order` that makes passes without replacement over one rank's pairs, in batches of similar length.
 
-    Pairs are put in a row by length, long ones first, which is cut into pools of several batches. In a pool a pair's
-    place is by how much its source is longer than its target, so that neither is padded much. Which lengths follow
-    each other is the same in every pass, and so are the number of batches and their sizes; the pairs are not.
+    A position counts the batches since the last resume. The pairs are sorted by descending length and cut into pools of
+    several batches. Within a pool, they are sorted by the difference between source and target length, so that neither
+    side needs much padding. Every pass has the same sequence of lengths and therefore the same number and sizes of
+    batches, but the pairs in each batch differ.
 
-    Which pairs have had their turn in a pass follows from how many batches of which size it had. So a run that goes on
-    with another `batch_size` ends its pass with the pairs that are left, in new batches.
+    The pairs already used in a pass can be recomputed from the batch sizes and the number of batches taken at each
+    size. A run that resumes with another `batch_size` therefore finishes its pass by rebatching the remaining pairs.
 
     Args:
-        rows: their numbers in the source, int64 [n].
-        source_lengths: tokens with END, int64 [n].
-        target_lengths: likewise.
-        batch_size: tokens that either side of a batch has at most, padding included; only a pair whose source is
-            longer is a batch by itself.
-        seed: makes other batches in another order.
-        rank: likewise.
+        rows: The indices of the pairs in the source, int64 [n].
+        source_lengths: The number of source tokens of each pair, including END, int64 [n].
+        target_lengths: The same for the targets.
+        batch_size: The maximum number of tokens on either side of a batch, including padding. A pair whose source is
+            longer than this forms a batch by itself.
+        seed: The seed for the composition and the order of the batches.
+        rank: The rank, which is combined with the seed.
 
     Raises:
-        ValueError: a target is longer than `batch_size`.
+        ValueError: A target is longer than `batch_size`.
     """
 
     stride = 1
@@ -62,55 +63,60 @@ class BucketOrder:
         if longest > batch_size:
             raise ValueError(
                 f"--batch-size-per-rank {batch_size} is less than the {longest} tokens of the longest training target: "
-                f"take {longest} or more, or prepare the text anew with a smaller --max-tokens"
+                f"use {longest} or more, or prepare the text again with a smaller --max-tokens"
             )
         self._rows = rows
         self._lengths = np.maximum(source_lengths, target_lengths)
         self._excess = source_lengths - target_lengths
         self._batch_size = batch_size
         self._seed, self._rank = seed, rank
-        self._num_batches = len(_cut(-np.sort(-self._lengths), batch_size)[0])
-        """Of a whole pass."""
+        self._num_batches = len(_cut_into_batches(-np.sort(-self._lengths), batch_size)[0])
+        """The number of batches in a whole pass."""
         self._first_pass, self._num_first = 0, self._num_batches
-        """The pass of position 0, and how many batches it has from there on."""
-        self._had: dict[int, list[tuple[int, int]]] = {}
-        """By a pass before position 0: batch sizes, and how many batches of each."""
+        """The pass that contains position 0, and the number of its batches from that position on."""
+        self._consumed: dict[int, list[tuple[int, int]]] = {}
+        """The (batch size, number of batches) pairs that were consumed before position 0, by pass."""
         self._batches: tuple[int, list[np.ndarray]] = (-1, [])
 
     def request(self, position: int) -> Request:
-        pass_number, number = self._find(position)
+        pass_number, number = self._locate(position)
         if self._batches[0] != pass_number:
             self._batches = (pass_number, self._batches_of(pass_number))
         return Request(self._rows[self._batches[1][number]], None)
 
     def state_at(self, position: int) -> dict[str, Any]:
-        pass_number, number = self._find(position)
-        return {"pass": pass_number, "had": [*self._had.get(pass_number, []), (self._batch_size, number)]}
+        pass_number, number = self._locate(position)
+        return {
+            "pass": pass_number,
+            "had": [*self._consumed.get(pass_number, []), (self._batch_size, number)],
+        }
 
     def resume(self, state: dict[str, Any]) -> int:
         if "pass" not in state:
-            raise ValueError("this checkpoint's place in the text is an earlier version's: train anew")
+            raise ValueError(
+                "this checkpoint's data position is in an older format that cannot be resumed: start a new run"
+            )
         self._first_pass = state["pass"]
-        self._had = {self._first_pass: state["had"]}
+        self._consumed = {self._first_pass: state["had"]}
         self._batches = (self._first_pass, self._batches_of(self._first_pass))
         self._num_first = len(self._batches[1])
         return 0
 
-    def _find(self, position: int) -> tuple[int, int]:
-        """The pass of a batch, and its number in `_batches_of` that."""
+    def _locate(self, position: int) -> tuple[int, int]:
+        """Returns the pass that contains a position, and the batch's index in the result of `_batches_of`."""
         if position < self._num_first:
             return self._first_pass, position
         whole_passes, number = divmod(position - self._num_first, self._num_batches)
         return self._first_pass + 1 + whole_passes, number
 
     def _batches_of(self, pass_number: int) -> list[np.ndarray]:
-        """What a pass has from position 0 on: places in `rows`."""
+        """Returns the batches of a pass that come at or after position 0, as indices into `rows`."""
         batches, size = [np.arange(len(self._rows))], 0
-        for next_size, num_had in [*self._had.get(pass_number, []), (self._batch_size, 0)]:
+        for next_size, num_consumed in [*self._consumed.get(pass_number, []), (self._batch_size, 0)]:
             if next_size != size:
                 left, size = np.sort(np.concatenate(batches)), next_size
                 batches = self._make_batches(left, size, pass_number)
-            batches = batches[num_had:]
+            batches = batches[num_consumed:]
         return batches
 
     def _make_batches(self, pairs: np.ndarray, batch_size: int, pass_number: int) -> list[np.ndarray]:
@@ -118,19 +124,19 @@ class BucketOrder:
         lengths = self._lengths[pairs]
         by_length = np.lexsort((rng.random(len(pairs)), -lengths))
         excess = self._excess[pairs] + _NOISE * lengths * rng.random(len(pairs))
-        ends, pool_of_place = _cut(lengths[by_length], batch_size)
-        order = by_length[np.lexsort((excess[by_length], pool_of_place))]
+        ends, pool_of_pair = _cut_into_batches(lengths[by_length], batch_size)
+        order = by_length[np.lexsort((excess[by_length], pool_of_pair))]
         batches = np.split(pairs[order], ends[:-1])
         return [batches[number] for number in rng.permutation(len(batches))]
 
 
-def _cut(lengths: np.ndarray, batch_size: int) -> tuple[np.ndarray, np.ndarray]:
-    """Cuts pairs of descending lengths into pools, and those into batches.
+def _cut_into_batches(lengths: np.ndarray, batch_size: int) -> tuple[np.ndarray, np.ndarray]:
+    """Cuts pairs that are sorted by descending length into pools, and the pools into batches.
 
     Returns:
-        Where each batch ends; the pool of every place. Both int64.
+        The end index of each batch and the pool of each pair, both int64.
     """
-    # With larger pools sentences of one batch differ more in length, with smaller ones sources from their targets more.
+    # Larger pools mix more lengths in a batch, and smaller pools leave larger gaps between source and target lengths.
     batches_in_pool = max(2, round(math.sqrt(lengths.sum() / batch_size) / 4))
     ends: list[int] = []
     pool_sizes = []
@@ -145,9 +151,9 @@ def _cut(lengths: np.ndarray, batch_size: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 def alike_in_length(lengths: np.ndarray, max_tokens: int) -> list[np.ndarray]:
-    """Numbers of sentences, int64, in batches of like lengths, shortest first: padded, each has up to so many tokens.
+    """Groups sentences of similar length into batches, shortest first, and returns their int64 indices.
 
-    A sentence that is longer by itself is a batch.
+    A batch has at most `max_tokens` tokens after padding. A sentence that is longer than that forms a batch by itself.
     """
     batches: list[list[int]] = [[]]
     for number in np.argsort(lengths, kind="stable"):
@@ -158,10 +164,10 @@ def alike_in_length(lengths: np.ndarray, max_tokens: int) -> list[np.ndarray]:
 
 
 class PairSource:
-    """Pairs by their numbers, padded to the longest of a batch.
+    """A `Source` of sentence pairs, padded to the longest sentence of each batch.
 
-    A batch's inputs are the source, int64 [batch, S]: tokens, END, PADDING; its targets int64 [batch, T + 1]: BEGIN,
-    tokens, END, PADDING. Its samples are the target's tokens with END.
+    The inputs are the source sentences, int64 [batch, S], laid out as tokens, END, PADDING. The targets are int64
+    [batch, T + 1], laid out as BEGIN, tokens, END, PADDING. The sample count is the number of target tokens with END.
     """
 
     def __init__(self, source: Sentences, target: Sentences) -> None:
@@ -179,7 +185,7 @@ class PairSource:
 
 
 def pad(sentences: Sequence[np.ndarray]) -> Tensor:
-    """Sentences without special tokens as a model takes them: tokens, END, PADDING, int64 [sentences, longest + 1]."""
+    """Appends END to each sentence and pads them into one model input, int64 [sentences, longest + 1]."""
     lengths = np.array([len(sentence) for sentence in sentences])
     padded = np.full((len(sentences), lengths.max() + 1), PADDING, dtype=np.int64)
     padded[np.arange(padded.shape[1]) < lengths[:, None]] = np.concatenate(sentences)

@@ -1,4 +1,4 @@
-"""BLEU as sacrebleu has it (Post 2018), from counts that can be added up over batches and ranks."""
+"""BLEU as sacrebleu defines it (Post 2018), computed from counts that can be summed over batches and ranks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _ORDERS = range(1, MAX_NGRAM_ORDER + 1)
 
 
 def count(translations: Sequence[str], references: Sequence[str]) -> dict[str, float]:
-    """What decides BLEU, by name: matching and all n-grams of the translations, and both sides' words."""
+    """Returns BLEU's sufficient statistics by name: matching and total n-grams, and the word counts of both sides."""
     score = _metric().corpus_score(translations, [references])
     return {
         **{f"matches_{n}": float(score.counts[n - 1]) for n in _ORDERS},
@@ -21,7 +21,7 @@ def count(translations: Sequence[str], references: Sequence[str]) -> dict[str, f
 
 
 def measure(sums: Mapping[str, float]) -> float:
-    """BLEU, 0 to 100, from sums of what `count` gives: that of all the text at once."""
+    """Returns the corpus-level BLEU score, from 0 to 100, given the sums of the results of `count`."""
     metric = _metric()
     return metric.compute_bleu(
         [int(sums[f"matches_{n}"]) for n in _ORDERS],
@@ -33,11 +33,11 @@ def measure(sums: Mapping[str, float]) -> float:
 
 
 def signature() -> str:
-    """How it is measured, for who compares it with others'."""
+    """Returns sacrebleu's signature, which readers need in order to compare the score with other work."""
     metric = _metric()
-    metric.corpus_score(["a"], [["a"]])  # it has none before
+    metric.corpus_score(["a"], [["a"]])  # The metric has no signature until it has scored something.
     return f"sacrebleu {metric.get_signature()}"
 
 
 def _metric() -> BLEU:
-    return BLEU(force=True)  # else it warns of text that looks as if it were tokenised
+    return BLEU(force=True)  # Without `force`, sacrebleu warns about text that looks tokenised.

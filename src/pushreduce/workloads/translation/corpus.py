@@ -1,7 +1,7 @@
-"""A corpus of sentences and their translations, as a rank opens it: training tokens mapped from files, not read.
+"""A prepared parallel corpus as a rank opens it, with the training tokens memory-mapped.
 
-Owns the files that `preparation.py` makes once, and the check that they still belong together. Which pairs make up a
-batch is in `batches.py`.
+This module reads the files that `preparation.py` writes and checks that they still belong together. `batches.py` groups
+the pairs into batches.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ _NUM_BLOCKS, _BLOCK_BYTES = 64, 1 << 14
 
 @dataclass(frozen=True)
 class Sentences:
-    """Tokens of sentences one after another, without special ones; of training text memory-mapped."""
+    """The concatenated tokens of many sentences, without special tokens. Training text is memory-mapped."""
 
     tokens: np.ndarray
-    """[total], unsigned integers."""
+    """The token IDs, unsigned integers [total]."""
     starts: np.ndarray
-    """Where each sentence begins, and the last ends: int64 [n + 1]."""
+    """The start offset of each sentence, followed by the end of the last one, int64 [n + 1]."""
 
     def __len__(self) -> int:
         return len(self.starts) - 1
@@ -39,47 +39,46 @@ class Sentences:
 
     @property
     def lengths(self) -> np.ndarray:
-        """Tokens of every sentence, int64 [n]."""
+        """The number of tokens in each sentence, int64 [n]."""
         return np.diff(self.starts)
 
 
 @dataclass(frozen=True)
 class Corpus:
-    """Sentence i of the source and of the target belong together."""
+    """A parallel corpus, in which target sentence i is the translation of source sentence i."""
 
     vocabulary: Vocabulary
-    """Of both languages."""
+    """The joint vocabulary of both languages."""
     train: tuple[Sentences, Sentences]
-    """Source, target."""
+    """The source sentences and the target sentences."""
     validation: tuple[Sentences, Sentences]
     references: list[str]
-    """The validation targets as they stand in the file, for BLEU."""
+    """The validation targets exactly as they appear in the file, for computing BLEU."""
 
 
 def open_corpus(
     directory: Path, *, source_language: str, target_language: str, validation_set: str
 ) -> Corpus:
-    """The corpus in `directory`, prepared by `scripts/prepare_translation`; its validation text is read here.
+    """Opens the corpus that `pushreduce prepare-translation` prepared in `directory`, and reads its validation text.
 
     Args:
-        source_language: by which its files' names end: en.
-        target_language: likewise.
-        validation_set: what they are called before that: newstest2013.
+        source_language: The suffix of the source files, such as "en".
+        target_language: The suffix of the target files.
+        validation_set: The name of the validation files without that suffix, such as "newstest2013".
 
     Raises:
-        ValueError: one line with the remedy: not prepared, files of different makings, text changed since, a missing
-            half, validation files that do not match or are empty.
+        ValueError: The corpus has not been prepared, its files come from different preparations, the text has changed
+            since, one language is missing, or the validation files are empty or do not match.
     """
     languages = (source_language, target_language)
     folder = tokens_folder(directory, languages)
-    again = f"run scripts/prepare_translation {directory} again"
+    again = f"run pushreduce prepare-translation {directory} again"
     record = _read_record(folder, directory, languages)
     for name, fingerprint in record["files"].items():
         if not (folder / name).is_file() or fingerprint_of(folder / name) != fingerprint:
-            raise ValueError(
-                f"{folder / name} is missing or of another making than {RECORD} beside it: {again}"
-            )
-    for name, fingerprint in record["texts"].items():  # who has copied the tokens only needs no training text
+            raise ValueError(f"{folder / name} is missing or does not match the {RECORD} next to it: {again}")
+    # The training text may be absent, because a copy of the tokens is enough for training.
+    for name, fingerprint in record["texts"].items():
         if (directory / name).is_file() and fingerprint_of(directory / name) != fingerprint:
             raise ValueError(f"{directory / name} has changed since its tokens were made: {again}")
     vocabulary = Vocabulary(folder / VOCABULARY)
@@ -94,26 +93,27 @@ def open_corpus(
 
 
 def tokens_folder(directory: Path, languages: tuple[str, str]) -> Path:
-    """Where the tokens of the corpus in `directory` are."""
+    """Returns the directory that holds the tokens of the corpus in `directory`."""
     return directory / f"tokens.{'-'.join(languages)}"
 
 
 def token_files(language: str) -> tuple[str, str]:
-    """The names of the files that hold `tokens` and `starts` of the training text."""
+    """Returns the names of the files that hold the `tokens` and `starts` arrays of the training text."""
     return f"train.{language}.npy", f"train.{language}.starts.npy"
 
 
 def join(parts: list[np.ndarray], lengths: np.ndarray, dtype: np.dtype[Any]) -> Sentences:
-    """Sentences of such lengths, whose tokens are in `parts`, one or many in each."""
+    """Builds `Sentences` of the given lengths from token arrays, each of which holds one or more sentences."""
     starts = np.concatenate([[0], np.cumsum(lengths, dtype=np.int64)])
     return Sentences(np.concatenate([np.empty(0, np.int64), *parts], dtype=dtype, casting="unsafe"), starts)
 
 
 def fingerprint_of(path: Path) -> str:
-    """Tells files apart by their size and up to a megabyte from all over them: every rank looks, at every start.
+    """Hashes a file's size and up to 1 MiB sampled evenly from it. It must be cheap, as every rank calls it at
+    start-up.
 
     Raises:
-        ValueError: the file cannot be read.
+        ValueError: The file cannot be read.
     """
     try:
         with open(path, "rb") as file:
@@ -123,7 +123,7 @@ def fingerprint_of(path: Path) -> str:
                 file.seek(max(k * _BLOCK_BYTES, (size - _BLOCK_BYTES) * k // (_NUM_BLOCKS - 1)))
                 digest.update(file.read(_BLOCK_BYTES))
     except OSError as error:
-        raise ValueError(f"{path} cannot be read ({error.strerror}): correct its rights") from error
+        raise ValueError(f"{path} cannot be read ({error.strerror}): check its permissions") from error
     return digest.hexdigest()[:16]
 
 
@@ -134,11 +134,11 @@ def _read_record(folder: Path, directory: Path, languages: tuple[str, str]) -> d
     except OSError as error:
         options = "--source-language {} --target-language {}".format(*languages)
         raise ValueError(
-            f"no prepared corpus in {folder}: run scripts/prepare_translation {directory} {options}"
+            f"no prepared corpus in {folder}: run pushreduce prepare-translation {directory} {options}"
         ) from error
     except (ValueError, KeyError, TypeError) as error:
         raise ValueError(
-            f"{folder / RECORD} is damaged: run scripts/prepare_translation {directory} again"
+            f"{folder / RECORD} is damaged: run pushreduce prepare-translation {directory} again"
         ) from error
 
 

@@ -1,7 +1,7 @@
-"""The Transformer for translation (Vaswani et al. 2017): each part is added to its input, and the sum normalised.
+"""The encoder-decoder Transformer for translation (Vaswani et al. 2017), which normalises after each residual sum.
 
-Owns the models' sizes by name, their initialisation, and what can be kept while a translation grows. Which one grows is
-`beam_search.py`'s.
+This module defines the named model sizes, the initialisation and the key-value caches for incremental decoding. The
+search for the best translation is in `beam_search.py`.
 """
 
 from __future__ import annotations
@@ -21,13 +21,15 @@ from pushreduce.workloads.components.vocabulary import PADDING
 class Size(NamedTuple):
     width: int
     inner_width: int
-    """Between the two linear layers behind an attention."""
+    """The hidden size of the feed-forward networks."""
     num_heads: int
     num_layers: int
-    """Of the encoder, and as many of the decoder."""
+    """The number of encoder layers, which is also the number of decoder layers."""
     dropout: float
     is_for_short_runs: bool = False
-    """Initialised so that a few hundred steps teach it to look at its source; the paper's sizes are not."""
+    """Whether to initialise the model so that it learns to use its source within a few hundred steps, unlike the
+    paper's.
+    """
 
 
 SIZES = {
@@ -41,26 +43,26 @@ SIZES = {
 
 
 def find_size(name: str, dropout: float | None = None) -> Size:
-    """The size of the model `name`, with its own dropout where none is given.
+    """Returns the size of the model `name`. If `dropout` is None, the model's default dropout is used.
 
     Raises:
-        ValueError: there is no such model.
+        ValueError: There is no translation model of this name.
     """
     if name not in SIZES:
-        raise ValueError(f"--model {name} does not translate: choose one of {', '.join(SIZES)}")
+        raise ValueError(f"--model {name} is not a translation model: choose one of {', '.join(SIZES)}")
     return SIZES[name] if dropout is None else SIZES[name]._replace(dropout=dropout)
 
 
 class Encoded(NamedTuple):
-    """Source sentences as the decoder sees them."""
+    """Encoded source sentences in the form that the decoder attends to."""
 
     layers: list[KeysAndValues]
-    """For each layer of the decoder."""
+    """The keys and values for each decoder layer."""
     mask: Tensor
-    """False where a sentence is padded, [batch, 1, 1, length]."""
+    """False at padded positions, [batch, 1, 1, length]."""
 
     def select(self, rows: Tensor) -> Encoded:
-        """Of these sentences, int64 [new batch], one or more; as long as the longest of them."""
+        """Returns one or more of the sentences, trimmed to the longest of them. `rows` is int64 [new batch]."""
         mask = self.mask[rows]
         length = int(mask.sum(dim=-1).max())
         layers = [KeysAndValues(keys[:, :, :length], values[:, :, :length]) for keys, values in self.layers]
@@ -68,27 +70,28 @@ class Encoded(NamedTuple):
 
 
 class Decoded(NamedTuple):
-    """Translations so far, as the decoder sees them. They end at the same place, and may begin at different ones."""
+    """The decoder's key-value cache for partial translations. They are right-aligned and may differ in length."""
 
     layers: list[KeysAndValues]
-    """For each layer of the decoder; of a translation that is shorter than others, what is before it means nothing."""
+    """The keys and values of each decoder layer. Entries before the start of a shorter translation are meaningless."""
     lengths: Tensor
-    """Of each translation, BEGIN included, int64 [n]."""
+    """The length of each translation, including BEGIN, int64 [n]."""
 
     def select(self, rows: Tensor, num_new: int = 0) -> Decoded:
-        """Of these translations, int64 [new n], and of so many behind them that have nothing yet."""
+        """Returns the cache of the translations `rows` (int64 [new n]), followed by `num_new` empty translations."""
         lengths = self.lengths[rows]
         if num_new == 0:
             return Decoded([layer.select(rows) for layer in self.layers], lengths)
         lengths = functional.pad(lengths, (0, num_new))
-        start = self.layers[0].keys.shape[2] - int(lengths.max())  # what only longer ones had can go
-        rows = functional.pad(rows, (0, num_new))  # of the new ones nothing is seen: any row will do
+        # Positions that only the dropped, longer translations used are removed.
+        start = self.layers[0].keys.shape[2] - int(lengths.max())
+        rows = functional.pad(rows, (0, num_new))  # The new rows are fully masked, so any row can fill them.
         layers = [KeysAndValues(keys[:, :, start:], values[:, :, start:]) for keys, values in self.layers]
         return Decoded([layer.select(rows) for layer in layers], lengths)
 
 
 class EncoderLayer(nn.Module):
-    """Attention to the whole sentence, then two linear layers."""
+    """Self-attention over the whole sentence, followed by a feed-forward network."""
 
     def __init__(self, size: Size) -> None:
         super().__init__()
@@ -105,7 +108,7 @@ class EncoderLayer(nn.Module):
 
 
 class DecoderLayer(nn.Module):
-    """Attention to what is translated already, then to the source, then two linear layers."""
+    """Causal self-attention, cross-attention to the source and a feed-forward network."""
 
     def __init__(self, size: Size) -> None:
         super().__init__()
@@ -125,13 +128,15 @@ class DecoderLayer(nn.Module):
         before: KeysAndValues | None,
         mask: Tensor | None,
     ) -> tuple[Tensor, KeysAndValues]:
-        """New values of the positions `x`, and all that can be attended to after them; as in `Transformer.decode`."""
+        """Returns the layer's output for `x` and the keys and values of all positions so far (see
+        `Transformer.decode`).
+        """
         seen = self.attention.keys_and_values(x)
         if before is not None:
             seen = before.followed_by(seen)
         attended = self.attention(x, seen, mask=mask, is_causal=before is None)
         x = self.attention_norm(x + self.dropout(attended))
-        # All translations of a sentence look at it side by side, so that it need not be there once for each.
+        # All beams of a sentence form one sequence of queries, so that the source need not be copied for each beam.
         queries = x.reshape(len(source.keys), -1, x.shape[-1])
         attended = self.source_attention(queries, source, mask=source_mask).view_as(x)
         x = self.source_attention_norm(x + self.dropout(attended))
@@ -139,12 +144,13 @@ class DecoderLayer(nn.Module):
 
 
 class Transformer(nn.Module):
-    """Source and target tokens, int64 [batch, S] and [batch, T] -> logits of what follows each target's, [batch, T, V].
+    """A translation model that maps int64 source [batch, S] and target [batch, T] to next-token logits [batch, T, V].
 
-    One table of embeddings serves source, target and output. Initialised from torch's global generator.
+    The source, the target and the output layer share one embedding matrix. Weights are initialised from torch's global
+    generator.
 
     Args:
-        vocabulary_size: different tokens, V; those that are `PADDING` are not looked at.
+        vocabulary_size: The number of distinct tokens, V. `PADDING` tokens are not attended to.
     """
 
     def __init__(self, size: Size, vocabulary_size: int) -> None:
@@ -155,13 +161,13 @@ class Transformer(nn.Module):
         self.decoder = nn.ModuleList(DecoderLayer(size) for _ in range(size.num_layers))
         self._initialise()
         if size.is_for_short_runs:
-            self._let_tokens_through()
+            self._initialise_for_copying()
 
     def forward(self, source: Tensor, target: Tensor) -> Tensor:
         return self.decode(target, self.encode(source))[0]
 
     def encode(self, source: Tensor) -> Encoded:
-        """What `decode` needs of source sentences, [batch, S], each with a token at least."""
+        """Encodes source sentences [batch, S] for `decode`. Each sentence must have at least one token."""
         mask = (source != PADDING)[:, None, None]
         x = self._embed(source, torch.arange(source.shape[1], device=source.device))
         for layer in self.encoder:
@@ -172,11 +178,12 @@ class Transformer(nn.Module):
     def decode(
         self, target: Tensor, source: Encoded, before: Decoded | None = None
     ) -> tuple[Tensor, Decoded]:
-        """Logits of the token after each of `target`, [n, T, V], and what to give as `before` with the next token.
+        """Returns the next-token logits [n, T, V] and the cache to pass as `before` with the next token.
 
         Args:
-            target: [n, T]; n is a multiple of the source sentences: the first translations are of the first one.
-            before: of earlier tokens; T is then 1.
+            target: The target tokens, [n, T]. n is a multiple of the number of source sentences, and the translations
+                of one sentence are in consecutive rows.
+            before: The cache of the earlier tokens. If it is given, T must be 1.
         """
         num_rows, num_tokens = target.shape
         earlier: Sequence[KeysAndValues | None]
@@ -185,14 +192,14 @@ class Transformer(nn.Module):
             earlier = [None] * len(self.decoder)
             lengths = torch.full((num_rows,), num_tokens, device=target.device)
         else:
-            assert num_tokens == 1  # else they would need another mask
+            assert num_tokens == 1  # Several new tokens would need a different mask.
             positions, earlier, lengths = before.lengths[:, None], before.layers, before.lengths + 1
-            places = torch.arange(before.layers[0].keys.shape[2], -1, -1, device=target.device)
-            mask = (places <= positions)[:, None, None]
+            distances = torch.arange(before.layers[0].keys.shape[2], -1, -1, device=target.device)
+            mask = (distances <= positions)[:, None, None]
         x, seen = self._embed(target, positions), []
-        for layer, of_source, of_target in zip(self.decoder, source.layers, earlier, strict=True):
-            x, now = layer(x, of_source, source.mask, of_target, mask)
-            seen.append(now)
+        for layer, source_cache, target_cache in zip(self.decoder, source.layers, earlier, strict=True):
+            x, updated = layer(x, source_cache, source.mask, target_cache, mask)
+            seen.append(updated)
         return functional.linear(x, self.embedding.weight), Decoded(seen, lengths)
 
     def _embed(self, tokens: Tensor, positions: Tensor) -> Tensor:
@@ -201,24 +208,27 @@ class Transformer(nn.Module):
         return self.dropout(embedded + sinusoids(positions, width).to(embedded))
 
     def _initialise(self) -> None:
-        """Uniform as in Glorot and Bengio 2010; embeddings about as large as the sinusoids that are added to them."""
+        """Initialises matrices as in Glorot and Bengio 2010, and embeddings at about the scale of the position
+        encodings.
+        """
         nn.init.normal_(self.embedding.weight, std=self.embedding.embedding_dim**-0.5)
         for name, parameter in self.named_parameters():
             if name.endswith("bias"):
                 nn.init.zeros_(parameter)
-            elif name.endswith("to_keys_and_values.weight"):  # two layers in one
+            elif name.endswith("to_keys_and_values.weight"):  # This matrix holds two projections.
                 for part in parameter.detach().chunk(2):
                     nn.init.xavier_uniform_(part)
             elif parameter.dim() == 2 and parameter is not self.embedding.weight:
                 nn.init.xavier_uniform_(parameter)
 
     @torch.no_grad()
-    def _let_tokens_through(self) -> None:
-        """Has a source token that is attended to raise its own logit, from the first step on.
+    def _initialise_for_copying(self) -> None:
+        """Adjusts the initial weights so that attending to a source token raises that token's logit from the first
+        step.
 
-        Else where to look is learnt only once values mean something, and the other way round. So every part adds little
-        to its input, but for the attention to the source, whose output undoes what its values did. The factors are from
-        trials: experiments/translation/algorithms.
+        Otherwise the model learns where to attend only once the values are meaningful, and vice versa. Every sublayer
+        is therefore scaled down to add little to its input, except for the cross-attention, whose output projection
+        reverses its value projection. The factors were found by experiment (experiments/translation/algorithms).
         """
         self.embedding.weight.mul_(0.5)
         for layer in cast(list[EncoderLayer | DecoderLayer], [*self.encoder, *self.decoder]):

@@ -1,7 +1,7 @@
-"""Makes a corpus of its text, once: the vocabulary, the tokens that ranks map into memory, and a record of both.
+"""Prepares a parallel corpus once: a subword vocabulary, the token files that ranks memory-map and a record of both.
 
-Owns which training pairs are left out, and that what it writes is whole or not there. Reads the text three times, since
-it may be larger than memory; its tokens, 2 bytes each, must fit.
+This module filters the training pairs and writes its output atomically. It reads the text three times, because the text
+may be larger than memory. The tokens, at 2 bytes each, must fit in memory.
 """
 
 from __future__ import annotations
@@ -29,24 +29,24 @@ from pushreduce.workloads.translation.corpus import (
 )
 from pushreduce.workloads.translation.text import find_text, read_pairs
 
-_MOST_LINES = 4_000_000
-"""Of longer text every k-th pair makes the vocabulary, which keeps it in memory."""
-_PAIRS_AT_ONCE = 10_000
-_MOST_DAMAGED = 0.01
-"""Share of pairs that are not UTF-8 text, above which it is the files that are wrong, and not some lines."""
+_MAX_VOCABULARY_LINES = 4_000_000
+"""The maximum number of lines for training the vocabulary, which holds them in memory. Longer text is subsampled."""
+_PAIRS_PER_CHUNK = 10_000
+_MAX_INVALID_FRACTION = 0.01
+"""The fraction of pairs that may be invalid UTF-8. Above it, the files are assumed to have the wrong encoding."""
 
 
 @dataclass(frozen=True)
 class Prepared:
-    """What became of the training text."""
+    """A summary of the prepared training text."""
 
     folder: Path
     vocabulary_size: int
     num_pairs: int
     num_tokens: dict[str, int]
-    """By language."""
+    """The number of tokens by language."""
     skipped: dict[str, int]
-    """Pairs left out, by the reason."""
+    """The number of skipped pairs by reason."""
 
 
 def prepare_corpus(
@@ -58,16 +58,16 @@ def prepare_corpus(
     max_tokens: int,
     max_length_ratio: float,
 ) -> Prepared:
-    """Writes what `open_corpus` opens, beside the text in `directory`; shows progress on a terminal.
+    """Writes the files that `open_corpus` reads next to the text in `directory`, showing progress on a terminal.
 
     Args:
-        vocabulary_size: pieces, of both languages together.
-        max_tokens: of a sentence; pairs with a longer one are left out.
-        max_length_ratio: tokens of a pair's longer sentence by those of the shorter; others are left out.
+        vocabulary_size: The size of the joint subword vocabulary of both languages.
+        max_tokens: The maximum number of tokens in a sentence. Pairs with a longer sentence are skipped.
+        max_length_ratio: The maximum ratio of the token counts of a pair's sentences. Pairs above it are skipped.
 
     Raises:
-        ValueError: one line with the remedy: a missing half, files that do not match, no usable pair, too little text
-            for the vocabulary, no space.
+        ValueError: One language is missing, the files do not match, no pair is usable, the text is too small for the
+            vocabulary, or the output cannot be written.
     """
     languages = (source_language, target_language)
     texts = [find_text(directory, "train", language) for language in languages]
@@ -75,17 +75,23 @@ def prepare_corpus(
     folder = tokens_folder(directory, languages)
     try:
         with atomic_directory(folder, replace=True) as new:
-            every = -(-2 * num_pairs // _MOST_LINES)
-            pairs = islice(_bar(read_pairs(*texts), "vocabulary", num_pairs), 0, None, every)
+            every = -(-2 * num_pairs // _MAX_VOCABULARY_LINES)
+            pairs = islice(_with_progress(read_pairs(*texts), "vocabulary", num_pairs), 0, None, every)
             lines = (line for pair in pairs for line in pair if line)
             train_vocabulary(lines, new / VOCABULARY, size=vocabulary_size)
             vocabulary = Vocabulary(new / VOCABULARY)
             halves, skipped = _tokenise(
-                _bar(read_pairs(*texts), "tokens", num_pairs), vocabulary, max_tokens, max_length_ratio
+                _with_progress(read_pairs(*texts), "tokens", num_pairs),
+                vocabulary,
+                max_tokens,
+                max_length_ratio,
             )
             if len(halves[0]) == 0:
                 reason = max(skipped, key=lambda reason: skipped[reason])
-                raise ValueError(f"no pair of {texts[0]} and {texts[1]} can be used: in most {reason}")
+                raise ValueError(
+                    f"no pair in {texts[0]} and {texts[1]} is usable, mostly because {reason}: check the files, "
+                    "--max-tokens and --max-length-ratio"
+                )
             for language, half in zip(languages, halves, strict=True):
                 for file, array in zip(token_files(language), (half.tokens, half.starts), strict=True):
                     np.save(new / file, array)
@@ -99,21 +105,21 @@ def prepare_corpus(
             _write_record(new, prepared, texts)
     except OSError as error:
         raise ValueError(
-            f"{folder} cannot be written ({error.strerror or error}): make room, or correct its rights"
+            f"{folder} cannot be written ({error.strerror or error}): free some disk space, or check its permissions"
         ) from error
     return prepared
 
 
 def _count_pairs(source: Path, target: Path) -> int:
     num_pairs = num_damaged = 0
-    for pair in _bar(read_pairs(source, target), "reading"):
+    for pair in _with_progress(read_pairs(source, target), "reading"):
         num_pairs += 1
         num_damaged += None in pair
     if num_pairs == 0:
-        raise ValueError(f"{source} and {target} are empty: get them anew")
-    if num_damaged > _MOST_DAMAGED * num_pairs:
+        raise ValueError(f"{source} and {target} are empty: download them again")
+    if num_damaged > _MAX_INVALID_FRACTION * num_pairs:
         raise ValueError(
-            f"{source} and {target}: {num_damaged} of {num_pairs} pairs are not UTF-8 text: convert the files"
+            f"{source} and {target}: {num_damaged} of {num_pairs} pairs are not UTF-8 text: convert the files to UTF-8"
         )
     return num_pairs
 
@@ -124,19 +130,19 @@ def _tokenise(
     max_tokens: int,
     max_length_ratio: float,
 ) -> tuple[tuple[Sentences, Sentences], Counter[str]]:
-    """The tokens of all pairs that can be used, and of how many others what is true."""
+    """Returns the tokens of all usable pairs, and the number of skipped pairs by reason."""
     skipped: Counter[str] = Counter()
     tokens: tuple[list[np.ndarray], list[np.ndarray]] = ([], [])
     lengths: list[np.ndarray] = []
     rest = iter(pairs)
-    while chunk := list(islice(rest, _PAIRS_AT_ONCE)):
+    while chunk := list(islice(rest, _PAIRS_PER_CHUNK)):
         text = [pair for pair in chunk if None not in pair]
         skipped["a line is not UTF-8 text"] += len(chunk) - len(text)
         halves = [vocabulary.encode([pair[side] or "" for pair in text]) for side in (0, 1)]
-        of_chunk = np.array([[len(sentence) for sentence in half] for half in halves], dtype=np.int64)
-        shorter, longer = of_chunk.min(axis=0), of_chunk.max(axis=0)
+        chunk_lengths = np.array([[len(sentence) for sentence in half] for half in halves], dtype=np.int64)
+        shorter, longer = chunk_lengths.min(axis=0), chunk_lengths.max(axis=0)
         usable = np.ones(len(text), dtype=bool)
-        for reason, is_so in (
+        for reason, applies in (
             ("a sentence is empty", shorter == 0),
             (f"a sentence has over {max_tokens} tokens", longer > max_tokens),
             (
@@ -144,21 +150,24 @@ def _tokenise(
                 longer > max_length_ratio * shorter,
             ),
         ):
-            skipped[reason] += int((usable & is_so).sum())
-            usable &= ~is_so
-        for half, of_half, parts in zip(halves, of_chunk, tokens, strict=True):
-            kept = join([half[i] for i in np.flatnonzero(usable)], of_half[usable], vocabulary.token_type)
-            parts.append(kept.tokens)  # one array: millions of small ones would take more than their tokens
-        lengths.append(of_chunk[:, usable])
+            skipped[reason] += int((usable & applies).sum())
+            usable &= ~applies
+        for half, side_lengths, parts in zip(halves, chunk_lengths, tokens, strict=True):
+            kept = join(
+                [half[i] for i in np.flatnonzero(usable)], side_lengths[usable], vocabulary.token_type
+            )
+            # One array per chunk is kept, because millions of small arrays would take more memory than their tokens.
+            parts.append(kept.tokens)
+        lengths.append(chunk_lengths[:, usable])
     source, target = (
-        join(parts, of_half, vocabulary.token_type)
-        for parts, of_half in zip(tokens, np.concatenate(lengths, axis=1), strict=True)
+        join(parts, side_lengths, vocabulary.token_type)
+        for parts, side_lengths in zip(tokens, np.concatenate(lengths, axis=1), strict=True)
     )
     return (source, target), skipped
 
 
 def _write_record(folder: Path, prepared: Prepared, texts: Iterable[Path]) -> None:
-    """What belongs together, for `open_corpus`, and for people what became of the text."""
+    """Writes the file fingerprints that `open_corpus` checks, and a summary of the preparation for the user."""
     record = {
         "files": {path.name: fingerprint_of(path) for path in sorted(folder.iterdir())},
         "texts": {path.name: fingerprint_of(path) for path in texts},
@@ -169,5 +178,5 @@ def _write_record(folder: Path, prepared: Prepared, texts: Iterable[Path]) -> No
     write_atomically(folder / RECORD, json.dumps(record, indent=2).encode())
 
 
-def _bar(pairs: Iterable[Any], title: str, total: int | None = None) -> Iterable[Any]:
+def _with_progress(pairs: Iterable[Any], title: str, total: int | None = None) -> Iterable[Any]:
     return tqdm(pairs, desc=title, total=total, unit=" pairs", unit_scale=True, disable=None, leave=False)

@@ -1,4 +1,4 @@
-"""The settings of translation alone."""
+"""The settings that are specific to translation."""
 
 from __future__ import annotations
 
@@ -10,21 +10,25 @@ from pushreduce.settings.section import Section, SettingsError
 
 @dataclass(frozen=True)
 class TranslationSettings(Section):
-    """Translation (used by `--dataset translation` only)."""
+    """Translation settings (used only by `--dataset translation`)."""
 
     source_language: str = "en"
-    """The end of the names of the files that are translated."""
+    """File name suffix of the source text, such as en for train.en."""
     target_language: str = "de"
-    """The end of the names of the files with their translations."""
+    """File name suffix of the target text, such as de for train.de."""
     validation_set: str = "validation"
-    """The name before that end of the files that evaluations translate: newstest2013."""
+    """Name of the validation files without the language suffix, such as newstest2013."""
     beam_size: int = 1
-    """Beginnings of a translation that an evaluation keeps at a time: 1 (greedy) is quick enough while training, and
-    --evaluate RUN_DIR/model.pt --beam-size 4 measures what came of it."""
+    """Beam size for translating the validation set. 1 (greedy search) is fast enough during training. To evaluate the
+    final model with a wider beam, use --evaluate RUN_DIR/model.pt --beam-size 4.
+    """
     length_penalty: float = 0.6
-    """With a beam above 1: the larger, the longer translations (Wu et al. 2016, equation 14)."""
+    """Exponent of the length penalty for beam sizes above 1 (Wu et al. 2016, equation 14). Larger values favour longer
+    translations.
+    """
     max_extra_tokens: int = 50
-    """By how many a translation may be longer than its source; a model that has learned little goes so far."""
+    """Number of tokens by which a translation may be longer than its source. A barely trained model reaches this limit.
+    """
 
     INTERVALS: ClassVar = {
         "beam_size": "[1, 1000]",
@@ -35,5 +39,5 @@ class TranslationSettings(Section):
     def check(self) -> None:
         if self.source_language == self.target_language:
             raise SettingsError(
-                f"--source-language and --target-language are both {self.source_language}: give two"
+                f"--source-language and --target-language are both {self.source_language}: give two different languages"
             )

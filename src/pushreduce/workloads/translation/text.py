@@ -1,7 +1,7 @@
-"""Parallel plain text: NAME.en and NAME.de, line by line, compressed or not.
+"""Reads parallel plain text, such as NAME.en and NAME.de, line by line from plain or gzipped files.
 
-Owns what a line is, and what is wrong with one. A line ends at a line feed and nowhere else: Python's `splitlines`
-also cuts at U+2028 and the like, which stand inside sentences, and every line after them would meet the wrong one.
+Only a line feed ends a line. Python's `splitlines` also splits at characters such as U+2028, which occur inside
+sentences and would misalign all the following pairs.
 """
 
 from __future__ import annotations
@@ -15,23 +15,25 @@ from pathlib import Path
 
 
 def find_text(directory: Path, name: str, language: str) -> Path:
-    """The file of one half of a set of pairs.
+    """Returns the path of the plain or gzipped file that holds one language of the set `name`.
 
     Raises:
-        ValueError: there is none.
+        ValueError: Neither file exists.
     """
     plain = directory / f"{name}.{language}"
     for path in (plain, plain.with_name(f"{plain.name}.gz")):
         if path.is_file():
             return path
-    raise ValueError(f"no {plain}, nor {plain.name}.gz: put it there, or correct directory, name or language")
+    raise ValueError(
+        f"cannot find {plain} or {plain.name}.gz: add the file, or correct the directory, set name or language"
+    )
 
 
 def read_lines(path: Path) -> Iterator[str | None]:
-    """The lines of a file, without their ends, Windows' or others; None: not UTF-8 text.
+    """Yields each line without its Unix or Windows line ending, or None for a line that is not UTF-8 text.
 
     Raises:
-        ValueError: the file cannot be read, or not be decompressed.
+        ValueError: The file cannot be read or decompressed.
     """
     try:
         with gzip.open(path) if path.suffix == ".gz" else open(path, "rb") as file:
@@ -43,17 +45,19 @@ def read_lines(path: Path) -> Iterator[str | None]:
                 except UnicodeDecodeError:
                     yield None
                 else:
-                    yield None if "\0" in text else text  # UTF-16 is full of them
+                    yield None if "\0" in text else text  # NUL characters indicate UTF-16.
     except (OSError, EOFError, zlib.error) as error:
         reason = getattr(error, "strerror", None) or error
-        raise ValueError(f"{path} cannot be read ({reason}): get it anew") from error
+        raise ValueError(
+            f"{path} cannot be read ({reason}): check its permissions, or download it again"
+        ) from error
 
 
 def read_pairs(source: Path, target: Path) -> Iterator[tuple[str | None, str | None]]:
-    """Line i of both files, for all i.
+    """Yields the corresponding lines of both files as pairs.
 
     Raises:
-        ValueError: one has more lines (met at the end of the other), or as `read_lines`.
+        ValueError: The files differ in length, which is detected at the end of the shorter one, or one cannot be read.
     """
     lines = (read_lines(source), read_lines(target))
     end = object()
@@ -64,26 +68,26 @@ def read_pairs(source: Path, target: Path) -> Iterator[tuple[str | None, str | N
                 for half, rest in zip(pair, lines, strict=True)
             ]
             raise ValueError(
-                f"{source} has {counts[0]} lines and {target} {counts[1]}: line i of one must be the translation "
+                f"{source} has {counts[0]} lines but {target} has {counts[1]}: line i of one must be the translation "
                 "of line i of the other"
             )
-        yield pair  # type: ignore[misc]  # neither is `end`
+        yield pair  # type: ignore[misc] # Neither element is `end`.
 
 
 def read_references(source: Path, target: Path) -> tuple[list[str], list[str]]:
-    """All lines of both files of a validation set: nothing is left out, since scores are compared.
+    """Returns all lines of both files of a validation set. No line is skipped, so that scores stay comparable.
 
     Raises:
-        ValueError: as `read_pairs`; no line, an empty one, or one that is not UTF-8 text.
+        ValueError: The files are empty, a line is empty or is not UTF-8 text, or `read_pairs` fails.
     """
     halves: tuple[list[str], list[str]] = ([], [])
     for number, pair in enumerate(read_pairs(source, target), start=1):
         for path, line, lines in zip((source, target), pair, halves, strict=True):
             if line is None:
-                raise ValueError(f"{path}, line {number}, is not UTF-8 text: convert the file")
+                raise ValueError(f"{path}, line {number}, is not UTF-8 text: convert the file to UTF-8")
             if not line.strip():
-                raise ValueError(f"{path}, line {number}, is empty: remove it here and in the other language")
+                raise ValueError(f"{path}, line {number}, is empty: remove this line from both files")
             lines.append(line)
     if not halves[0]:
-        raise ValueError(f"{source} and {target} are empty: get them anew, or name another set")
+        raise ValueError(f"{source} and {target} are empty: download them again, or choose another set")
     return halves

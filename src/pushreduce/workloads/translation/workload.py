@@ -1,6 +1,7 @@
-"""Translation: one rank's share of a corpus, and a Transformer.
+"""The translation workload: one rank's shard of a parallel corpus, together with a Transformer.
 
-A sample is a target token, the end of a sentence included: batches, epochs and the learning rate count those.
+A sample is a target token, including the end-of-sentence token. Batch sizes, epochs and the scaling of the learning
+rate are all counted in these tokens.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ _DEFAULT_BATCH_SIZE = 2048
 def partition_translation(
     settings: DataSettings, own: TranslationSettings, *, seed: int, size: int
 ) -> Callable[[int], Translation]:
-    """Opens the corpus and deals its pairs to `size` ranks; what is returned makes the workload of a rank.
+    """Opens the corpus, partitions it over `size` ranks and returns a function that builds one rank's workload.
 
     Raises:
-        ValueError: with the remedy; see `build_workload`.
+        ValueError: For the reasons listed in `build_workload`.
     """
     find_size(settings.model or "")
     corpus = open_corpus(
@@ -50,7 +51,9 @@ def partition_translation(
 def partition_corpus(
     corpus: Corpus, settings: DataSettings, own: TranslationSettings, *, seed: int, size: int
 ) -> Callable[[int], Translation]:
-    """The same of an open corpus. Pairs are dealt at random, so that ranks have about as many tokens as pairs."""
+    """Partitions an open corpus. Pairs are assigned at random, so a rank's share of tokens is close to its share of
+    pairs.
+    """
     lengths = corpus.train[1].lengths + 1
     num_pairs = partition.compute_shard_sizes(len(lengths), size, settings.shard_proportions)
     shards = partition.partition_iid(num_pairs, seed)
@@ -63,17 +66,17 @@ def partition_corpus(
 
 
 class Translation(Workload):
-    """One rank's share of a corpus.
+    """One rank's shard of a parallel corpus, together with a Transformer.
 
     Args:
-        settings: as they were given; the batch size may be open in them.
-        own: languages, and how evaluations translate.
-        corpus: the whole, whose training part is mapped from files.
-        shard: numbers of this rank's training pairs, int64.
-        shard_sizes: target tokens of every rank.
-        batch_size: of a rank, in target tokens.
-        seed: orders the pairs.
-        rank: whose share.
+        settings: The data settings as the user gave them, so their batch size may be None.
+        own: The translation settings, which give the languages and configure the beam search.
+        corpus: The whole corpus, whose training part is memory-mapped.
+        shard: The indices of this rank's training pairs, int64.
+        shard_sizes: The number of target tokens of each rank.
+        batch_size: The batch size per rank, in target tokens.
+        seed: The seed for the order of the pairs.
+        rank: The rank that this workload belongs to.
     """
 
     sample_noun = SPEC.sample_noun
@@ -122,10 +125,11 @@ class Translation(Workload):
         source = PairSource(*self._corpus.validation)
         rows = np.arange(self._rank, len(source), len(self.shard_sizes))
         lengths = np.maximum(*(half.lengths[rows] + 1 for half in self._corpus.validation))
-        # Many together are translated quickest.
+        # Large batches are translated fastest.
         max_tokens = max(self.batch_size_per_rank, _DEFAULT_BATCH_SIZE)
         batches = [rows[batch] for batch in alike_in_length(lengths, max_tokens)]
-        middle = len(batches) // 2  # first, since the first one is shown to people
+        # The first batch supplies the displayed examples, so it should have sentences of medium length.
+        middle = len(batches) // 2
         for batch in [*batches[middle:], *batches[:middle]]:
             yield source[Request(batch, None)].batch._replace(rows=batch)
 
@@ -181,5 +185,5 @@ class Translation(Workload):
 
 
 def _predict(model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
-    """Logits, [tokens, vocabulary], and targets, [tokens], of all places in the batch, padded ones included."""
+    """Returns the logits [tokens, vocabulary] and targets [tokens] at all positions of the batch, including padding."""
     return model(batch.inputs, batch.targets[:, :-1]).flatten(0, 1), batch.targets[:, 1:].flatten()

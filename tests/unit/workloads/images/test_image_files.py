@@ -1,4 +1,4 @@
-"""Forms in which people have ImageNet: the same images and classes, however they lie there."""
+"""Tests that all supported ImageNet layouts yield the same images and classes."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from pushreduce.workloads.interface import Workload
 from pushreduce.workloads.settings import DataSettings
 
 CLASSES = ("n01440764", "n01443537", "n02084071")
-ROTATED = 6  # of EXIF's orientations
+ROTATED = 6  # An EXIF orientation value.
 
 
 @pytest.fixture
 def folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Four training and three validation images of each class, the latter named as the official ones."""
+    """Writes four training and three validation images per class. The latter are named like the official ones."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     rng = np.random.default_rng(0)
     numbers = iter(rng.permutation(9) + 1)
@@ -64,7 +64,7 @@ def validation_set(workload: Workload) -> dict[bytes, int]:
 
 
 def flatten(root: Path) -> dict[str, str]:
-    """Moves the validation images out of their folders; their classes by name, in order."""
+    """Moves the validation images out of their class directories and returns their classes, ordered by image name."""
     of_image = {
         path.stem: path.parent.name for path in sorted(root.glob("val/*/*"), key=lambda path: path.name)
     }
@@ -76,7 +76,7 @@ def flatten(root: Path) -> dict[str, str]:
 
 
 def write_kit(root: Path, of_image: dict[str, str], *, do_compression: bool = False) -> None:
-    """The development kit numbers classes in an order of its own, from 1, and has more than those with images."""
+    """Writes a development kit, which numbers classes from 1 in its own order and includes classes without images."""
     folder = root / "ILSVRC2012_devkit_t12" / "data"
     folder.mkdir(parents=True)
     order = [CLASSES[2], CLASSES[0], CLASSES[1], "n00001740"]
@@ -104,7 +104,7 @@ def write_caffe(root: Path, of_image: dict[str, str]) -> None:
 
 
 @pytest.mark.parametrize("write", [write_kit, write_compressed_kit, write_kaggle, write_caffe])
-def test_a_flat_validation_folder_has_the_classes_of_its_labels(
+def test_a_flat_validation_directory_takes_its_classes_from_the_label_file(
     folders: Path, write: Callable[[Path, dict[str, str]], None]
 ) -> None:
     (folders / "val" / "stray.JPEG").touch()
@@ -145,12 +145,13 @@ def test_labels_damaged_anywhere_are_refused_in_one_line(
             if found != expected:
                 assert isinstance(found, str)
                 assert "\n" not in found
-                assert path.name in found or "has no folder in train" in found  # a name that is cut off
+                # The class name may be truncated.
+                assert path.name in found or "has no directory in train" in found
         for place in range(0, len(content), 3):
             path.write_bytes(
                 content[:place] + bytes([content[place] ^ 1 << place % 8]) + content[place + 1 :]
             )
-            found = read()  # a number may have become another
+            found = read()  # A flipped bit may produce another valid number.
             assert isinstance(found, list) or "\n" not in found
         path.write_bytes(content)
 
@@ -169,19 +170,19 @@ def test_labels_that_do_not_fit_the_classes_are_refused(folders: Path) -> None:
     of_image = flatten(folders)
     write_caffe(folders, of_image)
     shutil.rmtree(folders / "train" / CLASSES[1])
-    with pytest.raises(ValueError, match="numbers 3 classes and train has 2 folders"):
+    with pytest.raises(ValueError, match="has 3 classes but train has 2 directories"):
         open_data(folders)
     (folders / "val.txt").unlink()
     write_kit(folders, of_image)
-    with pytest.raises(ValueError, match=f"is of class {CLASSES[1]}, which has no folder in train"):
+    with pytest.raises(ValueError, match=f"is of class {CLASSES[1]}, which has no directory in train"):
         open_data(folders)
     (folders / "ILSVRC2012_devkit_t12" / "data" / "meta.mat").unlink()
-    with pytest.raises(ValueError, match=r"meta\.mat of the same folder"):
+    with pytest.raises(ValueError, match=r"needs the development kit's meta\.mat"):
         open_data(folders)
 
 
-def test_a_model_is_not_given_folders_of_other_classes(folders: Path, tmp_path: Path) -> None:
-    """As many as before, which its weights would not tell."""
+def test_a_saved_model_is_refused_after_a_class_is_renamed(folders: Path, tmp_path: Path) -> None:
+    """Renaming a class keeps the number of classes, so the shapes of the weights would not reveal it."""
     for name, content in open_data(folders).files_of_model().items():
         (tmp_path / name).write_bytes(content)
     refuse_other_files(open_data(folders), tmp_path)
@@ -192,7 +193,7 @@ def test_a_model_is_not_given_folders_of_other_classes(folders: Path, tmp_path: 
 
 
 def write_shards(folders: Path, directory: Path, form: str = "cls", name: str = "imagenet") -> None:
-    """Two shards of each split, in an order that mixes classes."""
+    """Writes two shards per split, in an order that mixes the classes."""
     directory.mkdir()
     for split in ("train", "val"):
         paths = sorted(folders.glob(f"{split}/*/*"), key=lambda path: path.name[::-1])
@@ -203,12 +204,15 @@ def write_shards(folders: Path, directory: Path, form: str = "cls", name: str = 
                     label_file = {"cls": str(label), "json": json.dumps({"label": label, "width": 24})}[form]
                     for extension, content in (("jpg", path.read_bytes()), (form, label_file.encode())):
                         member = tarfile.TarInfo(f"{path.stem}.{extension}")
-                        member.size, member.mtime = len(content), 1.5  # a fraction takes a header of its own
+                        # A fractional time adds an extended header.
+                        member.size, member.mtime = len(content), 1.5
                         shard.addfile(member, io.BytesIO(content))
 
 
 @pytest.mark.parametrize(("form", "name"), [("cls", "imagenet"), ("json", "retrieval")])
-def test_shards_hold_what_the_folders_do(folders: Path, tmp_path: Path, form: str, name: str) -> None:
+def test_shards_and_directories_yield_the_same_images(
+    folders: Path, tmp_path: Path, form: str, name: str
+) -> None:
     write_shards(folders, tmp_path / "shards", form, name)
     expected = validation_set(open_data(folders))
     assert validation_set(open_data(tmp_path / "shards", "webdataset")) == expected
@@ -220,7 +224,7 @@ def test_shards_hold_what_the_folders_do(folders: Path, tmp_path: Path, form: st
     assert parts[0] | parts[1] == expected
 
 
-def test_a_pass_over_shards_has_every_image_once_and_goes_on_where_it_was(
+def test_a_pass_over_shards_covers_every_image_once_and_resumes_exactly(
     folders: Path, tmp_path: Path
 ) -> None:
     write_shards(folders, tmp_path / "shards")
@@ -256,7 +260,7 @@ def test_shards_that_are_damaged_or_without_classes_are_named(folders: Path, tmp
 
     shard = tmp_path / "shards" / "imagenet-val-000001.tar"
     shard.write_bytes(shard.read_bytes()[:3000])
-    with pytest.raises(ValueError, match=r"\A[^\n]*val-000001.tar is no whole tar file[^\n]*\Z"):
+    with pytest.raises(ValueError, match=r"\A[^\n]*val-000001.tar is not a complete tar file[^\n]*\Z"):
         open_data(tmp_path / "shards", "webdataset")
     with tarfile.open(shard, "w") as archive:
         archive.add(corrupt, "n0.jpg")

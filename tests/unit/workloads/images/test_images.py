@@ -1,4 +1,4 @@
-"""Image data sets: shards, augmentation, evaluation parts, and what is said about bad files."""
+"""Tests the partitions, augmentation and validation parts of image data sets, and the errors for bad files."""
 
 import gzip
 import struct
@@ -25,7 +25,7 @@ SMALL = ImageSettings(image_size=8, num_synthetic_samples=64, num_synthetic_clas
 
 @pytest.fixture
 def image_folder(tmp_path: Path) -> Path:
-    """Three training and two validation images in each of two classes."""
+    """Writes three training and two validation images for each of two classes."""
     rng = np.random.default_rng(0)
     for split, num_images in (("train", 3), ("val", 2)):
         for label in ("cat", "dog"):
@@ -51,7 +51,7 @@ def validation_images(workload: Workload) -> list[torch.Tensor]:
 @pytest.mark.parametrize("size", [1, 3, 128])
 def test_ranks_divide_both_sets_without_overlap(settings: DataSettings, size: int) -> None:
     if settings is SYNTHETIC and size == 128:
-        with pytest.raises(ValueError, match="64 training samples cannot be dealt to 128 ranks"):
+        with pytest.raises(ValueError, match="64 training samples cannot be partitioned over 128 ranks"):
             build_workload(settings, SMALL, seed=0, rank=0, size=size)
         return
     workloads = [build_workload(settings, SMALL, seed=0, rank=rank, size=size) for rank in range(size)]
@@ -61,7 +61,7 @@ def test_ranks_divide_both_sets_without_overlap(settings: DataSettings, size: in
 
     whole = build_workload(
         settings, SMALL, seed=1, rank=0, size=1
-    )  # the validation set depends on no seed for digits
+    )  # The validation set of digits does not depend on the seed.
     parts = [validation_images(w) for w in workloads]
     assert sum(len(part) for part in parts) == whole.num_validation_samples
     assert max(map(len, parts)) - min(map(len, parts)) <= 1
@@ -125,7 +125,7 @@ def test_augmentation_of_files_does_not_depend_on_loaders(
 
 
 @pytest.mark.slow
-def test_odd_but_whole_files_are_read(image_folder: Path) -> None:
+def test_unusual_but_intact_files_are_read(image_folder: Path) -> None:
     folder = image_folder / "train" / "cat"
     colours = Image.fromarray(np.full((20, 20, 3), 200, dtype=np.uint8))
     colours.convert("CMYK").save(folder / "cmyk.jpg")
@@ -150,7 +150,7 @@ def test_a_corrupt_file_is_named_or_skipped_with_a_count(image_folder: Path, num
     workload = open_folder(image_folder, skip_corrupt=True, **options)
     batches = list(islice(workload.train_batches(), 3))
     assert {batch.num_samples for batch in batches} == {6}
-    assert workload.num_skipped == 1  # the same file, met three times
+    assert workload.num_skipped == 1  # The same file was encountered three times.
     assert len(validation_images(workload)) == 3
     assert workload.num_skipped == 2
 
@@ -158,12 +158,12 @@ def test_a_corrupt_file_is_named_or_skipped_with_a_count(image_folder: Path, num
 def test_a_shard_of_corrupt_files_only_is_an_error(image_folder: Path) -> None:
     for path in image_folder.glob("train/*/*.jpg"):
         path.write_bytes(b"")
-    with pytest.raises(ValueError, match="nor is any other image"):
+    with pytest.raises(ValueError, match="all other images in this rank's shard are unreadable"):
         next(open_folder(image_folder, skip_corrupt=True).train_batches())
 
 
 def test_folders_that_do_not_fit_are_refused(image_folder: Path, tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"no folder .*nowhere/train"):
+    with pytest.raises(ValueError, match=r"no directory .*nowhere/train"):
         open_folder(tmp_path / "nowhere")
     (image_folder / "val" / "emu").mkdir()
     with pytest.raises(ValueError, match=r"\A[^\n]*emu[^\n]*\Z"):
@@ -187,7 +187,7 @@ def write_fashion_mnist(directory: Path) -> None:
 
 def test_fashion_mnist_is_read_and_damage_is_named(tmp_path: Path) -> None:
     settings = DataSettings(dataset="fashion-mnist", data_dir=str(tmp_path / "data"))
-    with pytest.raises(ValueError, match=r"scripts/get_fashion_mnist\.sh"):
+    with pytest.raises(ValueError, match=r"of Fashion-MNIST in .*; add --download"):
         build_workload(settings, SMALL, seed=0, rank=0, size=1)
     write_fashion_mnist(tmp_path / "data")
     workload = build_workload(settings, SMALL, seed=0, rank=0, size=1)
@@ -234,7 +234,7 @@ def test_scores_are_sums_and_predictions_have_captions() -> None:
 
 @pytest.mark.slow
 def test_torchvision_is_not_imported_without_need() -> None:
-    """It takes seconds and 90 MB of every rank."""
+    """Importing it costs every rank several seconds and 90 MB."""
     program = """
 import sys
 from pushreduce.workloads import build_workload

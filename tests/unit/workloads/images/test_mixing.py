@@ -1,4 +1,4 @@
-"""Mixed batches, held against the definitions of mixup and CutMix; they are functions of the position alone."""
+"""Checks mixed batches against the definitions of mixup and CutMix, and that they depend only on the position."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def workload(own: ImageSettings) -> Workload:
 
 
 @pytest.mark.parametrize("kind", list(MIXED))
-def test_images_and_classes_are_mixed_by_the_same_share(kind: str) -> None:
+def test_images_and_labels_are_mixed_in_the_same_ratio(kind: str) -> None:
     of_mixup, num_batches = 0, 12
     plain, mixed = workload(PLAIN).train_batches(), workload(MIXED[kind]).train_batches()
     for before, after in islice(zip(plain, mixed, strict=True), num_batches):
         first, second = before.inputs, before.inputs.roll(1, 0)
         classes = one_hot(before.targets, 5).float()
         assert after.num_samples == 12
-        pasted = (after.inputs == second).all(dim=1)  # pixels
+        pasted = (after.inputs == second).all(dim=1)  # One value per pixel.
         if bool((after.inputs == first).all(dim=1).logical_or(pasted).all()):
             share = 1.0 - float(pasted[0].float().mean())
             assert bool((pasted == pasted[0]).all()), "one rectangle for all images of a batch"
@@ -51,7 +51,7 @@ def test_images_and_classes_are_mixed_by_the_same_share(kind: str) -> None:
     assert {"mixup": of_mixup == num_batches, "cutmix": of_mixup == 0, "both": 0 < of_mixup < 12}[kind]
 
 
-def test_a_mixed_stream_is_taken_up_exactly_and_leaves_the_models_generator_alone() -> None:
+def test_a_mixed_stream_resumes_exactly_and_leaves_the_global_generator_alone() -> None:
     expected = list(islice(workload(MIXED["both"]).train_batches(), 6))
     state = torch.get_rng_state()
     stopped = workload(MIXED["both"]).train_batches()

@@ -1,4 +1,4 @@
-"""The models fit the images that they are given, or say in one line that they do not."""
+"""Tests that each image model either accepts the given images or rejects them with a one-line error."""
 
 import pytest
 import torch
@@ -44,7 +44,7 @@ def test_smaller_images_are_refused(name: str, side: int) -> None:
 @pytest.mark.parametrize("num_channels", [1, 3])
 def test_resnet18_cifar_keeps_the_resolution_in_its_stem(num_channels: int) -> None:
     model = build_model("resnet18-cifar", (num_channels, 32, 32), num_classes=10)
-    # The published size of this form with 3 channels, 11 173 962, and 64 x 9 fewer for each channel less.
+    # The published size is 11,173,962 for 3 channels, and each missing channel removes 64 x 9 weights.
     assert num_parameters(model) == 11_173_962 - (3 - num_channels) * 64 * 9
     features = {}
     model.layer1.register_forward_hook(lambda _module, _inputs, output: features.update(layer1=output))
@@ -82,7 +82,7 @@ def test_torchvision_classifiers_return_plain_logits_in_training(name: str, side
     [
         ("resnet-50", (3, 32, 32), r"unknown model 'resnet-50'; did you mean .*resnet50"),
         ("qqqq", (3, 32, 32), r"unknown model 'qqqq'; see torchvision"),
-        ("fcn_resnet50", (3, 32, 32), r"unknown model 'fcn_resnet50'"),  # segmentation, not a classifier
+        ("fcn_resnet50", (3, 32, 32), r"unknown model 'fcn_resnet50'"),  # This is a segmentation model.
         ("squeezenet1_1", (1, 28, 28), r"colour images"),
         ("alexnet", (3, 32, 32), r"\Athe model alexnet cannot take 32x32 images \([^\n]*\); choose[^\n]*\Z"),
     ],

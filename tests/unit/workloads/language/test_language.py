@@ -1,4 +1,4 @@
-"""Text as a workload: sequences as they are in the files, dealt to ranks; resume; perplexity; bad files in one line."""
+"""Tests the language workload: sequences, partitions, resuming, perplexity and the errors for bad files."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ OWN = LanguageSettings(context_length=8, vocabulary_size=1000)
 
 
 def write_tokens(directory: Path, num_tokens: tuple[int, ...] = (83, 5, 90), *, validation: int = 50) -> Path:
-    """Training files of so many tokens, all different, and one for validation."""
+    """Writes training files with the given numbers of tokens and one validation file. All tokens are distinct."""
     start = 0
     for number, count in enumerate(num_tokens):
         np.save(directory / f"train-{number}.npy", np.arange(start, start + count, dtype=np.uint16))
@@ -45,7 +45,7 @@ def open_text(
 
 
 def one_pass(workload: Workload) -> list[torch.Tensor]:
-    """The sequences of a pass over the shard, each with the token that follows it."""
+    """Returns the sequences of one pass over the shard, each with the token that follows it."""
     num_batches = workload.shard_sizes[0] // workload.batch_size_per_rank
     batches = list(islice(workload.train_batches(), num_batches))
     for batch in batches:
@@ -57,7 +57,7 @@ def one_pass(workload: Workload) -> list[torch.Tensor]:
 
 @pytest.mark.parametrize("size", [1, 3])
 def test_ranks_divide_the_text_and_see_each_sequence_once_a_pass(tmp_path: Path, size: int) -> None:
-    """10 sequences are in the first file, none in the second, 11 in the third."""
+    """The first file holds 10 sequences, the second none and the third 11."""
     ranks = [
         open_text(write_tokens(tmp_path), rank=rank, size=size, batch_size_per_rank=1) for rank in range(size)
     ]
@@ -72,7 +72,7 @@ def test_ranks_divide_the_text_and_see_each_sequence_once_a_pass(tmp_path: Path,
     assert ranks[0].num_validation_samples == 6
 
 
-def test_bare_uint16_files_are_read_alike(tmp_path: Path) -> None:
+def test_raw_uint16_files_give_the_same_sequences(tmp_path: Path) -> None:
     expected = one_pass(open_text(write_tokens(tmp_path), batch_size_per_rank=7))
     for path in tmp_path.glob("*.npy"):
         np.load(path).astype("<u2").tofile(tmp_path / f"{path.stem.replace('validation', 'val')}.bin")
@@ -85,14 +85,14 @@ def test_bare_uint16_files_are_read_alike(tmp_path: Path) -> None:
 def test_after_a_resume_the_same_sequences_follow(tmp_path: Path) -> None:
     workload = open_text(write_tokens(tmp_path), batch_size_per_rank=4)
     batches = workload.train_batches()
-    state = [batches.state_dict() for _ in islice(batches, 7)][-1]  # in the second pass
+    state = [batches.state_dict() for _ in islice(batches, 7)][-1]  # This state is in the second pass.
     expected, resumed = next(batches), workload.train_batches()
     resumed.load_state_dict(state)
     assert torch.equal(next(resumed).inputs, expected.inputs)
 
 
 def test_the_text_stays_on_disk(tmp_path: Path) -> None:
-    """A gigabyte, almost all of it a hole in the file; NumPy's own memory is counted."""
+    """Opens a sparse file of one gigabyte. tracemalloc also counts NumPy's allocations."""
     path, num_tokens = tmp_path / "train.npy", 2**29
     np.lib.format.open_memmap(path, "w+", np.uint16, (num_tokens,))
     np.save(tmp_path / "validation.npy", np.zeros(2000, np.uint16))
@@ -115,7 +115,7 @@ def test_perplexity_is_that_of_all_held_out_tokens(tmp_path: Path) -> None:
         for batch in rank.validation_batches():
             for name, value in rank.score(model, batch).items():
                 sums[name] = sums.get(name, 0.0) + value
-    tokens = torch.arange(178, 178 + 49)  # the 50th begins a sequence that is not whole
+    tokens = torch.arange(178, 178 + 49)  # The 50th token starts an incomplete sequence.
     probabilities = model(tokens[:-1].view(6, 8)).softmax(dim=-1).flatten(0, 1)[torch.arange(48), tokens[1:]]
     assert ranks[0].measure(sums)["perplexity"] == pytest.approx(
         probabilities.log().mean().neg().exp().item()
@@ -126,7 +126,7 @@ def test_perplexity_is_that_of_all_held_out_tokens(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("algorithm", algorithms.specs())
 def test_every_algorithm_learns_text(tmp_path: Path, algorithm: str) -> None:
-    """Every token follows from the one before, and tied weights get both their gradients."""
+    """Each token is determined by the previous one. The tied weights must receive both of their gradients."""
     np.save(tmp_path / "train.npy", np.tile(np.arange(10, dtype=np.uint8), 200))
     np.save(tmp_path / "validation.npy", np.tile(np.arange(10, dtype=np.uint8), 5))
     settings = run_settings(
@@ -139,7 +139,7 @@ def test_every_algorithm_learns_text(tmp_path: Path, algorithm: str) -> None:
     assert loops[0] < 5
 
 
-def test_a_model_that_has_diverged_is_measured_and_writes_nothing(tmp_path: Path) -> None:
+def test_a_diverged_model_is_evaluated_but_generates_no_text(tmp_path: Path) -> None:
     for name in ("a", "b"):
         (tmp_path / f"{name}.txt").write_text(name * 900)
     ready = tmp_path / "ready"
@@ -152,7 +152,7 @@ def test_a_model_that_has_diverged_is_measured_and_writes_nothing(tmp_path: Path
     def body(communicator) -> Evaluation:
         loop = build(settings, communicator, tmp_path)
         for parameter in loop.model.parameters():
-            parameter.data.mul_(1e30)  # finite, and what is computed with them is not
+            parameter.data.mul_(1e30)  # The weights stay finite, but the activations overflow.
         own = loop.algorithm.parameters.new_payload()
         loop.algorithm.parameters.copy_to(own)
         return evaluate(loop.algorithm, loop.workload, own, batch_norm="mean")
@@ -169,7 +169,7 @@ def _train(loop) -> float:
         return workload.measure(workload.score(model, next(workload.validation_batches())))["perplexity"]
 
 
-def test_vocabulary_of_another_making(tmp_path: Path) -> None:
+def test_a_vocabulary_that_does_not_match_is_refused(tmp_path: Path) -> None:
     for name, word in (("one", "sea "), ("other", "hill ")):
         for number in range(4):
             (tmp_path / f"{name}{number}.txt").write_text(f"{word * 50}{number}")
@@ -180,7 +180,7 @@ def test_vocabulary_of_another_making(tmp_path: Path) -> None:
     assert workload.files_of_model() == {
         "vocabulary.model": (tmp_path / "one" / "vocabulary.model").read_bytes()
     }
-    with pytest.raises(ValueError, match=r"\A[^\n]*has 270 tokens: leave --vocabulary-size out\Z"):
+    with pytest.raises(ValueError, match=r"\A[^\n]*has 270 tokens: omit --vocabulary-size\Z"):
         open_text(tmp_path / "one")
     (tmp_path / "one" / "vocabulary.model").write_bytes(
         (tmp_path / "other" / "vocabulary.model").read_bytes()
@@ -199,17 +199,21 @@ def break_header(path: Path) -> None:
 @pytest.mark.parametrize(
     ("damage", "own", "message"),
     [
-        (lambda path: (path / "validation.npy").unlink(), OWN, "no val.*prepare_text"),
+        (lambda path: (path / "validation.npy").unlink(), OWN, "no val.*pushreduce prepare-text"),
         (lambda path: np.save(path / "train-1.npy", np.ones(99)), OWN, "train-1.npy holds float64 in 1 dim"),
         (lambda path: (path / "train-1.npy").write_text("hello"), OWN, "train-1.npy cannot be read"),
         (lambda path: break_header(path / "train-1.npy"), OWN, "train-1.npy cannot be read"),
         (lambda path: (path / "train-1.bin").touch(), OWN, "train-1.bin cannot be read"),
         (lambda _: None, replace(OWN, context_length=100), "less than one sequence of 100 tokens"),
         (lambda _: None, replace(OWN, vocabulary_size=None), "no vocabulary in"),
-        (lambda path: write_tokens(path, (20, 0, 0)), OWN, "2 training samples cannot be dealt to 3 ranks"),
+        (
+            lambda path: write_tokens(path, (20, 0, 0)),
+            OWN,
+            "2 training samples cannot be partitioned over 3 ranks",
+        ),
     ],
 )
-def test_bad_files_are_told_in_one_line(tmp_path: Path, damage, own: LanguageSettings, message: str) -> None:
+def test_bad_files_give_a_one_line_error(tmp_path: Path, damage, own: LanguageSettings, message: str) -> None:
     damage(write_tokens(tmp_path))
     with pytest.raises(ValueError, match=rf"\A[^\n]*{message}[^\n]*\Z"):
         open_text(tmp_path, own, size=3)
@@ -218,6 +222,6 @@ def test_bad_files_are_told_in_one_line(tmp_path: Path, damage, own: LanguageSet
 def test_tokens_beyond_the_vocabulary_name_their_file(tmp_path: Path) -> None:
     workload = open_text(write_tokens(tmp_path), replace(OWN, vocabulary_size=90), batch_size_per_rank=21)
     with pytest.raises(
-        ValueError, match=r"\A[^\n]*train-2.npy has the token \d+, and the vocabulary only 90[^\n]*\Z"
+        ValueError, match=r"\A[^\n]*train-2.npy contains token \d+, but the vocabulary has only 90[^\n]*\Z"
     ):
         next(workload.train_batches())

@@ -1,4 +1,4 @@
-"""The Transformer of the language models: GPT-2's, and what it writes is what it predicts."""
+"""Tests that the language model matches GPT-2 and that it generates text from its own predictions."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def small_model() -> GPT:
 
 
 def from_gpt2(weights: dict[str, Tensor]) -> dict[str, Tensor]:
-    """A state_dict of transformers' GPT2LMHeadModel by the names and in the shapes of ours."""
+    """Converts a state_dict of Transformers' GPT2LMHeadModel to our names and shapes."""
 
-    def turned(name: str) -> Tensor:
+    def transposed(name: str) -> Tensor:
         return weights[name].T if weights[name].dim() == 2 else weights[name]
 
     ours = {
@@ -41,15 +41,15 @@ def from_gpt2(weights: dict[str, Tensor]) -> dict[str, Tensor]:
         for layer in range(SMALL.num_layers):
             theirs, block = f"transformer.h.{layer}", f"blocks.{layer}"
             for name, own in names.items():
-                ours[f"{block}.{own}.{kind}"] = turned(f"{theirs}.{name}.{kind}")
-            queries, others = turned(f"{theirs}.attn.c_attn.{kind}").split([SMALL.width, 2 * SMALL.width])
+                ours[f"{block}.{own}.{kind}"] = transposed(f"{theirs}.{name}.{kind}")
+            queries, others = transposed(f"{theirs}.attn.c_attn.{kind}").split([SMALL.width, 2 * SMALL.width])
             ours[f"{block}.attention.to_queries.{kind}"] = queries
             ours[f"{block}.attention.to_keys_and_values.{kind}"] = others
     return ours
 
 
 @pytest.mark.slow
-def test_it_is_gpt2() -> None:
+def test_logits_match_the_gpt2_of_transformers() -> None:
     from transformers import GPT2Config, GPT2LMHeadModel
 
     torch.manual_seed(0)
@@ -61,7 +61,7 @@ def test_it_is_gpt2() -> None:
         n_head=SMALL.num_heads,
     )
     theirs = GPT2LMHeadModel(config).double().eval()
-    for parameter in theirs.parameters():  # biases and norms too, which begin at 0 and 1
+    for parameter in theirs.parameters():  # This includes biases and norms, which start at 0 and 1.
         nn.init.normal_(parameter, std=0.5)
     ours = small_model()
     ours.load_state_dict(from_gpt2(theirs.state_dict()))
@@ -74,13 +74,13 @@ def test_it_is_gpt2() -> None:
     [("gpt2", 50257, 1024, 124_439_808), ("gpt-tiny", 8192, 256, 1_874_688)],
 )
 def test_sizes(name: str, vocabulary_size: int, context_length: int, num_parameters: int) -> None:
-    """The first is the published one."""
+    """The size of gpt2 is the published one."""
     with torch.device("meta"):
         model = GPT(SIZES[name], vocabulary_size, context_length)
     assert sum(parameter.numel() for parameter in model.parameters()) == num_parameters
 
 
-def test_it_begins_as_gpt2_does() -> None:
+def test_initialisation_matches_gpt2() -> None:
     torch.manual_seed(0)
     size = Size(num_layers=8, num_heads=2, width=64)
     for name, parameter in GPT(size, 1000, 64).named_parameters():
@@ -100,9 +100,9 @@ def test_no_position_sees_a_later_one() -> None:
     assert same.tolist() == [position < 7 for position in range(CONTEXT_LENGTH)]
 
 
-def test_writing_on_with_what_is_kept_is_writing_on_from_the_beginning() -> None:
+def test_cached_generation_equals_uncached_generation() -> None:
     model, prompts = small_model(), torch.randint(VOCABULARY_SIZE, (3, 4))
-    for parameter in model.parameters():  # so that a token's choice depends on all before it
+    for parameter in model.parameters():  # Large weights make each token depend on all earlier ones.
         nn.init.normal_(parameter, std=0.5)
     written, generator = prompts, torch.Generator().manual_seed(5)
     for _ in range(8):

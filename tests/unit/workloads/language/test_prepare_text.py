@@ -1,4 +1,4 @@
-"""Text made ready for language models: whole, held out by document, and told in one line where it cannot be."""
+"""Tests that preparing text loses nothing, holds out whole documents and reports failures in one line."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ DOCUMENTS = [
 
 @pytest.fixture
 def texts(tmp_path: Path) -> Path:
-    """A file a document, in two directories, and one of them twice."""
+    """Writes one file per document into two directories, with one document duplicated."""
     for number, document in enumerate([*DOCUMENTS, DOCUMENTS[7]]):
         path = tmp_path / "texts" / str(number % 2) / f"{number}.txt"
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -33,7 +33,7 @@ def texts(tmp_path: Path) -> Path:
 
 
 def read_tokens(directory: Path, split: str) -> list[str]:
-    """The documents of a split, out of its tokens."""
+    """Decodes the documents of a split from its tokens."""
     tokens = np.concatenate([np.load(path) for path in sorted(directory.glob(f"{split}-*.npy"))])
     assert tokens.dtype == np.uint16
     assert tokens[-1] == END
@@ -42,7 +42,9 @@ def read_tokens(directory: Path, split: str) -> list[str]:
     )
 
 
-def test_every_document_comes_back_from_one_side(texts: Path, tmp_path: Path, monkeypatch, capsys) -> None:
+def test_every_document_is_recovered_from_exactly_one_split(
+    texts: Path, tmp_path: Path, monkeypatch, capsys
+) -> None:
     monkeypatch.setattr(preparation, "SHARD_TOKENS", 400)
     monkeypatch.setattr(preparation, "_BATCH_CHARACTERS", 500)
     monkeypatch.setattr(preparation, "VOCABULARY_CHARACTERS", 1500)
@@ -65,7 +67,7 @@ def test_every_document_comes_back_from_one_side(texts: Path, tmp_path: Path, mo
     )
 
 
-def test_documents_of_one_file_stand_between_lines(tmp_path: Path) -> None:
+def test_separator_lines_split_a_file_into_documents(tmp_path: Path) -> None:
     path = tmp_path / "all.txt"
     path.write_text("one\ntwo\n---\n\n---\nthree", encoding="utf-8")
     assert list(Documents([path], "---")) == ["one\ntwo\n", "three"]
@@ -83,13 +85,13 @@ def test_a_vocabulary_is_learnt_from_long_lines_too(tmp_path: Path) -> None:
         (lambda _: None, "", "there is no text"),
         (lambda _: None, "texts/none", "texts/none does not exist"),
         (lambda _: None, "texts --output texts", "texts exists"),
-        (lambda _: None, "texts --vocabulary-size 9000", "no vocabulary of 9000 pieces"),
-        (lambda _: None, "texts --vocabulary texts/0/0.txt", "0.txt is no vocabulary"),
+        (lambda _: None, "texts --vocabulary-size 9000", "cannot train a vocabulary of 9000"),
+        (lambda _: None, "texts --vocabulary texts/0/0.txt", "0.txt is not a SentencePiece vocabulary"),
         (lambda _: None, "texts/0/0.txt --vocabulary-size 300", "too few documents"),
         (lambda texts: (texts / "1" / "9.txt").write_bytes(b"\xff\xfe"), "texts", "9.txt is not UTF-8 text"),
     ],
 )
-def test_what_is_wrong_is_one_line_and_leaves_nothing(
+def test_a_failure_gives_a_one_line_error_and_leaves_no_files(
     texts: Path, tmp_path: Path, monkeypatch, capsys, damage, options: str, message: str
 ) -> None:
     monkeypatch.chdir(tmp_path)

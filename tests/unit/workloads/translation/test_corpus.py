@@ -1,4 +1,4 @@
-"""Parallel text as people have it: what a line is, what is left out, and that tokens of other text are noticed."""
+"""Tests reading real-world parallel text: line endings, skipped pairs and the detection of stale tokens."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def open_it(directory: Path) -> Corpus:
 
 
 def refusal(directory: Path, capsys: pytest.CaptureFixture[str], *options: str) -> str:
-    """The one line with which preparing the text there ends, its exit code being 2."""
+    """Asserts that preparing the text exits with code 2, and returns the one-line error."""
     with pytest.raises(SystemExit) as ending:
         main([str(directory), *OPTIONS, *options])
     assert ending.value.code == 2
@@ -66,7 +66,7 @@ def prepared(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def corpus(prepared: Path, tmp_path: Path) -> Path:
-    """To be damaged."""
+    """Returns a copy of the prepared corpus that a test may damage."""
     return shutil.copytree(prepared, tmp_path / "corpus")
 
 
@@ -87,7 +87,7 @@ def test_only_a_line_feed_ends_a_line(lines: list[str], tmp_path_factory: pytest
     ]
 
 
-def test_tokens_are_the_text_that_can_be_used_mapped_from_files(prepared: Path) -> None:
+def test_memory_mapped_tokens_decode_to_the_usable_pairs(prepared: Path) -> None:
     corpus = open_it(prepared)
     usable = [
         *PAIRS,
@@ -103,7 +103,7 @@ def test_tokens_are_the_text_that_can_be_used_mapped_from_files(prepared: Path) 
         assert sentences.lengths.tolist() == [len(sentences[i]) for i in range(len(sentences))]
 
 
-def test_references_stand_as_in_the_file(prepared: Path) -> None:
+def test_references_are_kept_verbatim(prepared: Path) -> None:
     corpus = open_it(prepared)
     assert corpus.references == ["  die  von a", "b von c"]
     assert corpus.vocabulary.decode(corpus.validation[0][i] for i in (0, 1)) == ["the a", "b of c"]
@@ -136,9 +136,11 @@ def test_files_that_do_not_match_are_named_with_their_lines(
         assert f" {7 if language == longer else 5}" in line
 
 
-def test_a_failure_leaves_what_was_prepared(corpus: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_failure_keeps_the_previously_prepared_corpus(
+    corpus: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     before = sorted((corpus / "tokens.en-de").iterdir())
-    assert "no vocabulary of 60000 pieces" in refusal(corpus, capsys, "--vocabulary-size", "60000")
+    assert "cannot train a vocabulary of 60000" in refusal(corpus, capsys, "--vocabulary-size", "60000")
     assert sorted((corpus / "tokens.en-de").iterdir()) == before
     open_it(corpus)
 
@@ -146,9 +148,12 @@ def test_a_failure_leaves_what_was_prepared(corpus: Path, capsys: pytest.Capture
 @pytest.mark.parametrize(
     ("damage", "message"),
     [
-        (lambda corpus: (corpus / "train.de").unlink(), "no .*train.de, nor train.de.gz"),
+        (lambda corpus: (corpus / "train.de").unlink(), "cannot find .*train.de or train.de.gz"),
         (lambda corpus: write(corpus, "train", []), "are empty"),
-        (lambda corpus: write(corpus, "train", [(b"a", b"")] * 9), "a sentence is empty|no vocabulary"),
+        (
+            lambda corpus: write(corpus, "train", [(b"a", b"")] * 9),
+            "a sentence is empty|cannot train a vocabulary",
+        ),
         (
             lambda corpus: write(corpus, "train", [(b"a", "ß".encode("latin-1"))] * 9),
             "9 of 9 pairs are not UTF-8",
@@ -162,7 +167,7 @@ def test_text_that_cannot_be_used_is_refused(damage, message, corpus, capsys) ->
     assert re.search(message, refusal(corpus, capsys))
 
 
-def test_a_signal_is_heard_while_a_vocabulary_is_made(tmp_path: Path, monkeypatch) -> None:
+def test_vocabulary_training_can_be_interrupted(tmp_path: Path, monkeypatch) -> None:
     done = threading.Event()
 
     def train(**_: object) -> None:
@@ -172,7 +177,7 @@ def test_a_signal_is_heard_while_a_vocabulary_is_made(tmp_path: Path, monkeypatc
     monkeypatch.setattr(sentencepiece.SentencePieceTrainer, "train", train)
     before = signal.signal(
         signal.SIGINT, signal.default_int_handler
-    )  # ignored where tests run in the background
+    )  # SIGINT is ignored by default when the tests run in the background.
     try:
         with pytest.raises(KeyboardInterrupt):
             train_vocabulary(["a"], tmp_path / "vocabulary.model", size=300)
@@ -188,7 +193,7 @@ def test_two_languages_are_needed(corpus: Path, capsys: pytest.CaptureFixture[st
         parse(["--dataset", "translation", "--source-language", "de"])
 
 
-def of_another_vocabulary(corpus: Path) -> None:
+def swap_vocabulary(corpus: Path) -> None:
     path = corpus / "tokens.en-de" / "vocabulary.model"
     other = path.read_bytes()
     main([str(corpus), *OPTIONS, "--vocabulary-size", "320"])
@@ -202,15 +207,15 @@ def change_a_letter(path: Path) -> None:
 @pytest.mark.parametrize(
     ("damage", "message"),
     [
-        (of_another_vocabulary, "vocabulary.model is missing or of another making"),
+        (swap_vocabulary, "vocabulary.model is missing or does not match"),
         (lambda corpus: (corpus / "tokens.en-de" / "train.de.npy").unlink(), "train.de.npy is missing"),
         (
             lambda corpus: (corpus / "tokens.en-de" / "record.json").unlink(),
-            "no prepared corpus.*prepare_translation",
+            "no prepared corpus.*pushreduce prepare-translation",
         ),
         (lambda corpus: (corpus / "tokens.en-de" / "record.json").write_text("{}"), "record.json is damaged"),
         (lambda corpus: change_a_letter(corpus / "train.de"), "train.de has changed since"),
-        (lambda corpus: (corpus / "newstest2013.en").unlink(), "no .*newstest2013.en"),
+        (lambda corpus: (corpus / "newstest2013.en").unlink(), "cannot find .*newstest2013.en"),
         (lambda corpus: write(corpus, "newstest2013", []), "are empty"),
         (
             lambda corpus: write(corpus, "newstest2013", [(b"a", b"b"), (b"a", b" ")]),
@@ -222,7 +227,7 @@ def change_a_letter(path: Path) -> None:
         ),
     ],
 )
-def test_what_does_not_belong_together_is_noticed(damage, message, corpus: Path) -> None:
+def test_missing_or_mismatched_files_are_detected(damage, message, corpus: Path) -> None:
     open_it(corpus)
     damage(corpus)
     with pytest.raises(ValueError, match=message) as error:
@@ -230,7 +235,7 @@ def test_what_does_not_belong_together_is_noticed(damage, message, corpus: Path)
     assert "\n" not in str(error.value)
 
 
-def test_the_tokens_do_without_the_training_text(corpus: Path) -> None:
+def test_a_prepared_corpus_opens_without_its_training_text(corpus: Path) -> None:
     for text in corpus.glob("train.*"):
         text.unlink()
     assert len(open_it(corpus).train[0]) == 4 * (len(PAIRS) + 2)

@@ -1,4 +1,4 @@
-"""Batches of pairs: every pair once a pass, no more tokens than allowed, little padding, exact resume."""
+"""Tests batches of pairs: each pair once per pass, the token limit, little padding and exact resuming."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pairs = st.lists(st.tuples(st.integers(2, 60), st.integers(2, BATCH_SIZE)), min_
 
 
 def batches_of_pass(order: BucketOrder, first: int, num_pairs: int) -> list[np.ndarray]:
-    """From position `first` on, as many as make up `num_pairs`."""
+    """Returns the batches from position `first` on until they contain `num_pairs` pairs."""
     batches: list[np.ndarray] = []
     while sum(map(len, batches)) < num_pairs:
         batches.append(order.request(first + len(batches)).rows)
@@ -27,7 +27,7 @@ def batches_of_pass(order: BucketOrder, first: int, num_pairs: int) -> list[np.n
 
 
 def sentences(lengths: np.ndarray) -> Sentences:
-    """Of tokens that are all different from the special ones."""
+    """Returns sentences whose tokens are distinct and are not special tokens."""
     starts = np.concatenate([[0], np.cumsum(lengths)])
     return Sentences(np.arange(10, 10 + starts[-1], dtype=np.uint32), starts)
 
@@ -48,13 +48,13 @@ def test_every_pass_has_every_pair_once_in_batches_of_limited_size(
             longest = max(source[numbers].max(), target[numbers].max())
             assert len(batch) == 1 or len(batch) * longest <= BATCH_SIZE
         position += len(batches)
-        # A new one knows no earlier position.
-        anew = BucketOrder(rows, source, target, BATCH_SIZE, seed=seed, rank=1)
-        np.testing.assert_array_equal(anew.request(position - 1).rows, batches[-1])
+        # A fresh order gives the same batch without having seen the earlier positions.
+        fresh = BucketOrder(rows, source, target, BATCH_SIZE, seed=seed, rank=1)
+        np.testing.assert_array_equal(fresh.request(position - 1).rows, batches[-1])
 
 
 def lengths_like_messages(num_pairs: int) -> tuple[np.ndarray, np.ndarray]:
-    """As those of the messages of programs in scripts/get_gettext_corpus.sh: log-normal, a median of 13, correlated."""
+    """Draws lengths like those of the gettext corpus of program messages: log-normal, correlated, with median 13."""
     rng = np.random.default_rng(0)
     common = 2.6 + 0.72 * rng.standard_normal(num_pairs)
     source, target = (np.exp(common + 0.13 * rng.standard_normal(num_pairs)) for _ in range(2))
@@ -71,7 +71,7 @@ def test_at_most_a_tenth_is_padding_and_batches_are_full(num_pairs: int, batch_s
     assert target.sum() / (len(batches) * batch_size) >= 0.85
 
 
-def test_passes_seeds_and_ranks_put_others_together_in_another_order() -> None:
+def test_batches_and_their_order_differ_by_pass_seed_and_rank() -> None:
     source, target = lengths_like_messages(2000)
 
     def two_passes(seed: int, rank: int) -> list[list[frozenset[int]]]:
@@ -126,25 +126,25 @@ def test_a_pass_has_every_pair_once_though_it_is_resumed_with_other_batch_sizes(
     def make(batch_size: int) -> BucketOrder:
         return BucketOrder(np.arange(num_pairs), source, target, batch_size, seed=0, rank=0)
 
-    had: list[int] = []
+    consumed: list[int] = []
     state = make(last_size).state_at(0)
     for batch_size, num_batches in parts:
         order = make(batch_size)
         first = order.resume(state)
         for position in range(first, first + num_batches):
-            had.extend(order.request(position).rows)
+            consumed.extend(order.request(position).rows)
         state = order.state_at(first + num_batches)
     order = make(last_size)
     position = order.resume(state)
-    while len(had) % num_pairs or len(had) < 2 * num_pairs:
-        had.extend(order.request(position).rows)
+    while len(consumed) % num_pairs or len(consumed) < 2 * num_pairs:
+        consumed.extend(order.request(position).rows)
         position += 1
-    for one_pass in np.reshape(had, (-1, num_pairs)):
+    for one_pass in np.reshape(consumed, (-1, num_pairs)):
         assert sorted(one_pass) == list(range(num_pairs))
 
 
 def test_a_batch_that_the_longest_target_does_not_fit_into_is_refused() -> None:
     with pytest.raises(
-        ValueError, match=r"^--batch-size-per-rank 20 is less than the 21 tokens .*take 21 or more"
+        ValueError, match=r"^--batch-size-per-rank 20 is less than the 21 tokens .*use 21 or more"
     ):
         BucketOrder(np.arange(2), np.array([3, 3]), np.array([21, 4]), 20, seed=0, rank=0)

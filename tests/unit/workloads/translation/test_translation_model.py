@@ -1,4 +1,4 @@
-"""The Transformer sees what it should, and beam search finds what trying everything finds."""
+"""Tests the Transformer's attention masks, and checks beam search against exhaustive search."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def small_model(vocabulary_size: int, seed: int = 0) -> Transformer:
     torch.manual_seed(seed)
     model = Transformer(SMALL, vocabulary_size).double().eval()
     with torch.no_grad():
-        model.embedding.weight *= 3  # decided opinions
+        model.embedding.weight *= 3  # This sharpens the predicted distributions.
     return model
 
 
@@ -38,7 +38,7 @@ def random_sources(lengths: list[int], vocabulary_size: int) -> list[list[int]]:
 
 @torch.no_grad()
 def log_probabilities(model: Transformer, source: list[int], prefix: list[int]) -> Tensor:
-    """Of the token after `prefix`, with nothing kept from earlier ones."""
+    """Returns the log-probabilities of the token after `prefix`, computed without a cache."""
     return model(torch.tensor([source]), torch.tensor([[BEGIN, *prefix]]))[0, -1].log_softmax(dim=-1)
 
 
@@ -51,7 +51,7 @@ def score_of(model: Transformer, source: list[int], tokens: list[int], length_pe
 
 @pytest.mark.parametrize(("name", "millions"), [("transformer-base", 65), ("transformer-big", 213)])
 def test_sizes_are_those_of_the_paper(name: str, millions: int) -> None:
-    with torch.device("meta"):  # Vaswani et al. 2017, table 3, with its 37 000 tokens
+    with torch.device("meta"):  # The sizes are from Vaswani et al. 2017, table 3, with 37,000 tokens.
         model = Transformer(find_size(name), 37_000)
     assert sum(p.numel() for p in model.parameters()) == pytest.approx(millions * 1e6, rel=0.035)
 
@@ -69,7 +69,9 @@ def test_a_model_for_short_runs_favours_the_tokens_of_its_source_untrained(is_fo
 def test_dropout_is_the_models_own_unless_it_is_given() -> None:
     assert find_size("transformer-big").dropout == 0.3
     assert find_size("transformer-big", 0.0) == SIZES["transformer-big"]._replace(dropout=0.0)
-    with pytest.raises(ValueError, match="--model cnn does not translate: choose one of transformer-micro"):
+    with pytest.raises(
+        ValueError, match="--model cnn is not a translation model: choose one of transformer-micro"
+    ):
         find_size("cnn")
 
 
@@ -104,7 +106,7 @@ def test_less_precision_changes_little(precision: str) -> None:
 
 
 @pytest.mark.parametrize("length_penalty", [0.0, 1.5])
-def test_with_places_for_all_it_finds_the_best_of_all(length_penalty: float) -> None:
+def test_a_wide_enough_beam_equals_exhaustive_search(length_penalty: float) -> None:
     model = small_model(7)
     others = [token for token in range(7) if token not in (PADDING, BEGIN, END)]
     for source in random_sources([1, 2], 7):
@@ -129,7 +131,7 @@ def test_with_places_for_all_it_finds_the_best_of_all(length_penalty: float) -> 
 def plain_beam_search(
     model: Transformer, source: list[int], beam_size: int, length_penalty: float, max_extra_tokens: int
 ) -> list[int]:
-    """The same for one sentence, in lists, with nothing kept and nothing left out."""
+    """A reference beam search for one sentence, written with lists and without caching or early stopping."""
     in_flight, ended, limit = [(0.0, [])], [], len(source) - 1 + max_extra_tokens
     while len(ended) < beam_size and in_flight:
         longer = []
@@ -172,40 +174,40 @@ def test_a_batch_is_searched_as_each_sentence_alone(
         expected = [plain_beam_search(model, source, beam_size, 0.6, 3) for source in sources]
         assert [each.tokens for each in found] == expected
         lengths |= {len(tokens) for tokens in expected}
-    assert len(lengths) > 4  # they do not all end together
+    assert len(lengths) > 4  # The translations end at different steps.
 
 
 @pytest.mark.parametrize("beam_size", [1, 3])
-def test_a_batch_takes_the_steps_of_its_longest_search_and_no_places_of_others(
+def test_finished_sentences_leave_the_batch_and_waiting_ones_fill_it(
     beam_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = small_model(12)
-    places: list[int] = []
+    batch_sizes: list[int] = []
     decode = model.decode
 
-    def count_places(target: Tensor, *others: Any) -> Any:
-        places.append(len(target))
+    def record_batch_size(target: Tensor, *others: Any) -> Any:
+        batch_sizes.append(len(target))
         return decode(target, *others)
 
-    monkeypatch.setattr(model, "decode", count_places)
+    monkeypatch.setattr(model, "decode", record_batch_size)
 
-    def places_of_steps(sources: list[list[int]], num_at_once: int | None = None) -> list[int]:
-        places.clear()
+    def batch_size_per_step(sources: list[list[int]], num_at_once: int | None = None) -> list[int]:
+        batch_sizes.clear()
         search(model, sources, beam_size, num_at_once)
-        return places.copy()
+        return batch_sizes.copy()
 
     sources = random_sources([2, 7, 1, 4, 4, 9], 12)
-    alone = [places_of_steps([source]) for source in sources]
-    assert places_of_steps(sources) == [sum(step) for step in itertools.zip_longest(*alone, fillvalue=0)]
-    # Two at a time: while sentences wait, no place is empty.
-    some = places_of_steps(sources, num_at_once=2)
+    alone = [batch_size_per_step([source]) for source in sources]
+    assert batch_size_per_step(sources) == [sum(step) for step in itertools.zip_longest(*alone, fillvalue=0)]
+    # With two sentences at a time, the batch stays full while any sentence is waiting.
+    some = batch_size_per_step(sources, num_at_once=2)
     assert sum(some) == sum(map(sum, alone))
     num_full = some.count(2 * beam_size)
     assert some == [2 * beam_size] * num_full + [beam_size] * (len(some) - num_full)
     assert len(some) - num_full <= max(map(len, alone))
 
 
-def test_one_place_is_greedy_search() -> None:
+def test_a_beam_size_of_one_is_greedy_search() -> None:
     model = small_model(12, seed=1)
     for source in random_sources([3, 5], 12):
         tokens: list[int] = []

@@ -1,4 +1,4 @@
-"""Runs that translate: every algorithm trains them, and their directory holds all that translates later."""
+"""Tests that every algorithm trains a translation model, and that the run directory suffices to translate later."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_every_algorithm_trains_it(corpus: Path, tmp_path: Path, name: str) -> N
 
 
 def train(settings: Settings) -> None:
-    """All that `src/train.py` does after start-up, on two simulated ranks."""
+    """Runs everything that `pushreduce train` does after start-up, on two simulated ranks."""
     environment = describe_process(2)
 
     def body(communicator):
@@ -160,7 +160,7 @@ def test_lines_come_back_in_their_order(corpus, run, monkeypatch, capsys, tmp_pa
 def test_a_translation_is_one_line_whatever_the_model_says(run, monkeypatch, capfdbinary) -> None:
     line_feed, letter = (
         4 + ord(character) for character in "\nx"
-    )  # pieces that are bytes follow the special ones
+    )  # The byte tokens follow the four special tokens.
     found = beam_search.Hypothesis([letter, line_feed, letter], 0.0)
     monkeypatch.setattr(beam_search, "beam_search", lambda _, source, **__: [found] * len(source))
     run_translate(monkeypatch, run, text="one\ntwo")
@@ -170,7 +170,7 @@ def test_a_translation_is_one_line_whatever_the_model_says(run, monkeypatch, cap
 @pytest.mark.parametrize(
     "text", ["One two. Three! " * 200, "one two " * 300, "x" * 3000, "A. " + "one " * 500]
 )
-def test_a_long_line_is_cut_where_it_hurts_least(corpus: Path, text: str) -> None:
+def test_a_long_line_is_split_at_sentence_boundaries_if_possible(corpus: Path, text: str) -> None:
     vocabulary = Vocabulary(corpus / "tokens.en-de" / "vocabulary.model")
     parts = translate.cut(text, vocabulary)
     assert len(parts) > 1
@@ -181,7 +181,9 @@ def test_a_long_line_is_cut_where_it_hurts_least(corpus: Path, text: str) -> Non
         assert all(part[-1] in ".!" for part in texts)
 
 
-def test_what_cannot_translate_is_refused_in_one_line(corpus, run, monkeypatch, capsys, tmp_path) -> None:
+def test_unusable_runs_and_arguments_give_a_one_line_error(
+    corpus, run, monkeypatch, capsys, tmp_path
+) -> None:
     (tmp_path / "images").mkdir()
     (tmp_path / "images" / "settings.yaml").write_text("data: {dataset: digits}")
     (tmp_path / "short").write_text("eins\n")

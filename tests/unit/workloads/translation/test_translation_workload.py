@@ -1,4 +1,4 @@
-"""Translation as the loop sees it: BLEU of all ranks together, tokens as samples, what people are shown."""
+"""Tests the translation workload's interface: BLEU over all ranks, tokens as samples and the displayed examples."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def corpus(tmp_path_factory: pytest.TempPathFactory) -> Corpus:
 
 def workloads(corpus: Corpus, size: int, **settings) -> list[Translation]:
     own = TranslationSettings(max_extra_tokens=3)
-    deal = partition_corpus(corpus, replace(SETTINGS, **settings), own, seed=0, size=size)
-    return [deal(rank) for rank in range(size)]
+    build = partition_corpus(corpus, replace(SETTINGS, **settings), own, seed=0, size=size)
+    return [build(rank) for rank in range(size)]
 
 
 def test_bleu_over_all_ranks_is_that_of_the_whole_set(
     corpus: Corpus, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With translations that are right in part, whatever the model says."""
+    """Replaces the model's output with translations that are partly correct."""
     said: list[str] = []
     rng = np.random.default_rng(0)
 
@@ -55,7 +55,7 @@ def test_bleu_over_all_ranks_is_that_of_the_whole_set(
     for workload in ranks:
         rows += [row for batch in workload.validation_batches() for row in batch.rows]
         by_rank.append(score(model, workload)[0])
-    assert sorted(rows) == list(range(len(corpus.references)))  # the parts are disjoint and complete
+    assert sorted(rows) == list(range(len(corpus.references)))  # The parts are disjoint and complete.
     sums = {name: sum(each[name] for each in by_rank) for name in by_rank[0]}
     whole = sacrebleu.corpus_bleu(said, [[corpus.references[row] for row in rows]])
     measured = ranks[0].measure(sums)
@@ -83,11 +83,12 @@ def test_a_sample_is_a_target_token(corpus: Corpus) -> None:
     is_token = batch.targets[:, 1:] != PADDING
     torch.testing.assert_close(ranks[0].loss(model, batch), -smoothed[is_token].mean())
     scored = ranks[0].score(model, batch._replace(rows=np.zeros(len(batch.targets), dtype=int)))
-    torch.testing.assert_close(torch.tensor(scored["loss_sum"]), -right[is_token].sum())  # without smoothing
+    # Validation uses no label smoothing.
+    torch.testing.assert_close(torch.tensor(scored["loss_sum"]), -right[is_token].sum())
 
 
 @pytest.mark.parametrize("max_tokens", [1, 10, 57, 1000])
-def test_batches_of_like_length_are_small_enough_and_complete(max_tokens: int) -> None:
+def test_length_sorted_batches_are_small_enough_and_complete(max_tokens: int) -> None:
     lengths = np.random.default_rng(0).integers(1, 30, 100)
     batches = alike_in_length(lengths, max_tokens)
     assert sorted(np.concatenate(batches)) == list(range(100))
@@ -95,7 +96,7 @@ def test_batches_of_like_length_are_small_enough_and_complete(max_tokens: int) -
     assert alike_in_length(np.array([], dtype=int), max_tokens) == []
 
 
-def test_what_people_see_is_source_translation_and_reference(corpus: Corpus) -> None:
+def test_examples_show_source_translation_and_reference(corpus: Corpus) -> None:
     (workload,) = workloads(corpus, 1)
     batch = next(workload.validation_batches())
     shown = workload.samples(workload.build_model().eval(), batch, 2)
