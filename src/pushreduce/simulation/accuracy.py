@@ -1,5 +1,4 @@
-"""Which algorithm variants kept the baseline's accuracy in the experiments, by number of workers, on IID or non-IID
-data.
+"""The measured accuracy of each variant relative to the baseline, by number of workers, on IID or non-IID data.
 
 This module decides whether a measured difference counts as "kept" or "lost", and how it carries over to other numbers
 of workers. All measurements come from small image classifiers on Fashion-MNIST. They are stored in `accuracies.csv`
@@ -19,6 +18,7 @@ from typing import Literal
 from pushreduce.communication.simulated.cluster.timeline import Variant
 
 FILE = "accuracies.csv"
+_CAVEATS_FILE = "caveats.csv"
 TOLERANCE = 0.5
 """The default tolerated loss in points of top-1 accuracy. It is the smallest loss that three seeds can detect."""
 EPOCHS_PER_POINT = 4.0
@@ -81,6 +81,23 @@ def measurements() -> tuple[Measurement, ...]:
         )
         for row in csv.DictReader(lines)
     )
+
+
+@dataclass(frozen=True)
+class Caveat:
+    """A known loss of quality that `accuracies.csv` does not cover. Advice that names the variant must mention it."""
+
+    summary: str
+    """A phrase that completes "The variant ..."."""
+    details: str
+    """A clause with the figures and the conditions under which they were measured."""
+
+
+def find_caveat(variant: Variant) -> Caveat | None:
+    """Returns the variant's entry in `caveats.csv` (which is not generated), or None if it has none."""
+    rows = csv.DictReader(files(__package__).joinpath(_CAVEATS_FILE).read_text().splitlines())
+    name = variant.name.removesuffix(" of hosts")
+    return next((Caveat(row["summary"], row["details"]) for row in rows if row["variant"] == name), None)
 
 
 @dataclass(frozen=True)

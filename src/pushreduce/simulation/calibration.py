@@ -100,8 +100,9 @@ class Calibration:
     samples: tuple[Sample, ...]
 
     def relative_error(self, sample: Sample) -> float:
-        """Returns the error of the predicted time relative to the measured one. It is positive if the model is too
-        slow.
+        """Returns the error of the predicted time relative to the measured one.
+
+        It is positive if the model is too slow.
         """
         return sample.predicted_seconds(self.model) / sample.median_seconds - 1.0
 

@@ -113,8 +113,9 @@ def num_draws_of(num_ranks: int) -> int:
 
 
 def variants_of(model: ClusterModel, num_ranks: int) -> list[Variant]:
-    """Returns the variants that apply to this cluster size. Hosts as workers need several hosts with several ranks
-    each.
+    """Returns the variants that apply to this cluster size.
+
+    Hosts as workers need several hosts with several ranks each.
     """
     has_host_workers = model.ranks_per_host > 1 and num_ranks > model.ranks_per_host
     return [

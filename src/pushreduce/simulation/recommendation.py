@@ -4,7 +4,8 @@ Shorter iterations reach that accuracy sooner, but accuracy that a variant lost 
 be recovered with extra epochs. Among the variants that stayed within the tolerance, the one with the shortest resulting
 time is chosen. A variant with even shorter iterations is mentioned together with its accuracy evidence.
 
-All accuracies come from small image classifiers, so every sentence that relies on them says so.
+All accuracies come from small image classifiers, so every sentence that relies on them says so. Known losses on other
+models (`caveats.csv`) do not affect the choice, but the advice mentions them whenever it names that variant.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import groupby
 
-from pushreduce.simulation.accuracy import Accuracies
+from pushreduce.simulation.accuracy import Accuracies, find_caveat
 from pushreduce.simulation.planning import Prediction, baseline
 
 WORTH_IT = 1.05
@@ -23,21 +24,13 @@ MAX_LOCAL_STEPS = 6.0
 """The maximum number of local steps per average at which a variant that never waits can be recommended."""
 
 _ON_CLASSIFIERS = "on small image classifiers"
-# `accuracies.csv` does not cover the two cases in which damped Pipe-SGD did worse, so the advice has to name them.
-_DAMPING_LOSSES = "lost quality in language-model fine-tuning and on LeNet-5"
-_DAMPING_FIGURES = (
-    "Compare it with all-reduce on your own model first: with one seed each, damped Pipe-SGD was 2 points behind on "
-    "LeNet-5, and in 30 steps of fine-tuning distilgpt2 on 2 ranks it reached 73 % of all-reduce's loss reduction "
-    "(57 % with --compression-rank 8)."
-)
 
 
 def choose(predictions: Sequence[Prediction], accuracies: Accuracies) -> Prediction:
-    """Chooses the variant for one number of ranks. It is the baseline unless another reaches its accuracy over 5 %
-    sooner.
+    """Chooses the variant for one number of ranks.
 
-    Among the variants that kept the accuracy and are within 5 % of the best, the first in the order of `variants()`
-    wins.
+    It is the baseline unless another reaches its accuracy over 5 % sooner. Among the variants that kept the accuracy
+    and are within 5 % of the best, the first in the order of `variants()` wins.
     """
     gains = [(each, speed_up_to_accuracy(each, accuracies)) for each in _faster(predictions)]
     rivals = [(each, gain) for each, gain in gains if gain > WORTH_IT]
@@ -98,8 +91,9 @@ def recommend(predictions: Sequence[Prediction], accuracies: Accuracies) -> list
 
 
 def _advice(chosen: Sequence[Prediction], others: Sequence[Prediction], accuracies: Accuracies) -> str:
-    """Returns the advice for one range. `others` holds all predictions for its largest rank count, whose times are
-    quoted.
+    """Returns the advice for one range.
+
+    `others` holds all predictions for its largest rank count, whose times are quoted.
     """
     first, last = chosen[0].num_ranks, chosen[-1]
     ranks = f"{first} ranks" if first == last.num_ranks else f"{first} to {last.num_ranks} ranks"
@@ -110,7 +104,8 @@ def _advice(chosen: Sequence[Prediction], others: Sequence[Prediction], accuraci
     charged = accuracies.charged(last.variant, last.num_workers)
     assert evidence is not None, "only measured variants are recommended"
     assert charged is not None
-    exception = f" but {_DAMPING_LOSSES}" if _is_damped_pipesgd(last) else ""
+    caveat = find_caveat(last.variant)
+    exception = f" but {caveat.summary}" if caveat else ""
     sentences = [
         f"{ranks}: use {last.variant.options}, which kept {reference.variant.name}'s accuracy {_ON_CLASSIFIERS} "
         f"(top-1 {evidence} points with {evidence.num_workers} workers){exception}.",
@@ -125,8 +120,8 @@ def _advice(chosen: Sequence[Prediction], others: Sequence[Prediction], accuraci
     least = last.speed_up.low / charged.epochs_factor
     if least <= WORTH_IT:
         sentences.append(f"The gain is uncertain, since it may be only {least:.2f} times as fast.")
-    if exception:
-        sentences.append(_DAMPING_FIGURES)
+    if caveat:
+        sentences.append(f"Compare it with all-reduce on your own model first: {caveat.details}.")
     if faster := _faster(others, than=last.speed_up.value):
         sentences.append(f"An even faster option is {_describe(max(faster, key=_speed), accuracies)}.")
     return " ".join(sentences)
@@ -149,11 +144,6 @@ def _advice_for_baseline(chosen: Prediction, others: Sequence[Prediction], accur
         f"{use}, because the experiments {_ON_CLASSIFIERS} do not show that a faster algorithm reaches the same "
         f"accuracy sooner. {waits} A short trial run may be worthwhile with {_describe(candidate, accuracies)}."
     )
-
-
-def _is_damped_pipesgd(each: Prediction) -> bool:
-    options = each.variant.options
-    return options.startswith("--algorithm pipesgd") and "--damped-rank 0" not in options
 
 
 def _may_be_sooner(each: Prediction, accuracies: Accuracies) -> bool:
@@ -198,8 +188,8 @@ def _describe(each: Prediction, accuracies: Accuracies) -> str:
         known = f"it kept the accuracy {_ON_CLASSIFIERS} with {num_workers} workers and was not measured with more"
     else:
         known = "its accuracy was not measured"
-    if _is_damped_pipesgd(each):
-        known += f"; it {_DAMPING_LOSSES}"
+    if caveat := find_caveat(each.variant):
+        known += f"; it {caveat.summary}"
     return (
         f"{each.variant.options}, which is predicted to be {each.speed_up.value:.2f} times as fast ({known})"
     )

@@ -66,8 +66,9 @@ class Repetition:
         return self._deadline - self._communicator.clock.now()
 
     def repeat(self, one: Callable[[int], T | None]) -> list[T]:
-        """Calls `one(0)`, `one(1)`, ... and returns the results of all ranks, without the warm-up calls and None
-        values.
+        """Calls `one(0)`, `one(1)`, ...
+
+        and returns the results of all ranks, without the warm-up calls and None values.
         """
         clock = self._communicator.clock
         for repetition in range(_NUM_WARM_UPS):

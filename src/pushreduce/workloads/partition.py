@@ -9,8 +9,9 @@ import numpy as np
 _IID, _DIRICHLET = 1, 2
 """Stream identifiers that keep the two partition methods from sharing random numbers for the same seed."""
 _SMALLEST_SHARE = 1e-12
-"""A floor for Dirichlet draws. At low concentration they underflow to 0, and an all-zero row or column cannot be
-scaled.
+"""A floor for Dirichlet draws.
+
+At low concentration they underflow to 0, and an all-zero row or column cannot be scaled.
 """
 _MAX_SCALINGS = 200
 _LARGEST_DEFAULT_BATCH = 32

@@ -23,8 +23,10 @@ VOCABULARY = "vocabulary.model"
 """The name of the vocabulary file. It is stored next to the tokens or weights that depend on it."""
 PADDING, UNKNOWN, BEGIN, END = range(4)
 _LONGEST_LINE = 2**16 - 1
-"""The longest training line in bytes. SentencePiece skips longer lines, and its default limit of 4192 would skip every
-line of some texts that have one document per line.
+"""The longest training line in bytes.
+
+SentencePiece skips longer lines, and its default limit of 4192 would skip every line of some texts that have one
+document per line.
 """
 
 

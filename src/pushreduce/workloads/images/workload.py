@@ -127,9 +127,7 @@ class ImageClassification(Workload):
         return models.build_model(self._model, self._image_shape, len(self._class_names))
 
     def files_of_model(self) -> dict[str, bytes]:
-        """Returns the class names of an image directory, because the model knows only indices and users may rename
-        classes.
-        """
+        """Returns the class names of an image directory, which the model knows only by index and users may rename."""
         if self.name != "imagefolder":
             return {}
         return {"classes.txt": os.fsencode("".join(f"{name}\n" for name in self._class_names))}

@@ -1,9 +1,9 @@
-"""Batched beam search. Each sentence gets the result that it would get alone, and waiting sentences replace finished
-ones.
+"""Batched beam search.
 
-At every step, a sentence keeps as many of its most likely prefixes as it has open beams. A prefix that ends closes its
-beam (Sutskever et al. 2014), so a beam size of 1 is greedy search. The translation is the finished hypothesis with the
-best score, which is its log-probability divided by the length penalty of Wu et al. 2016, equation 14.
+Each sentence gets the result that it would get alone, and waiting sentences replace finished ones. At every step, a
+sentence keeps as many of its most likely prefixes as it has open beams. A prefix that ends closes its beam (Sutskever
+et al. 2014), so a beam size of 1 is greedy search. The translation is the finished hypothesis with the best score,
+which is its log-probability divided by the length penalty of Wu et al. 2016, equation 14.
 """
 
 from __future__ import annotations

@@ -109,8 +109,7 @@ def join(parts: list[np.ndarray], lengths: np.ndarray, dtype: np.dtype[Any]) -> 
 
 
 def fingerprint_of(path: Path) -> str:
-    """Hashes a file's size and up to 1 MiB sampled evenly from it. It must be cheap, as every rank calls it at
-    start-up.
+    """Hashes a file's size and up to 1 MiB sampled evenly from it. Every rank calls this at every start.
 
     Raises:
         ValueError: The file cannot be read.

@@ -27,8 +27,7 @@ class Size(NamedTuple):
     """The number of encoder layers, which is also the number of decoder layers."""
     dropout: float
     is_for_short_runs: bool = False
-    """Whether to initialise the model so that it learns to use its source within a few hundred steps, unlike the
-    paper's.
+    """Whether to initialise the model so that it learns to use its source within a few hundred steps.
     """
 
 
@@ -128,9 +127,7 @@ class DecoderLayer(nn.Module):
         before: KeysAndValues | None,
         mask: Tensor | None,
     ) -> tuple[Tensor, KeysAndValues]:
-        """Returns the layer's output for `x` and the keys and values of all positions so far (see
-        `Transformer.decode`).
-        """
+        """Returns the layer's output for `x` and the keys and values of all positions so far."""
         seen = self.attention.keys_and_values(x)
         if before is not None:
             seen = before.followed_by(seen)
@@ -208,9 +205,7 @@ class Transformer(nn.Module):
         return self.dropout(embedded + sinusoids(positions, width).to(embedded))
 
     def _initialise(self) -> None:
-        """Initialises matrices as in Glorot and Bengio 2010, and embeddings at about the scale of the position
-        encodings.
-        """
+        """Initialises matrices as in Glorot and Bengio 2010, and embeddings at about the scale of the sinusoids."""
         nn.init.normal_(self.embedding.weight, std=self.embedding.embedding_dim**-0.5)
         for name, parameter in self.named_parameters():
             if name.endswith("bias"):
@@ -223,7 +218,7 @@ class Transformer(nn.Module):
 
     @torch.no_grad()
     def _initialise_for_copying(self) -> None:
-        """Adjusts the initial weights so that attending to a source token raises that token's logit from the first
+        """Adjusts the weights so that attending to a source token raises that token's logit from the first
         step.
 
         Otherwise the model learns where to attend only once the values are meaningful, and vice versa. Every sublayer

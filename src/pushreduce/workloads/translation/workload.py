@@ -51,8 +51,9 @@ def partition_translation(
 def partition_corpus(
     corpus: Corpus, settings: DataSettings, own: TranslationSettings, *, seed: int, size: int
 ) -> Callable[[int], Translation]:
-    """Partitions an open corpus. Pairs are assigned at random, so a rank's share of tokens is close to its share of
-    pairs.
+    """Partitions an open corpus.
+
+    Pairs are assigned at random, so a rank's share of tokens is close to its share of pairs.
     """
     lengths = corpus.train[1].lengths + 1
     num_pairs = partition.compute_shard_sizes(len(lengths), size, settings.shard_proportions)
