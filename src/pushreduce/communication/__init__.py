@@ -1,4 +1,4 @@
-"""Everything between ranks: what may be asked of a cluster (`contract`), and its two forms, `real` and `virtual`.
+"""Communication between ranks: the `interface`, and its two backends, `mpi` and `simulated`.
 
-The two forms know the contract and not each other; whoever uses them knows the contract.
+Each backend depends on the interface and not on the other backend. Algorithms depend only on the interface.
 """

@@ -1,5 +1,5 @@
-"""What an algorithm may ask of a cluster: Communicator, Mailbox, and the arithmetic that both sides share.
+"""The interface between algorithms and a cluster: `Communicator`, `Mailbox`, and arithmetic that all backends share.
 
-Graphs and flat parameter buffers are here, since pages, clusters and oracles must mean the same by them. Nothing that
-starts, sends or waits: no Horovod, no MPI, no clock.
+Topologies and flat parameter buffers are defined here because algorithms, backends and oracles must agree on them. This
+package does not use Horovod, MPI or a real clock.
 """

@@ -1,7 +1,7 @@
-"""A mistake found by one rank becomes the same error on all: none waits for a rank that has gone.
+"""Raises an error that one rank finds on all ranks, so that no rank waits for another one that has exited.
 
-Owns that rule only: for what the user can put right (ValueError) and for files and disks (OSError). Other exceptions
-pass: they are ours, and end the job.
+This applies to errors that the user can fix: bad input (ValueError), problems with files and disks (OSError), and a
+lack of memory. Any other exception is a bug, which propagates and ends the job.
 """
 
 from __future__ import annotations
@@ -16,18 +16,21 @@ from pushreduce.settings.error_text import in_one_line
 
 T = TypeVar("T")
 _NO_MEMORY = re.compile("can't allocate memory|out of memory|Storage size calculation overflowed")
-"""In torch's RuntimeErrors."""
+"""Matches the RuntimeErrors with which torch reports a lack of memory."""
 
 
 class AgreedError(UsageError):
-    """What the user can put right, in one line, raised on all ranks alike."""
+    """An error that the user can fix. It is raised on all ranks, with the same one-line message."""
 
 
 def agree(communicator: Communicator, action: Callable[[], T]) -> list[T]:
-    """Every rank's `action()` (picklable, small), in rank order. Collective.
+    """Calls `action()` on every rank and returns all results in rank order. This is a collective call.
+
+    The results must be small and picklable.
 
     Raises:
-        AgreedError: on all ranks, that of the lowest rank whose `action` raised a ValueError, OSError or MemoryError.
+        AgreedError: on all ranks, if `action` raised a ValueError, OSError or MemoryError on any of them. It has the
+            message of the lowest such rank.
     """
     outcome: T | AgreedError
     try:
@@ -50,13 +53,14 @@ def agree(communicator: Communicator, action: Callable[[], T]) -> list[T]:
 
 
 def agree_with_root(communicator: Communicator, action: Callable[[], T]) -> T:
-    """Rank 0's `action()` on all ranks, which do not call theirs. Collective; AgreedError as in `agree`."""
+    """Calls `action()` on rank 0 only and returns its result on all ranks. It is collective and raises like `agree`."""
     results = agree(communicator, action if communicator.rank == 0 else lambda: None)
     return cast(T, results[0])
 
 
 def build_on_all(communicator: Communicator, build: Callable[[], T]) -> T:
-    """This rank's `build()`, which need not be picklable. Collective; AgreedError as in `agree`."""
+    """Returns this rank's result of `build()`, which need not be picklable. It is collective and raises like `agree`.
+    """
     built: list[T] = []
     agree(communicator, lambda: built.append(build()))
     return built[0]

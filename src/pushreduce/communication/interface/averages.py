@@ -1,7 +1,7 @@
-"""How large averages are sent: what the real cluster does, and its models reckon with."""
+"""Constants that determine how large all-reduces are sent. The MPI backend and the cost models share them."""
 
 RING_THRESHOLD_BYTES = 256 * 1024
-"""All-reduces between hosts from this size on go round a ring; below, its 2 (n - 1) latencies cost more."""
+"""All-reduces between hosts use a ring from this size on. Below it, the ring's 2 (n - 1) latencies cost too much."""
 
 SEGMENT_BYTES = 16 * 1024 * 1024
-"""Longer averages are sent in segments of this size, so that what MPI allocates for a message stays small."""
+"""Larger all-reduces are split into segments of this size, so that MPI's internal buffers stay small."""

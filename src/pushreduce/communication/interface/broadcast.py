@@ -1,4 +1,4 @@
-"""A broadcast of many tensors in few messages, since each message costs a round trip."""
+"""Broadcasts many tensors in few messages, because each message costs a round trip."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _SMALL_BYTES = 1 << 16
 
 @torch.no_grad()
 def broadcast_tensors(communicator: Communicator, tensors: Sequence[torch.Tensor], name: str) -> None:
-    """Overwrites `tensors` on every rank with those of rank 0, which have the same shapes and types. Collective."""
+    """Overwrites `tensors` on every rank with those of rank 0. It is collective, and shapes and dtypes must match."""
     small = [tensor for tensor in tensors if 0 < tensor.nbytes <= _SMALL_BYTES]
     if small:
         packed = torch.cat([tensor.cpu().contiguous().view(-1).view(torch.uint8) for tensor in small])

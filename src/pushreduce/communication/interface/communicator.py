@@ -1,8 +1,8 @@
-"""The contract between an algorithm and the cluster it runs on.
+"""The interface between an algorithm and the cluster that it runs on.
 
-Two classes fulfil it: `HorovodMPI` in `mpi/horovod_mpi.py` (real and emulated clusters) and `SimulatedCommunicator` in
-`simulated/communicator.py` (virtual time). An algorithm is given one and names neither Horovod, nor MPI, nor a clock of
-its own.
+It is implemented by `HorovodMPI` in `mpi/horovod_mpi.py` (real and emulated clusters) and by `SimulatedCommunicator` in
+`simulated/communicator.py` (virtual time). An algorithm receives a communicator and never uses Horovod, MPI or the
+system clock directly.
 """
 
 from __future__ import annotations
@@ -22,88 +22,92 @@ from pushreduce.communication.interface.topology import Topology
 
 
 class Clock(Protocol):
-    """Time as the cluster sees it, in seconds. Every recorded second comes from here."""
+    """The cluster's time, which is real or virtual. Every recorded duration comes from this clock."""
 
     def now(self) -> float:
-        """Seconds since an arbitrary start; monotonic."""
+        """Returns monotonic time, in seconds since an arbitrary start."""
 
     def sleep(self, seconds: float) -> None:
-        """Spends time without occupying the processor (emulated and simulated compute)."""
+        """Lets time pass without using the CPU. Emulated and simulated computation use this."""
 
 
 class Handle(Protocol):
-    """An average under way. One name has at most one outstanding handle on a rank."""
+    """An asynchronous all-reduce in flight. A rank can have at most one outstanding handle per name."""
 
     def done(self) -> bool:
-        """Whether `wait` would return at once. Lets the others proceed in virtual time; never spin on it."""
+        """Returns whether `wait` would return at once. In virtual time it lets other ranks run. Do not spin on it."""
 
     def wait(self) -> torch.Tensor:
-        """The mean over all ranks, shape and dtype of the buffer. May be called again, at no cost."""
+        """Blocks until the mean over all ranks is ready, and returns it with the buffer's shape and dtype.
+
+        Further calls return the same tensor at no cost.
+        """
 
 
 class DeviceGroup(ABC):
-    """The ranks of one host, each with a device of its own. Collectives are matched by order.
+    """The ranks of one host, each with its own device. All ranks must call the collectives in the same order.
 
-    They are in order with what a device computes on its current stream, and need not have ended on return. Only a
-    barrier of the host notices a rank that is gone, so there is one before each, `sum_in_place`'s its own.
+    A collective is ordered with the work on the device's current stream, and may still be running when the call
+    returns. Only a host barrier detects a rank that has exited, so one must precede each collective. `sum_in_place`
+    includes that barrier.
     """
 
     @abstractmethod
     def sum_in_place(self, tensor: torch.Tensor) -> None:
-        """Leaves the sum of all ranks' `tensor`, of one shape and dtype, in each."""
+        """Replaces `tensor` with its sum over all ranks. Its shape and dtype must be the same on all of them."""
 
     @abstractmethod
     def broadcast(self, tensor: torch.Tensor) -> None:
-        """Overwrites `tensor` with that of the host's rank 0; to be called right after a barrier of the host."""
+        """Overwrites `tensor` with that of the host's rank 0. Call it directly after a host barrier."""
 
     @abstractmethod
     def close(self) -> None:
-        """Gives back what it holds of the devices. Collective, idempotent."""
+        """Releases the group's device resources. It is collective and idempotent."""
 
 
 class HostGroup(ABC):
-    """The ranks of one host, which share memory. Collectives are matched by order.
+    """The ranks of one host, which share memory. All ranks must call the collectives in the same order.
 
-    Averages under way, of any size, do not hold them up: in Horovod's queue they would wait behind the slow network.
+    These collectives bypass Horovod's queue, where they would wait behind all-reduces on the slow network.
     """
 
     rank: int
-    """Among the ranks of this host."""
+    """The local rank within this host."""
     size: int
 
     @abstractmethod
     def barrier(self, num_bytes: int = 0) -> None:
-        """Returns when every rank of the host has entered; what they wrote to shared memory before is there.
+        """Blocks until every rank of the host has entered. Their earlier writes to shared memory are then visible.
 
         Args:
-            num_bytes: summed up or copied by each rank since the last; only virtual time depends on it.
+            num_bytes: the bytes that each rank has summed or copied since the last barrier. Only virtual time uses it.
         """
 
     @abstractmethod
     def shared(self, num_elements: int, dtype: torch.dtype) -> torch.Tensor:
-        """A tensor [num_elements] in memory that all ranks of the host see, not initialised. Collective.
+        """Allocates an uninitialised tensor [num_elements] that all ranks of the host share. It is collective.
 
-        The memory lasts as long as any rank's tensor does.
+        The memory stays allocated as long as any rank holds its tensor.
 
         Raises:
-            ValueError: on all ranks of the host alike, where there is not as much shared memory.
+            ValueError: on all ranks of the host, if there is not enough shared memory.
         """
 
     @abstractmethod
     def on_devices(self, scratch: torch.Tensor) -> DeviceGroup:
-        """The ranks' devices, of which `scratch` is on this rank's. Collective.
+        """Creates the group of this host's devices. It is collective.
 
         Args:
-            scratch: as large as what will be summed; overwritten.
+            scratch: a tensor on this rank's device, as large as those that will be summed. It is overwritten.
 
         Raises:
-            ValueError: on all ranks of the host alike: nothing averages between such devices.
+            ValueError: on all ranks of the host, if no backend supports this type of device.
         """
 
     def sum_rows(self, rows: torch.Tensor) -> None:
-        """Leaves the sum of all `rows` [size, elements], shared, in the first, added in the order of ranks; blocks.
+        """Sums the shared tensor `rows` [size, elements] into its first row, in rank order. It blocks.
 
-        Rank i has written row i before, and every rank adds up a part of the columns.
+        Rank i must have written row i before the call. Each rank sums a share of the columns.
         """
         self.barrier()
         num_elements = rows.shape[1]
@@ -115,126 +119,135 @@ class HostGroup(ABC):
 
 
 def dtype_of_sum(dtype: torch.dtype) -> torch.dtype:
-    """What an average of `dtype` is sent and summed in: Horovod 0.28 has no bfloat16, and sums float16 in float16."""
+    """Returns the dtype in which a tensor of `dtype` is sent and summed.
+
+    16-bit types are widened, because Horovod 0.28 does not support bfloat16 and accumulates float16 in float16.
+    """
     return torch.float32 if dtype in (torch.bfloat16, torch.float16) else dtype
 
 
 @dataclass(frozen=True)
 class HostSplit:
-    """A rank's place where the hosts, not the ranks, are the workers."""
+    """A rank's groups when each host, rather than each rank, is one worker."""
 
     host: HostGroup
     leaders: Communicator | None
-    """Of the first rank of every host, ranked by host; None on the others."""
+    """The communicator of the leaders (each host's first rank), ordered by host. It is None on all other ranks."""
     host_of_rank: list[int]
-    """Hosts are counted in the order of their first ranks."""
+    """The index of each rank's host. Hosts are numbered in the order of their first ranks."""
 
 
 class Communicator(ABC):
-    """What a rank can do with the others. Collectives are matched by name (averages) or by order (all else).
+    """A rank's connection to all other ranks.
 
-    The ordering rule: `broadcast`, `allgather` and `barrier` must be called by all ranks in the same order;
-    `average_async` may be posted in any order, since the ranks match averages by name.
+    All ranks must call `broadcast`, `allgather`, `barrier` and the other collectives in the same order. Averages are
+    the exception: they are matched by name, so ranks may start them in any order.
     """
 
     rank: int
     size: int
     local_rank: int
-    """Rank among the processes of this host."""
+    """The rank among the processes of this host."""
     local_size: int
     clock: Clock
     can_wait_in_backward: bool = True
     """Whether a rank may wait or sleep inside a hook that `backward()` runs."""
     stood_still_seconds: float = 0.0
-    """Of this process's waits, when the system did not let it run: it was stopped, or its host is overloaded."""
+    """The part of this process's waiting time during which it could not run, because it was suspended or its host was
+    overloaded.
+    """
 
     @abstractmethod
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
-        """Starts the mean of `buffer` over all ranks and returns at once.
+        """Starts averaging `buffer` over all ranks and returns immediately.
 
-        `buffer` must stay unchanged until the handle is done. `out` (same shape, dtype, device) receives the mean;
-        `out=buffer` averages in place; None: a new tensor.
+        `buffer` must not change until the handle is done. The mean is written to `out`, which must have the same shape,
+        dtype and device. `out=buffer` averages in place. If `out` is None, a new tensor is allocated.
         """
 
     def average(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> torch.Tensor:
-        """The mean of `buffer` over all ranks; blocks."""
+        """Returns the mean of `buffer` over all ranks. This is the blocking form of `average_async`."""
         return self.average_async(buffer, name, out=out).wait()
 
     @abstractmethod
     def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> Handle:
-        """Starts the mean of `buffer` over all ranks, which is sent and returned in `dtype`; returns at once.
+        """Starts averaging `buffer` over all ranks in the narrower `dtype` and returns immediately.
 
-        What rounding takes stays with the ranks: once all are done, sum(buffers before) = size x mean + sum(buffers
-        after), to the precision of `buffer`. It is the sender's, or of the mean that of one rank for each element.
+        The mean is sent and returned in `dtype`, and the rounding errors are left in the buffers. Once all ranks are
+        done, sum(buffers before) = size x mean + sum(buffers after), to the precision of `buffer`. Each rank keeps the
+        error of the values that it sent. For each element, one rank also keeps the error of rounding the mean.
 
         Args:
-            buffer: [num_elements], float32 or float64; neither to be read nor changed until the handle is done.
-            dtype: bfloat16 or float16; what does not fit becomes infinite.
+            buffer: a float32 or float64 tensor [num_elements]. Do not read or change it until the handle is done.
+            dtype: bfloat16 or float16. Values outside its range become infinite.
         """
 
     @abstractmethod
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
-        """Overwrites `buffer` on every rank with that of rank 0; blocks."""
+        """Overwrites `buffer` on every rank with that of rank 0. It blocks."""
 
     @abstractmethod
     def allgather(self, value: Any) -> list[Any]:
-        """Every rank's `value` (any picklable object; small) in rank order; blocks."""
+        """Returns every rank's `value`, a small picklable object, in rank order. It blocks."""
 
     @abstractmethod
     def barrier(self) -> None:
-        """Returns when every rank has entered."""
+        """Blocks until every rank has entered the barrier."""
 
     @abstractmethod
     def wait_until(self, predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
-        """Blocks until `predicate()` is true or the time is over; signals and aborts can enter.
+        """Blocks until `predicate()` is true or the timeout expires, and returns whether the predicate is true.
 
-        Returns whether the predicate is true.
+        Signal handlers and aborts can interrupt the wait.
         """
 
     @abstractmethod
     def open_mailbox(self, topology: Topology, *, num_payload_bytes: int, num_slot_rounds: int) -> Mailbox:
-        """A mailbox over all ranks; collective. It is freed at the end of the process, or by its `free()`.
+        """Opens a mailbox over all ranks. It is collective, and the mailbox lasts until `free()` or process exit.
 
         Raises:
-            ValueError: on all ranks alike, where windows cannot be made or do not keep what is put into them; with
-                the MPI, the transport and the remedy.
+            ValueError: on all ranks, if MPI windows cannot be created or lose data. The message names the MPI library,
+                the transport and the remedy.
         """
 
     @abstractmethod
     def open_vectors(self, own: torch.Tensor) -> LockedVectors:
-        """Vectors that any rank may change, one a rank; collective. They are freed at the end of the process, or by
-        their `free()`.
+        """Opens one vector per rank, which any rank can update under a lock.
+
+        The call is collective. The vectors last until `free()` or process exit.
 
         Args:
-            own: this rank's at the beginning, one-dimensional, of any length and of one floating type on all ranks;
-                copied into the processor's memory.
+            own: the initial value of this rank's vector, which is copied to CPU memory. It is one-dimensional. Its
+                length may differ between ranks, but its floating-point dtype may not.
 
         Raises:
-            ValueError: as of `open_mailbox`.
+            ValueError: in the same cases as `open_mailbox`.
         """
 
     def open_side_channel(self) -> SideChannel:
-        """A channel for the collective calls of a user's own script. Collective; call it once.
+        """Opens a channel for the collective calls of a user's own script. It is collective. Call it only once.
 
-        Algorithms do not use it, so a communicator that serves only them need not implement it.
+        Algorithms do not use it, so a communicator that serves only algorithms need not implement it.
         """
         raise NotImplementedError(f"{type(self).__name__} must implement open_side_channel for this use")
 
     @abstractmethod
     def split_by_host(self) -> HostSplit:
-        """The ranks that share memory, and a communicator of their leaders; collective.
+        """Groups the ranks that share memory, and connects the leaders of those groups. It is collective.
 
         Raises:
-            ValueError: on all ranks alike: start-up was not told of it (`startup.connect(worker="host")`).
+            ValueError: on all ranks, if the job was not started with `connect(worker="host")`.
         """
 
     @abstractmethod
     def at_end(self, left_undone: Callable[[], str]) -> None:
-        """Where this rank ends and others then wait in vain, the run ends with what `left_undone()` says of this rank.
+        """Registers a callback that describes the work that this rank has left unfinished when it exits.
 
-        "": nothing of that kind. It is called after the end of whoever registers it, so it should hold little.
+        If other ranks then wait for this rank in vain, the job ends with that description as its error. An empty string
+        means that nothing is unfinished. The callback outlives the object that registers it, so it should reference
+        little memory.
         """
 
     @abstractmethod
     def abort(self, message: str, exit_code: int = 1) -> NoReturn:
-        """Prints `message` and ends every rank of the job; does not return."""
+        """Prints `message` and terminates every rank of the job. It does not return."""

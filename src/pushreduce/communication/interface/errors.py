@@ -1,4 +1,4 @@
-"""Errors that the user can fix. After `pushreduce.init()`, an uncaught one ends the job in one line, with code 2."""
+"""Errors that the user can fix. After `pushreduce.init()`, an uncaught one prints one line and exits with code 2."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ class CoordinationError(UsageError, RuntimeError):
 
 
 class TimeLimitError(CoordinationError):
-    """A rank has waited for the others longer than the time limit allows. They know nothing of it."""
+    """A rank has waited for the others for longer than the time limit. It is raised on that rank only."""
 
 
 class RankEndedError(RuntimeError):
-    """This rank waits for another one that has ended."""
+    """This rank is waiting for a rank that has already exited."""

@@ -1,8 +1,8 @@
-"""The trainable parameters of a model as one flat buffer that they alias.
+"""Stores the trainable parameters of a model as views of a flat buffer.
 
-Owns the memory layout; knows nothing of communication. A payload is a one-dimensional tensor that holds a copy of all
-parameters, in a type wide enough to average in: float64 if any parameter is float64, else float32 (bfloat16 and
-float16 models are averaged in float32). A fragment of a payload holds those from an element on.
+This module defines the memory layout and does not communicate. A *payload* is a one-dimensional tensor with a copy of
+all parameters, in a dtype that is wide enough for averaging: float64 if any parameter is float64, and otherwise float32
+(also for bfloat16 and float16 models). A *fragment* of a payload holds a contiguous range of those elements.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ _PIECE_ELEMENTS = 1 << 20
 
 
 class FlatParameters:
-    """Moves parameters into flat buffers, one a dtype, and makes the parameters views of them.
+    """Moves parameters into flat buffers, one per dtype, and makes the parameters views of those buffers.
 
-    Tied parameters are held once, frozen ones (`requires_grad` False) not at all. Parameter objects keep their
-    identity, so optimizers made before stay valid; the model must not be moved to another device afterwards.
+    Tied parameters are stored once, and frozen ones (`requires_grad=False`) are left out. The parameter objects keep
+    their identity, so existing optimizers stay valid. The model must not be moved to another device afterwards.
 
     Args:
-        parameters: as from `model.parameters()`.
+        parameters: for example, `model.parameters()`.
 
     Raises:
-        ValueError: nothing to train, parameters on several devices or on none, of a type that is not floating point,
-            or two in the same memory.
+        ValueError: if no parameter is trainable, if the parameters are on several devices or on the meta device, if one
+            is not floating point, or if two distinct parameters share memory.
     """
 
     def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
@@ -61,13 +61,13 @@ class FlatParameters:
     def _note_places(self) -> None:
         self._views = [p.data for p in self.parameters]
         self.addresses = [p.data_ptr() for p in self.parameters]
-        """Where each parameter lies. One that lies elsewhere has left the buffers: someone replaced its `.data`."""
+        """The address of each parameter. It differs from `data_ptr()` once the parameter's `.data` is replaced."""
 
     def reclaim(self) -> bool:
         """Moves parameters whose `.data` was replaced back into the buffers, with their new values.
 
-        A parameter stays outside if its shape, type or device has changed, or if someone still holds its old memory,
-        which may be a backup.
+        A parameter stays outside if its shape, dtype or device has changed, or if another tensor still references its
+        old memory, because that tensor may be a backup.
 
         Returns:
             Whether any parameter was moved.
@@ -81,7 +81,7 @@ class FlatParameters:
                 view.dtype,
                 view.device,
             )
-            # The two users of the storage are the view and the Python object that is made to ask.
+            # The two expected references are the view and the temporary storage object of this query.
             if fits and torch._C._storage_Use_Count(view.untyped_storage()._cdata) <= 2:
                 parameter.data = view.copy_(parameter.data)
                 has_moved = True
@@ -89,11 +89,11 @@ class FlatParameters:
 
     @property
     def buffers(self) -> list[torch.Tensor]:
-        """The memory that the parameters alias, one buffer [elements] a dtype."""
+        """The flat buffers that the parameters are views of, one per dtype."""
         return list(self._buffers)
 
     def move_to(self, buffers: Sequence[torch.Tensor]) -> None:
-        """Moves the parameters into other memory, which they alias from then on; `buffers` are like the own ones."""
+        """Moves the parameters into `buffers`, which must have the sizes and dtypes of the current buffers."""
         for ours, theirs in zip(self._buffers, buffers, strict=True):
             theirs.copy_(ours)
             offset = 0
@@ -106,7 +106,7 @@ class FlatParameters:
 
     @contextmanager
     def redirected_to(self, payload: torch.Tensor) -> Iterator[None]:
-        """Inside it, all methods read and write `payload` [num_elements], and the model's parameters stay unchanged."""
+        """Makes all methods read and write `payload` [num_elements] in place of the parameters, within the context."""
         buffers, self._buffers = self._buffers, [payload]
         try:
             yield
@@ -114,21 +114,21 @@ class FlatParameters:
             self._buffers = buffers
 
     def new_payload(self, num_extra: int = 0) -> torch.Tensor:
-        """An uninitialised payload [num_elements + num_extra]."""
+        """Allocates an uninitialised payload [num_elements + num_extra]."""
         return torch.empty(self.num_elements + num_extra, dtype=self.payload_dtype, device=self.device)
 
     def new_host_payload(self) -> torch.Tensor:
-        """An uninitialised payload [num_elements] in the processor's memory, pinned if they are on a GPU."""
+        """Allocates an uninitialised payload [num_elements] on the CPU, pinned if the parameters are on a GPU."""
         pinned = self.device.type == "cuda"
         return torch.empty(self.num_elements, dtype=self.payload_dtype, pin_memory=pinned)
 
     def fragment_ends(self, num_fragments: int) -> list[int]:
-        """Where nearly equal fragments end, in elements, and 0 before them.
+        """Returns the offsets that split the elements into nearly equal fragments, from 0 to `num_elements`.
 
-        They are of whole parameters, or where those are too few, as equal as can be.
+        Fragments consist of whole parameters. If there are too few parameters for that, the elements are split evenly.
 
         Raises:
-            ValueError: there are fewer elements than fragments.
+            ValueError: if there are fewer elements than fragments.
         """
         if num_fragments > self.num_elements:
             raise ValueError(
@@ -147,12 +147,12 @@ class FlatParameters:
         return [ends[index] for index in chosen] + [self.num_elements]
 
     def copy_to(self, payload: torch.Tensor, first: int = 0) -> None:
-        """Writes all parameters from element `first` on into `payload`, as many as it takes."""
+        """Copies the parameters into `payload`, starting at element `first`, until either of them ends."""
         for buffer, part in self._parts(payload, first):
             part.copy_(buffer)
 
     def copy_from(self, payload: torch.Tensor, first: int = 0, *, divisor: float = 1.0) -> None:
-        """Overwrites all parameters from element `first` on with `payload`, divided by `divisor`."""
+        """Overwrites the parameters with `payload / divisor`, starting at element `first`."""
         for buffer, part in self._parts(payload, first):
             if divisor == 1.0:
                 buffer.copy_(part)
@@ -160,27 +160,27 @@ class FlatParameters:
                 torch.div(part, divisor, out=buffer)
 
     def add_to(self, payload: torch.Tensor, *, alpha: float = 1.0) -> None:
-        """Adds alpha x all parameters to the first `num_elements` of `payload`."""
+        """Adds `alpha` times the parameters to the first `num_elements` elements of `payload`."""
         for buffer, part in self._parts(payload):
             part.add_(buffer, alpha=alpha)
 
     def add_(self, payload: torch.Tensor, first: int = 0, *, alpha: float = 1.0) -> None:
-        """Adds alpha x `payload` to the parameters from element `first` on, computed in the wider type."""
+        """Adds `alpha * payload` to the parameters, starting at element `first`. It computes in the wider dtype."""
         for buffer, part in self._parts(payload, first):
             buffer.add_(part, alpha=alpha)
 
     def subtract_as_written(self, payload: torch.Tensor, *, divisor: float) -> None:
-        """Subtracts from `payload` the values that `copy_from(payload, divisor=divisor)` would write, as rounded."""
+        """Subtracts from `payload` the rounded values that `copy_from(payload, divisor=divisor)` would write."""
         for ours, theirs in self._pieces(payload):
             theirs.sub_((theirs / divisor).to(ours.dtype))
 
     def add_changes_to(self, payload: torch.Tensor, *, divisor: float) -> None:
-        """Adds to `payload` how far the parameters have moved since `copy_from(payload, divisor=divisor)`."""
+        """Adds to `payload` the change of the parameters since `copy_from(payload, divisor=divisor)`."""
         for ours, theirs in self._pieces(payload):
             theirs.add_(ours.to(theirs.dtype) - (theirs / divisor).to(ours.dtype))
 
     def checksum(self) -> int:
-        """A number that changes with the bits of any parameter."""
+        """Returns a checksum of the bits of all parameters."""
         integers = {2: torch.int16, 4: torch.int32, 8: torch.int64}
         sums = [
             piece.view(integers.get(piece.element_size(), torch.uint8)).sum()
@@ -190,14 +190,14 @@ class FlatParameters:
         return hash(tuple(torch.stack(sums).tolist()))
 
     def swap(self, payload: torch.Tensor) -> None:
-        """Exchanges the parameters with the first `num_elements` of `payload`, in pieces that take no memory."""
+        """Swaps the parameters with the first `num_elements` elements of `payload`, in pieces to save memory."""
         for ours, theirs in self._pieces(payload):
             kept = ours.clone()
             ours.copy_(theirs)
             theirs.copy_(kept)
 
     def are_finite(self) -> bool:
-        """Whether no parameter is NaN or infinite."""
+        """Returns whether no parameter is NaN or infinite."""
         return all(
             bool(piece.isfinite().all())
             for buffer in self._buffers
@@ -205,21 +205,22 @@ class FlatParameters:
         )
 
     def squared_distance(self, payload: torch.Tensor, first: int = 0) -> float:
-        """||payload - parameters from element `first` on||^2, accumulated in float64."""
+        """Returns ||payload - parameters||^2, starting at element `first` and accumulated in float64."""
         square = 0.0
         for ours, theirs in self._pieces(payload, first):
-            difference = theirs - ours  # torch makes a float64 copy of what it sums, too
+            # This works in pieces because torch also makes a float64 copy of the values that it sums.
+            difference = theirs - ours
             square += float(torch.linalg.vector_norm(difference, dtype=torch.float64)) ** 2
         return square
 
     def _pieces(self, payload: torch.Tensor, first: int = 0) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
-        """`_parts` in pieces, so that temporary results take little memory."""
+        """Yields the pairs of `_parts` in small pieces, so that temporary tensors need little memory."""
         for buffer, part in self._parts(payload, first):
             yield from zip(buffer.split(_PIECE_ELEMENTS), part.split(_PIECE_ELEMENTS), strict=True)
 
     def _parts(self, payload: torch.Tensor, first: int = 0) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
-        """The parts of the buffers that `payload` holds, which may be longer than what is left from `first` on."""
-        begin = 0  # of the buffer, among all elements
+        """Yields matching slices of each buffer and of `payload`, which starts at `first` and may be too long."""
+        begin = 0  # the offset of the current buffer among all elements
         end = min(first + payload.numel(), self.num_elements)
         for buffer in self._buffers:
             own = slice(max(first - begin, 0), max(min(end - begin, buffer.numel()), 0))
@@ -229,12 +230,12 @@ class FlatParameters:
 
 
 def _alias(parameters: list[nn.Parameter]) -> torch.Tensor:
-    """One buffer for parameters of one dtype, each moved into it with its strides (channels_last included)."""
+    """Moves parameters of one dtype into a new buffer and keeps their strides, including channels_last."""
     first = parameters[0]
     buffer = torch.empty(sum(p.numel() for p in parameters), dtype=first.dtype, device=first.device)
     offset = 0
     for parameter in parameters:
-        # preserve_format is the layout of a copy: dense, and the parameter's own strides wherever those are dense.
+        # preserve_format gives a dense layout, which has the parameter's own strides if those are dense.
         layout = torch.empty_like(parameter, memory_format=torch.preserve_format, device="meta")
         view = _view(buffer, offset, layout)
         view.copy_(parameter.data)
@@ -244,12 +245,12 @@ def _alias(parameters: list[nn.Parameter]) -> torch.Tensor:
 
 
 def _view(buffer: torch.Tensor, offset: int, layout: torch.Tensor) -> torch.Tensor:
-    """The elements of `buffer` from `offset` on, with the size and the dense strides of `layout`.
+    """Returns a view of `buffer` that starts at `offset` and has the size and dense strides of `layout`.
 
-    The view has a storage object of its own over the same memory. Savers such as safetensors take tensors that share a
-    storage object for tied weights, and drop all but one.
+    The view has its own storage object over the same memory. Otherwise, serialisers such as safetensors would treat the
+    tensors that share a storage object as tied weights and save only one of them.
     """
     part = buffer[offset : offset + layout.numel()]
-    with torch.cuda.device_of(part):  # DLPack exports only from the current GPU
+    with torch.cuda.device_of(part):  # DLPack can only export from the current GPU.
         own = torch.from_dlpack(part) if part.numel() > 0 else part.clone()
     return own.as_strided(layout.size(), layout.stride())

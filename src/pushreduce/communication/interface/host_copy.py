@@ -1,7 +1,7 @@
-"""Numbers on their way from an accelerator to the processor, for which neither waits.
+"""An asynchronous copy of a tensor from an accelerator to the CPU.
 
-Reading a number of an accelerator (`item()`, `tolist()`, `float()`) makes the processor wait for all that it has asked
-the accelerator for, and the accelerator then for the next request. A copy that was begun earlier costs neither.
+Reading a device tensor with `item()`, `tolist()` or `float()` makes the CPU wait for all queued kernels, and the device
+is then idle until the next launch. Reading a copy that was started earlier avoids both stalls.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import torch
 
 
 class HostCopy:
-    """A copy of `tensor`, as it is after what has been asked of its device so far; of one on the processor, itself."""
+    """A CPU copy of `tensor` as it is after all work queued so far. A CPU tensor is used directly, without a copy."""
 
     def __init__(self, tensor: torch.Tensor) -> None:
         self._arrived: torch.cuda.Event | None = None
@@ -23,11 +23,11 @@ class HostCopy:
 
     @property
     def is_in_flight(self) -> bool:
-        """Whether it goes to the processor meanwhile, so that reading it later does not wait."""
+        """Whether the copy runs in the background, so that reading it later does not have to wait."""
         return self._arrived is not None
 
     def wait(self) -> torch.Tensor:
-        """The copy; waits until it is there."""
+        """Waits until the copy has arrived, and returns it."""
         if self._arrived is not None:
             self._arrived.synchronize()
         return self._on_host

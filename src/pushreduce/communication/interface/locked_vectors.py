@@ -1,8 +1,8 @@
-"""One vector a rank in memory that any rank may change while no other does, without the owner taking part.
+"""One vector per rank, which any rank can update under an exclusive lock without the owner taking part.
 
-Owns what may be asked of such vectors. How a rank gets hold of another's is the subclass's: `vector_windows.py` (MPI),
-`simulated/locked_vectors.py`. A change is a lock, a get, a function, a put and an unlock: what is one number to the
-algorithm, a pair's sum or a centre's elements, is never seen half changed.
+This module defines the interface, which `mpi/rma/vector_windows.py` and `simulated/locked_vectors.py` implement. An
+update, called a *change*, locks the vector, gets it, applies a function, puts it back and unlocks it. No rank can
+therefore see a partly updated vector, such as the average of a pair of workers or the elements of a centre variable.
 """
 
 from __future__ import annotations
@@ -15,56 +15,58 @@ if TYPE_CHECKING:
     import torch
 
 Function = Callable[["torch.Tensor"], bool]
-"""Gets a vector [num_elements of its owner], alone, and returns whether it has changed it (in place); else it has only
-read. It runs while the caller goes on, perhaps in another thread: it must not wait, nor touch what the caller touches
-before the change is done. It may begin further changes, of these vectors or others."""
+"""Receives exclusive access to a vector and returns whether it has modified that vector in place.
+
+It runs concurrently with the caller, possibly in another thread. It must not block, and must not touch data that the
+caller uses before the change is done. It may start further changes, of these vectors or of others.
+"""
 
 
 class Change(Protocol):
-    """A change under way."""
+    """An update of a vector that is in flight."""
 
     number: int
-    """Once it is done: changes of one vector, those included that only read, happened in the order of their numbers."""
+    """The position among all changes of this vector, including read-only ones. It is valid once the change is done."""
 
     def done(self) -> bool:
-        """Whether the function has run and others see what it did.
+        """Returns whether the function has run and its result is visible to other ranks.
 
         Raises:
-            RuntimeError: it never will: the function or the cluster has failed.
+            RuntimeError: if the change will never complete, because the function or the cluster has failed.
         """
 
 
 class LockedVectors(ABC):
-    """Vectors of all ranks of a communicator. Opening and `free()` are collective; all else is a rank's own affair.
+    """The vectors of all ranks of a communicator. Only opening them and `free()` are collective.
 
-    Changes of one vector happen one after the other, in the order in which its owner's host got to know of them. They
-    hold no other lock while they wait, so no order of owners can lock ranks up.
+    The changes of one vector run one at a time, in the order in which the requests reach the owner's host. A change
+    holds no other lock while it waits, so ranks cannot deadlock, whatever the order in which they access the owners.
     """
 
     rank: int
     num_elements: Sequence[int]
-    """Of every rank's vector, by owner; it may be 0."""
+    """The length of each rank's vector, which may be 0."""
 
     @abstractmethod
     def change(self, owner: int, function: Function) -> Change:
-        """Begins to change the vector of `owner`, which may be this rank, and returns at once.
+        """Starts a change of the vector of `owner`, which may be this rank, and returns immediately.
 
-        A rank may have several under way; of one owner's they happen in order.
+        A rank may have several changes in flight. Those with the same owner run in the order of the calls.
         """
 
     @property
     @abstractmethod
     def num_changed(self) -> int:
-        """Changes of this rank's own vector that are over, so that those of lower numbers are; asks nobody.
+        """The number of completed changes of this rank's vector. All changes with a lower `number` are done.
 
-        It may be told of the last ones only when no rank waits for the vector any more.
+        Reading it needs no communication. It may lag behind for as long as other ranks are queued for the vector.
         """
 
     @abstractmethod
     def free(self) -> None:
-        """Gives the memory back, once all ranks have come. Collective, idempotent. No change may be under way."""
+        """Waits for all ranks and frees the memory. It is collective and idempotent. No change may be in flight."""
 
 
 def failed(rank: int) -> RuntimeError:
-    """What `Change.done` raises, from what has made it fail."""
+    """Returns the error that `Change.done` raises from the original failure."""
     return RuntimeError(f"a change of the locked vectors of rank {rank} has failed")

@@ -1,17 +1,20 @@
-"""PushSum's mailbox: slots of the receiver's memory that senders write into, one slot a round and in-neighbour.
+"""The mailbox for PushSum messages: senders write directly into slots in the receiver's memory.
 
-Owns which slot a message takes, when its sender may write, when its receiver may apply it, and what is checked on it.
-How bytes and counters reach another rank is the subclass's: `push_sum_window.py` (MPI), `simulated/mailbox.py`.
-Needs NumPy only, and knows nothing of what a payload holds.
+This module decides which slot a message uses, when the sender may write it, when the receiver may apply it, and how it
+is validated. The subclasses in `mpi/rma/push_sum_window.py` and `simulated/mailbox.py` move the bytes and counters
+between ranks. The module needs only NumPy and treats payloads as opaque bytes.
 
-A *round* is a sending round, counted from 0 alike on all ranks; the topology says who sends to whom in it. Round k uses
-the slots k mod num_slot_rounds, one for each place p in the receiver's list of in-neighbours. A slot goes through
+A *round* is a round of sending, counted from 0 on all ranks. The topology gives the senders and receivers of each
+round. A message of round k uses slot (s, p), where s = k mod num_slot_rounds is the *slot round* and p is the sender's
+*place* in the receiver's list of in-neighbours. Each slot goes through this cycle:
 
-    granted to the sender of round k -> written -> published -> applied, once the receiver's own round is k or later
-    -> granted to the sender that the topology has in the same place in round k + num_slot_rounds.
+1. The receiver grants it to the sender of round k.
+2. The sender writes the message, and then publishes it by setting a counter.
+3. The receiver applies the message once its own round is at least k.
+4. The receiver grants the slot to the rank that has the same place in round k + num_slot_rounds.
 
-The grant goes to the *next* sender, which is another rank as a rule: an acknowledgement to the last one would free the
-slot for the wrong one. Rounds in which a place has no sender pass by themselves.
+The grant goes to the *next* sender, which is usually a different rank, so an acknowledgement to the previous sender
+would not work. A slot skips the rounds in which its place has no sender.
 """
 
 from __future__ import annotations
@@ -29,48 +32,48 @@ Bytes = NDArray[np.uint8]
 
 HEADER_BYTES = 64
 TRAILER_BYTES = 64
-_MAGIC = 0x5055534852454455  # at both ends of a message, with its round
+_MAGIC = 0x5055534852454455  # marks both ends of a message, together with its round
 _HEADER = np.dtype([("magic", "<i8"), ("round", "<i8"), ("source", "<i8"), ("weight", "<f8")])
 
 
 def num_message_bytes(num_payload_bytes: int) -> int:
-    """Of a message, in multiples of 64 bytes, so that every payload is aligned as torch's own tensors are."""
+    """Returns the size of a whole message. It is a multiple of 64 bytes, so payloads are aligned like torch tensors."""
     return HEADER_BYTES + -(-num_payload_bytes // 64) * 64 + TRAILER_BYTES
 
 
 class MailboxError(RuntimeError):
-    """A message was lost, torn or overwritten: the one-sided operations below do not keep their promises."""
+    """A message was lost, partly written or overwritten, so the underlying one-sided operations are unreliable."""
 
 
 class Message(NamedTuple):
-    """A message as its receiver sees it."""
+    """A received message."""
 
     round_number: int
-    """The sending round."""
+    """The round in which it was sent."""
     source: int
     weight: float
     payload: Bytes
-    """[num_payload_bytes], the slot itself: valid until the call that was given it returns."""
+    """A view [num_payload_bytes] of the slot. It is valid only until the callback that receives it returns."""
 
 
 Apply = Callable[[Message], None]
 WaitUntil = Callable[[Callable[[], bool], float], bool]
-"""(predicate, timeout in seconds) -> whether the predicate became true; see `Communicator.wait_until`."""
+"""Takes a predicate and a timeout in seconds, and behaves like `Communicator.wait_until`."""
 
 
 class Mailbox(ABC):
-    """One rank's mailbox. Opening and `free()` are collective; all else is this rank's own affair.
+    """One rank's mailbox. Only opening it and `free()` are collective, and only one thread may use it.
 
-    One thread calls it. The receiver of a message takes no part in its transfer. Memory: max_in_degree x
-    num_slot_rounds slots, the buffers of messages under way (none where they are written straight into slots), and
-    num_slot_rounds counters of 8 bytes a rank of the run.
+    The receiver of a message takes no part in the transfer. A mailbox allocates max_in_degree x num_slot_rounds slots,
+    num_slot_rounds 8-byte counters for each rank of the job, and send buffers for the messages in flight. It needs no
+    send buffers if messages are written directly into the slots.
 
     Args:
         rank: this rank.
-        topology: who sends to whom; the same on all ranks.
-        num_payload_bytes: of every message.
-        num_slot_rounds: rounds that a slot waits until it is used again. The fewer, the sooner a fast sender waits.
-        wait_until: the communicator's.
+        topology: the communication graph, which is the same on all ranks.
+        num_payload_bytes: the payload size of every message.
+        num_slot_rounds: the number of rounds after which a slot is reused. With fewer, a fast sender blocks sooner.
+        wait_until: the communicator's `wait_until`.
     """
 
     def __init__(
@@ -92,7 +95,7 @@ class Mailbox(ABC):
         self._wait_until = wait_until
         self._first_round = 0
         self._expected = np.arange(num_slot_rounds)[:, None].repeat(self.num_places, axis=1)
-        """[num_slot_rounds, num_places]: the round whose message each slot is to bring next."""
+        """The round of the next message that each slot expects, with shape [num_slot_rounds, num_places]."""
         self._own_round = -1
         self._outgoing: Bytes | None = None
         self._outgoing_to: tuple[int, tuple[int, ...]] = -1, ()
@@ -101,18 +104,20 @@ class Mailbox(ABC):
     # -- sending ---------------------------------------------------------------------------------------------------
 
     def reserve(self, round_number: int, to: int, *, patience_seconds: float = float("inf")) -> bool:
-        """Waits until the slot of the round at `to` may be written; returns whether it may. Receives nothing.
+        """Waits until rank `to` has granted the slot for this round, and returns whether it has. It does not receive.
 
-        False (after `patience_seconds`): keep the mass, and call `skip`. Nobody waits here for ever: the ranks that are
-        furthest behind have applied all but the last rounds' messages, so they find their slots free.
+        If it returns False after `patience_seconds`, the caller keeps its PushSum mass and calls `skip`. The wait
+        cannot deadlock: all ranks have applied the messages of all but the latest rounds, so the slowest ranks find
+        free slots.
         """
         return self._wait_until(lambda: self.is_granted(round_number, to), patience_seconds)
 
     def outgoing(self, round_number: int, to: Sequence[int]) -> Bytes:
-        """Memory [num_payload_bytes] for the payload of the next `send`, which is to have the same arguments.
+        """Returns the buffer [num_payload_bytes] for the payload of the next `send`, which must have the same
+        arguments.
 
-        Their slots are reserved: it may be one of them, and is not to be touched after `send` or `free`. Else it waits
-        until an earlier message has left a buffer.
+        The receivers' slots must be reserved. The buffer may be one of those slots, so do not touch it after `send` or
+        `free`. Otherwise it is a send buffer, and the call waits until one is free.
         """
         self._check_open()
         if self._outgoing is None:
@@ -122,7 +127,7 @@ class Mailbox(ABC):
         return self._payload_of(self._outgoing)
 
     def send(self, round_number: int, to: Sequence[int], weight: float) -> None:
-        """Starts the transfer of what `outgoing` holds to ranks whose slots are reserved. Waits for nobody."""
+        """Starts sending the `outgoing` buffer to ranks whose slots are reserved. It does not block."""
         self._check_open()
         assert self._outgoing is not None, "write to outgoing() first"
         assert self._outgoing_to == (round_number, tuple(to)), "what was written is for others"
@@ -132,29 +137,29 @@ class Mailbox(ABC):
         self._put(buffer, round_number, self._slots_of(round_number, to))
 
     def skip(self, round_number: int, to: int) -> None:
-        """Tells `to` that this rank's message of `round` stays out, as soon as the slot is free. Returns at once."""
+        """Tells `to`, as soon as the slot is free, that this rank sends nothing in this round. It does not block."""
         self._check_open()
         self._publish_empty(round_number, to, self._slot(round_number, to))
 
     def is_granted(self, round_number: int, to: int) -> bool:
-        """Whether this rank may write its message of the round into the slot at `to`."""
+        """Returns whether this rank may write its message of this round into the slot on rank `to`."""
         self._check_open()
         return self._is_granted(round_number, to)
 
     def _is_granted(self, round_number: int, to: int) -> bool:
-        """In `free()`, too, where empty messages that are owed may still be needed."""
+        """Works like `is_granted`, but also during `free()`, when pending empty messages may still have to be sent."""
         assert self.rank in self.topology.in_neighbours(to, round_number), f"{to} expects nothing"
         if round_number < self._first_round + self.num_slot_rounds:
-            return True  # nobody has used it yet
+            return True  # The slot has never been used.
         return self._read_granted(to, round_number % self.num_slot_rounds) >= round_number + 1
 
     # -- receiving -------------------------------------------------------------------------------------------------
 
     def receive(self, own_round: int, apply: Apply) -> None:
-        """Calls `apply` with every message that has arrived, of rounds up to `own_round`, each exactly once.
+        """Calls `apply` exactly once for each message that has arrived from a round up to `own_round`.
 
         Raises:
-            MailboxError: a message is not what its slot was to bring.
+            MailboxError: if a slot does not hold the expected message.
         """
         self._check_open()
         assert own_round >= self._own_round, "a rank's own round never falls"
@@ -171,13 +176,13 @@ class Mailbox(ABC):
                 self._advance(round_number, s, p)
 
     def has_news(self) -> bool:
-        """Whether `receive` with the same own round would find something. Looks at this rank's memory only."""
+        """Returns whether `receive` would find a message in the current round. It reads only local memory."""
         arrived = self._read_arrived()
         due = self._expected <= self._own_round
         return bool(np.any(due & (np.abs(arrived) == self._expected + 1)))
 
     def wait(self, condition: Callable[[], bool], own_round: int, apply: Apply) -> None:
-        """Waits until `condition()`, receiving meanwhile."""
+        """Receives messages until `condition()` is true."""
         self.receive(own_round, apply)
         while not condition():
             self._wait_until(lambda: condition() or self.has_news(), float("inf"))
@@ -185,20 +190,23 @@ class Mailbox(ABC):
 
     @property
     def num_rounds_received(self) -> int:
-        """All messages to this rank of the rounds below have been applied, or were skipped."""
+        """The number of rounds, from round 0, in which every message to this rank has been applied or skipped."""
         return int(self._expected.min())
 
     # -- beginning and end -----------------------------------------------------------------------------------------
 
     def begin_at(self, round_number: int) -> None:
-        """Sets the first round of a mailbox that has not been used; all ranks must do so alike."""
+        """Sets the first round of an unused mailbox. All ranks must pass the same round."""
         assert self._own_round < 0, "the mailbox is in use"
         self._first_round = round_number
         slots = np.arange(self.num_slot_rounds)[:, None]
         self._expected[:] = round_number + (slots - round_number) % self.num_slot_rounds
 
     def free(self) -> None:
-        """Gives the memory back; collective, idempotent. Nothing may be in flight; later use raises RuntimeError."""
+        """Frees the memory. It is collective and idempotent, and no message may be in flight.
+
+        Using the mailbox afterwards raises RuntimeError.
+        """
         if self._open:
             self._open = False
             self._free()
@@ -213,14 +221,14 @@ class Mailbox(ABC):
         return [(receiver, self._slot(round_number, receiver)) for receiver in to]
 
     def _slot(self, round_number: int, receiver: int) -> tuple[int, int]:
-        """(slot round, place) of this rank's message of `round` at `receiver`."""
+        """Returns the slot (slot round, place) on `receiver` for this rank's message of this round."""
         place = self.topology.in_neighbours(receiver, round_number).index(self.rank)
         return round_number % self.num_slot_rounds, place
 
     def _advance(self, round_number: int, s: int, p: int) -> None:
-        """The slot has served `round`: it is the next sender's."""
-        # One counter a receiver and slot round is enough since the grants for it never overtake each other: the
-        # algorithm's blocking rule keeps places of one slot round from being a whole turn apart.
+        """Grants a slot to its next sender, after the slot has been used for `round_number`."""
+        # One counter per receiver and slot round is enough, because its grants never overtake each other. The
+        # algorithm's blocking rule keeps the places of one slot round less than a full cycle apart.
         assert self._expected[s].min() >= round_number - self.num_slot_rounds + 1, (
             "receive every round's messages"
         )
@@ -254,35 +262,35 @@ class Mailbox(ABC):
 
     @abstractmethod
     def _slot_memory(self, s: int, p: int) -> Bytes:
-        """This rank's slot, uint8 [num_message_bytes]."""
+        """Returns one of this rank's slots, as uint8 [num_message_bytes]."""
 
     @abstractmethod
     def _take_buffer(self, slots: list[tuple[int, tuple[int, int]]]) -> Bytes:
-        """Memory for a message to `slots`, uint8 [num_message_bytes], that no transfer reads; waits for one."""
+        """Waits for a buffer that no transfer is reading, and returns it as uint8 [num_message_bytes]."""
 
     @abstractmethod
     def _put(self, buffer: Bytes, round_number: int, slots: list[tuple[int, tuple[int, int]]]) -> None:
-        """Starts writing `buffer` into the slots [(receiver, (s, p))], then publishes: sets arrived[s, p] to round + 1.
+        """Starts writing `buffer` into the slots [(receiver, (s, p))], and then sets arrived[s, p] to round + 1.
 
-        A receiver must see all of the message before the counter. The buffer is lent until it has left.
+        A receiver must see the whole message before it sees the counter. The buffer is in use until it has been sent.
         """
 
     @abstractmethod
     def _publish_empty(self, round_number: int, to: int, slot: tuple[int, int]) -> None:
-        """Sets arrived[slot] of `to` to -(round + 1), once round is granted; returns at once."""
+        """Sets arrived[slot] on rank `to` to -(round + 1) once the round is granted. It does not block."""
 
     @abstractmethod
     def _grant(self, round_number: int, to: int, s: int) -> None:
-        """Sets granted[own rank, s] of `to` to round + 1; returns at once."""
+        """Sets granted[own rank, s] on rank `to` to round + 1. It does not block."""
 
     @abstractmethod
     def _read_arrived(self) -> NDArray[np.int64]:
-        """This rank's counters [num_slot_rounds, num_places], as they are now."""
+        """Returns the current values of this rank's arrival counters [num_slot_rounds, num_places]."""
 
     @abstractmethod
     def _read_granted(self, receiver: int, s: int) -> int:
-        """This rank's counter granted[receiver, s], as it is now."""
+        """Returns the current value of this rank's counter granted[receiver, s]."""
 
     @abstractmethod
     def _free(self) -> None:
-        """See `free`."""
+        """Implements `free`."""

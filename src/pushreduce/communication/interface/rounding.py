@@ -1,8 +1,9 @@
-"""The arithmetic of an average whose elements travel rounded: who sums what, and what rounding takes.
+"""The arithmetic of an all-reduce that sends 16-bit values and keeps the rounding errors as residuals.
 
-Ranks send each other parts: rank j sums the j-th of all vectors, in the vectors' own type, rounds its mean, and all
-gather the means. 2 (n - 1) / n vectors in the smaller type pass a rank's link, as in an all-reduce, but every rounding
-is somebody's, who keeps what it takes. Both clusters average so (`Communicator.average_rounded_async`).
+Each vector is split into one part per rank. Rank j receives the j-th part from all ranks, sums them in the vectors' own
+dtype and rounds the mean. All ranks then gather the means. As in a ring all-reduce, 2 (n - 1) / n vectors cross each
+rank's link, here in the narrower dtype. The difference is that each rounding happens on one known rank, which can keep
+the error. Both backends implement `Communicator.average_rounded_async` in this way.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ import torch
 
 
 def part_of(vector: torch.Tensor, rank: int, size: int) -> torch.Tensor:
-    """The elements of `vector` [num_elements] whose mean `rank` rounds; the last parts may be shorter, or empty."""
+    """Returns the part of `vector` [num_elements] that `rank` averages. The last parts may be shorter or empty."""
     length = -(-vector.numel() // size)
     return vector[rank * length : (rank + 1) * length]
 
 
 def split_rounded(vector: torch.Tensor, dtype: torch.dtype, size: int) -> torch.Tensor:
-    """What a rank sends to each, [size, part]: `vector` in `dtype`, and zeros behind it. `vector` keeps the rest."""
+    """Returns `vector` rounded to `dtype` and zero-padded to [size, part]. `vector` is left with the rounding error."""
     length = -(-vector.numel() // size)
     parts = torch.empty(size * length, dtype=dtype, device=vector.device)
     sent = parts[: vector.numel()].copy_(vector)
@@ -29,11 +30,11 @@ def split_rounded(vector: torch.Tensor, dtype: torch.dtype, size: int) -> torch.
 
 
 def rounded_mean(received: Sequence[torch.Tensor], rest: torch.Tensor) -> torch.Tensor:
-    """The mean of a part, [part], in the type in which it was sent.
+    """Returns the mean [part] of one part, rounded to the dtype in which it was sent.
 
     Args:
-        received: [part] of every rank, in rank order.
-        rest: what the rounding rank has kept of this part, which gets what rounding takes of the sum.
+        received: that part [part] from every rank, in rank order.
+        rest: this rank's residual for the part. The rounding error of the sum is added to it.
     """
     total = received[0].to(rest.dtype)
     for each in received[1:]:

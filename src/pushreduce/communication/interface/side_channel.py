@@ -1,6 +1,6 @@
-"""Small messages between ranks that do not queue behind an algorithm's transfers.
+"""A channel for small messages that do not queue behind an algorithm's transfers.
 
-A user's own collective calls, such as the mean of a metric, use it. It also lets a rank see why the others have not
+It carries a user's own collective calls, such as averaging a metric. It also lets a rank see why the others have not
 arrived yet: every rank publishes a small status, which the others can read without its cooperation.
 """
 
@@ -18,10 +18,10 @@ class Gathering(Protocol):
     """An all-gather in flight."""
 
     def done(self) -> bool:
-        """Whether `result` may be called. This never blocks, so a predicate of `wait_until` may call it."""
+        """Returns whether `result` may be called. It never blocks, so a predicate of `wait_until` may call it."""
 
     def result(self) -> list[bytes]:
-        """Every rank's header, in rank order."""
+        """Returns every rank's header, in rank order."""
 
 
 class SideChannel(ABC):
@@ -40,14 +40,14 @@ class SideChannel(ABC):
 
     @abstractmethod
     def publish(self, status: Callable[[], Any], in_background: Callable[[], float]) -> None:
-        """From now on, other ranks see what `status()` returns. Call it once.
+        """Makes the result of `status()` visible to the other ranks from this call on. Call it only once.
 
         Args:
-            status: returns a small picklable value. It may be called from another thread, at any time.
-            in_background: is called regularly from another thread, on clusters that have threads. It
-                returns how many seconds that thread may sleep.
+            status: returns a small picklable value. It may be called from another thread at any time.
+            in_background: is called regularly from another thread, if the backend has threads. It returns the number of
+                seconds for which that thread may sleep.
         """
 
     @abstractmethod
     def statuses(self) -> dict[int, Any]:
-        """The latest known status of every other rank that has published one. A status may be out of date."""
+        """Returns the latest known status of each other rank that has published one. It may be out of date."""

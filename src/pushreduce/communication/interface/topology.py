@@ -1,8 +1,8 @@
-"""Who sends to whom in which round: pure arithmetic, shared by the program, the mailbox and the oracle.
+"""SGP's communication graphs, which give each rank's senders and receivers in each round.
 
-Owns SGP's graphs and their order by round; a round is a *sending* round, counted from 0 alike on all ranks. Knows no
-communicator and no device. Averaged-gradient rounds, which push nothing, are the algorithm's; how well a graph averages
-is `simulation/mixing.py`'s.
+This is pure arithmetic, shared by the algorithms, the mailbox and the oracles. A round is a round of *sending*, counted
+from 0 on all ranks. Steps in which an algorithm all-reduces gradients and pushes nothing are not counted.
+`simulation/mixing.py` measures how fast a graph mixes.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from numpy.typing import NDArray
 
 Hops = tuple[int, ...]
 
-# Enough for the rounds that tau and the mailbox's grants span; a round at 1024 ranks takes about 80 kB.
+# This covers the rounds that tau and the mailbox's grants span. One round of 1024 ranks takes about 80 kB.
 _NUM_CACHED_ROUNDS = 32
 
 
 class Topology(ABC):
-    """A directed graph over `size` ranks that may change with the round; the same on all ranks.
+    """A directed graph over `size` ranks that may change from round to round. It is the same on all ranks.
 
-    No self-loops, and no rank twice in a list. In every round j is an out-neighbour of i exactly if i is an
+    It has no self-loops and no duplicate edges. In every round, j is an out-neighbour of i if and only if i is an
     in-neighbour of j.
     """
 
@@ -31,34 +31,34 @@ class Topology(ABC):
     @property
     @abstractmethod
     def max_in_degree(self) -> int:
-        """The longest list of in-neighbours of any rank in any round."""
+        """The largest number of in-neighbours of any rank in any round."""
 
     @property
     def period(self) -> int | None:
-        """After this many rounds the graphs come again in the same order; None: never.
+        """The number of rounds after which the sequence of graphs repeats, or None if it never does.
 
-        It holds from round `num_initial_rounds` on.
+        The period applies from round `num_initial_rounds` on.
         """
         return None
 
     @property
     def num_initial_rounds(self) -> int:
-        """Rounds at the beginning that do not come again."""
+        """The number of rounds before the periodic sequence starts."""
         return 0
 
     @abstractmethod
     def out_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
-        """Those that `rank` sends to in `round` (0, 1, ...)."""
+        """Returns the ranks that `rank` sends to in this round."""
 
     @abstractmethod
     def in_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
-        """Those that send to `rank` in `round`, in a fixed order."""
+        """Returns the ranks that send to `rank` in this round, in a fixed order."""
 
     def mixing_matrix(self, round_number: int) -> NDArray[np.float64]:
-        """P of a round, float64 [size, size], column-stochastic: x <- P x where nothing is delayed.
+        """Returns the round's column-stochastic matrix P, as float64 [size, size]. Without delays, x <- P x.
 
-        Column i is what rank i does with its mass: the uniform share 1 / (1 + number of out-neighbours) goes to each of
-        them, and one stays.
+        Column i describes how rank i distributes its mass. It sends the uniform share 1 / (1 + number of
+        out-neighbours) to each out-neighbour and keeps one share.
         """
         matrix = np.zeros((self.size, self.size))
         for rank in range(self.size):
@@ -70,18 +70,18 @@ class Topology(ABC):
 def build_topology(
     graph: str, size: int, *, num_peers: int = 1, two_peer_rounds: int = 0, seed: int = 0
 ) -> Topology:
-    """The topology of a run. With one rank nobody sends, whatever the graph.
+    """Builds the topology of a run. With a single rank, every graph is empty.
 
     Args:
         graph: "exponential" (directed), "bipartite-exponential" (undirected), "ring" (directed), "complete",
-            "random" (each round a permutation), or "undirected-ring".
-        size: number of ranks, at least 1.
-        num_peers: 1 or 2 out-neighbours a round. 2 is for "exponential", where two ranks still have one peer each.
-        two_peer_rounds: this many first rounds have 2 peers, later ones `num_peers` = 1; for "exponential".
-        seed: of "random", the same on all ranks, at least 0; the other graphs need none.
+            "random" (a new permutation in each round), or "undirected-ring".
+        size: the number of ranks, at least 1.
+        num_peers: 1 or 2 out-neighbours per round. Only "exponential" supports 2, and two ranks still have one each.
+        two_peer_rounds: the number of initial rounds with 2 peers. It needs "exponential" and `num_peers=1`.
+        seed: the non-negative seed of "random", which must be the same on all ranks. The other graphs ignore it.
 
     Raises:
-        ValueError: an unknown graph, a number out of range, or settings that contradict each other.
+        ValueError: if the graph is unknown, a number is out of range, or the arguments contradict each other.
     """
     if graph not in GRAPHS:
         raise ValueError(f"unknown graph {graph!r}: choose one of {', '.join(GRAPHS)}")
@@ -119,14 +119,14 @@ def build_topology(
 
 
 GRAPHS = ("exponential", "bipartite-exponential", "ring", "complete", "random", "undirected-ring")
-"""What `build_topology` takes."""
+"""The graph names that `build_topology` accepts."""
 
 
 def exponential_hops(size: int, num_peers: int) -> list[Hops]:
-    """The hops 2^0, 2^1, ... 2^floor(log2(size - 1)) in turn, `num_peers` of them a round.
+    """Returns one period of the hops 2^0, 2^1, ... 2^floor(log2(size - 1)), taken `num_peers` per round.
 
-    One peer: 1 | 2 | 4 | 1 ... Two peers: of four hops 1, 2 | 4, 8 | 1, 2 ..., of three 1, 2 | 4, 1 | 2, 4 | 1, 2 ...
-    Two ranks have one hop only.
+    With one peer and three hops, the rounds are 1 | 2 | 4. With two peers, they are 1, 2 | 4, 8 for four hops and 1, 2
+    | 4, 1 | 2, 4 for three. Two ranks have only one hop.
     """
     num_hops = (size - 1).bit_length()
     num_peers = min(num_peers, num_hops)
@@ -140,13 +140,13 @@ def exponential_hops(size: int, num_peers: int) -> list[Hops]:
 
 
 class Circulant(Topology):
-    """In round k every rank i sends to i + h (mod size), for each h of the round's hops.
+    """A graph in which every rank i sends to i + h (mod size), for each hop h of the round.
 
-    All mixing matrices are doubly stochastic, so that w stays 1 where nothing is delayed.
+    All mixing matrices are doubly stochastic, so the PushSum weight w stays 1 if no message is delayed.
 
     Args:
-        size: number of ranks.
-        hops_by_round: of one period; the hops of a round differ and lie between 1 and size - 1.
+        size: the number of ranks.
+        hops_by_round: the hops of each round of one period. A round's hops are distinct and lie in [1, size - 1].
     """
 
     def __init__(self, size: int, hops_by_round: list[Hops]) -> None:
@@ -175,13 +175,13 @@ class Circulant(Topology):
 
 
 class BipartiteExponential(Topology):
-    """Pairs of an even and an odd rank exchange: even i with i + h (mod size), for h = 1, 3, 7, ... 2^k - 1 in turn.
+    """A graph of pairs: each even rank i exchanges with i + h (mod size), for h = 1, 3, 7, ... 2^k - 1 in turn.
 
-    The hops are those up to the number of ranks less one. Every mixing matrix is symmetric. The differences of the hops
-    double from round to round, so that 2^k ranks agree exactly after the k rounds of a period.
+    The hops go up to the number of ranks minus one. Every mixing matrix is symmetric. The differences between the hops
+    double from round to round, so 2^k ranks reach exact consensus after the k rounds of a period.
 
-    Among an odd number of ranks one finds no partner in a round: the one that would meet the absent next rank. It is
-    always an even one, of which there is one more, and another in each round of a period.
+    With an odd number of ranks, the rank that would be paired with the missing rank `size` has no partner. That is
+    always an even rank, because there is one more of those, and it is a different one in each round of a period.
     """
 
     def __init__(self, size: int) -> None:
@@ -207,9 +207,10 @@ class BipartiteExponential(Topology):
 
 
 class RandomPermutation(Topology):
-    """Each round is another permutation of the ranks, uniform among those without fixed points.
+    """A graph that is a new permutation in each round, drawn uniformly from those without fixed points.
 
-    It follows from (seed, round) alone, so that ranks need not draw in step and a resumed run goes on as it would have.
+    The permutation depends only on the seed and the round. Ranks therefore need not draw in lockstep, and a resumed run
+    uses the same graphs as an uninterrupted one.
     """
 
     def __init__(self, size: int, seed: int) -> None:
@@ -228,19 +229,19 @@ class RandomPermutation(Topology):
         return (self._permutations(round_number)[1][rank],)
 
     def _draw(self, round_number: int) -> tuple[list[int], list[int]]:
-        """(receiver of each rank, sender to each rank)."""
-        # A block of the counter's lowest word a draw: the rounds' streams cannot overlap. Raw numbers are sorted rather
-        # than Generator.permutation called, since NumPy promises only the former to be the same in all its versions.
+        """Returns the receiver of each rank and the sender to each rank."""
+        # The round sets the counter's highest word and draws advance the lowest, so the streams cannot overlap. NumPy
+        # guarantees the same raw numbers in all versions, but not the same Generator.permutation, so we sort those.
         generator = np.random.Philox(key=self._seed, counter=[0, 0, 0, round_number])
         ranks = np.arange(self.size)
-        while True:  # e = 2.7 draws on average
+        while True:  # This takes e = 2.7 draws on average.
             receivers = np.argsort(generator.random_raw(self.size), kind="stable")
             if not np.any(receivers == ranks):
                 return receivers.tolist(), np.argsort(receivers).tolist()
 
 
 class Switched(Topology):
-    """One topology in the first rounds, another one from then on; each is asked with the round's own number."""
+    """A topology that switches from one graph to another after the first rounds. Both get the absolute round number."""
 
     def __init__(self, first: Topology, num_first_rounds: int, later: Topology) -> None:
         assert first.size == later.size

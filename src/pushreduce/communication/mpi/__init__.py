@@ -1,5 +1,5 @@
-"""The cluster that is there: Horovod and MPI, from the start of a process to its end.
+"""The communication backend for real and emulated clusters, built on Horovod and MPI.
 
-The only room that imports Horovod and mpi4py: averages, one-sided windows, hosts, signals, aborts. It knows no
-algorithm and no training.
+This is the only package that imports Horovod and mpi4py. It covers start-up, collectives, one-sided windows, signals
+and shutdown, and it does not depend on algorithms or on the training loop.
 """

@@ -1,8 +1,8 @@
-"""The beginning of a process: MPI, then Horovod, in one order everywhere.
+"""Starts MPI and then Horovod, in the same order on all ranks, and checks that they work together.
 
-Owns the checks that MPI and Horovod are fit to be used together, and the way in for a training script. The start of MPI
-alone is `mpi_start.py`'s, every end `shutdown.py`'s, the communication of a run `horovod_mpi.py`'s. mpi4py and Horovod
-are imported inside functions only: importing this module starts nothing.
+`connect` is the entry point for a training script. `startup/mpi_start.py` initialises MPI, `horovod_mpi.py` does the
+communication during a run, and `health/shutdown.py` ends the process. mpi4py and Horovod are only imported inside
+functions, so importing this module starts nothing.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from pushreduce.communication.mpi.startup.mpi_start import (
     start_mpi,
 )
 
-if TYPE_CHECKING:  # it needs torch, which the messages about bad settings do without
+if TYPE_CHECKING:  # This import needs torch, and reporting bad settings should not have to load torch.
     from pushreduce.communication.interface.communicator import Communicator
 
 _OTHER_MPI = "use an MPI that has it (scripts/setup.sh --mpi mpich)"
@@ -37,15 +37,15 @@ _OTHER_MPI = "use an MPI that has it (scripts/setup.sh --mpi mpich)"
 
 @dataclass(frozen=True)
 class Process:
-    """This process's place in the job."""
+    """The position of this process in the job."""
 
     rank: int
     size: int
     local_rank: int
-    """Rank among the processes of this host."""
+    """The rank among the processes of this host."""
     local_size: int
     mpi_library: str
-    """First line of what `MPI_Get_library_version` says."""
+    """The first line of `MPI_Get_library_version`."""
 
 
 def start(
@@ -55,20 +55,20 @@ def start(
     worker: str = "process",
     settings: Mapping[str, str] | None = None,
 ) -> Process:
-    """Starts MPI at MPI_THREAD_MULTIPLE and Horovod on it. Collective; a second call returns the same.
+    """Starts MPI with MPI_THREAD_MULTIPLE, and Horovod on top of it. It is collective and idempotent.
 
-    Sets one torch thread a rank unless OMP_NUM_THREADS is set. Warns on rank 0, unless `quiet`, where a host
-    has more ranks than cores.
+    Each rank uses one torch thread unless OMP_NUM_THREADS is set.
 
     Args:
-        problem: what this rank has found wrong before; all ranks then refuse to start.
-        worker: "host": gets Horovod ready to average among the first ranks of all hosts (`split_by_host`).
-        settings: the program's, by option, which have to be the same on all ranks.
+        quiet: suppresses rank 0's warning that a host has more ranks than cores.
+        problem: an error that this rank has already found. If any rank has one, all ranks refuse to start.
+        worker: "host" prepares Horovod to average between the hosts' first ranks (see `split_by_host`).
+        settings: the program's settings by option name. They must be the same on all ranks.
 
     Raises:
-        StartupError: on all ranks alike, where there was a problem, MPI or Horovod is missing, the thread level is
-            below MPI_THREAD_MULTIPLE, there are two MPI libraries, or they or the launcher disagree about ranks; where
-            ranks differ in settings, versions, this program's files or the time.
+        StartupError: on all ranks, if a rank reports a problem, MPI or Horovod is missing, MPI_THREAD_MULTIPLE is not
+            supported, or two MPI libraries are loaded. It is also raised if MPI, Horovod and the launcher disagree
+            about the ranks, or if the ranks differ in settings, versions, source files or clocks.
     """
     one_thread = os.environ.setdefault("OMP_NUM_THREADS", "1") == "1"
     launch = read_launch()
@@ -97,7 +97,7 @@ def start(
     try:
         _refuse_other_torch()
         import horovod.torch as hvd
-    except (ImportError, OSError) as error:  # OSError: a library that it needs is missing
+    except (ImportError, OSError) as error:  # OSError means that a shared library is missing.
         problem = f"Horovod cannot be loaded ({one_line(error)}); run {SET_UP}"
     else:
         problem = _unfit_before_horovod(mpi)
@@ -131,11 +131,11 @@ def start(
 def connect(
     problem: str = "", *, worker: str = "process", settings: Mapping[str, str] | None = None
 ) -> Communicator:
-    """The way in for a training script: starts everything and returns this rank's communicator. Collective.
+    """Starts MPI and Horovod for a training script, and returns this rank's communicator. It is collective.
 
-    An uncaught exception on any rank ends all. Where the ranks cannot be started, or any has found a `problem` before
-    (a mistake in its settings), all end with one line and exit code 2. `worker` is "host" where `HostWorker` is used,
-    `settings` as in `start`.
+    Afterwards, an uncaught exception on any rank ends all ranks. If start-up fails, or if any rank passes a `problem`
+    such as a mistake in its settings, the job prints one line and exits with code 2. Pass `worker="host"` to use
+    `HostWorker`. `start` describes the arguments.
     """
     shutdown.install_exception_hook()
     try:
@@ -148,7 +148,10 @@ def connect(
 
 
 def _refuse_differences(world: Any, settings: Mapping[str, str]) -> None:
-    """One small collective where nothing is wrong. All ranks have just met, so that their clocks can be compared."""
+    """Raises StartupError if the ranks differ. If they do not, the check costs one small collective.
+
+    The ranks have just synchronised, so their clocks can be compared.
+    """
     if world.size == 1:
         return
     now = time.time()
@@ -166,7 +169,7 @@ def _refuse_differences(world: Any, settings: Mapping[str, str]) -> None:
 
 
 def _refuse_other_torch() -> None:
-    """Raises ImportError where Horovod was built for another torch: it may load, and then read memory wrongly."""
+    """Raises ImportError if Horovod was built for another torch, with which it may load and then misread memory."""
     built_for, found = host_facts.torch_of_horovod(), host_facts.release("torch")
     if built_for not in (found, host_facts.MISSING):
         raise ImportError(f"it was built for torch {built_for}, and {found} is installed")
@@ -185,7 +188,7 @@ def _unfit_before_horovod(mpi: Any) -> str:
 
 
 def _agree(world: Any, problem: str) -> None:
-    """Raises the first rank's problem on all ranks, so that none goes on alone."""
+    """Raises the lowest rank's problem on all ranks, so that no rank continues alone."""
     problems = world.allgather(problem)
     for rank, other in enumerate(problems):
         if other:

@@ -1,7 +1,7 @@
-"""A thread that looks after one-sided messages while the main thread computes, and sleeps between its looks.
+"""A thread that makes progress on transfers while the main thread computes.
 
-A spinning thread takes a core from computation: the pause between two looks is a share of the time in which nothing has
-happened. Owns that, and what becomes of an error in the thread. What is looked after is the caller's.
+A spinning thread would take a core away from computation, so this one sleeps between polls, for a fraction of the time
+since the last event. It also records an exception for the main thread. The caller supplies the work to poll.
 """
 
 from __future__ import annotations
@@ -15,34 +15,34 @@ _PAUSE_SHARE = 1 / 8
 
 
 class HelperThread:
-    """Runs `tend()` again and again while anything is under way, and whenever it is woken.
+    """Calls `tend()` repeatedly while any work is in flight, and whenever it is woken.
 
     Args:
-        name: of the thread.
-        tend: gets on with what is under way without waiting; returns whether anything has happened.
-        is_idle: nothing is under way.
+        name: the name of the thread.
+        tend: advances the work in flight without blocking, and returns whether it made progress.
+        is_idle: returns whether nothing is in flight.
     """
 
     def __init__(self, name: str, tend: Callable[[], bool], is_idle: Callable[[], bool]) -> None:
         self._tend, self._is_idle = tend, is_idle
-        # Not a SimpleQueue: its get(timeout) may wait for ever where its thread gets the processor after the timeout
-        # (CPython 3.11: the time that is left becomes negative, which it takes for none given).
+        # SimpleQueue.get(timeout) can block forever if its thread is scheduled only after the timeout, because CPython
+        # 3.11 treats the negative remaining time as no timeout. An Event does not have this problem.
         self._has_work = threading.Event()
         self._is_closing = False
         self.failure: BaseException | None = None
-        """What has ended the thread."""
+        """The exception that ended the thread, if any."""
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self) -> None:
-        """Once all that `tend` needs is there."""
+        """Starts the thread. Call it once everything that `tend` needs exists."""
         self._thread.start()
 
     def wake(self) -> None:
-        """There is something new to look after."""
+        """Tells the thread that there is new work."""
         self._has_work.set()
 
     def close(self) -> None:
-        """Ends the thread, whatever is under way."""
+        """Stops the thread, even if work is still in flight."""
         self._is_closing = True
         self._has_work.set()
         self._thread.join()
@@ -55,11 +55,11 @@ class HelperThread:
                 pause = min(max(pause, _SHORTEST_PAUSE_SECONDS), _LONGEST_PAUSE_SECONDS)
                 self._has_work.wait(None if self._is_idle() else pause)
                 is_new = self._has_work.is_set()
-                self._has_work.clear()  # before the looks: what comes after them sets it again
+                self._has_work.clear()  # Clear it before polling, so that work added later sets it again.
                 if self._is_closing:
                     return
                 if self._tend() or is_new:
                     last_event = time.perf_counter()
         except BaseException as error:
-            self.failure = error  # for the main thread, whose next call raises it
-            raise  # to threading.excepthook, which prints it
+            self.failure = error  # The main thread raises it in its next call.
+            raise  # threading.excepthook prints it.

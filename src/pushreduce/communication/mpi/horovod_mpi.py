@@ -1,8 +1,7 @@
-"""The real Communicator: averages and broadcasts by Horovod, small objects by mpi4py.
+"""The `Communicator` for real clusters. Horovod carries averages and broadcasts, and mpi4py carries small objects.
 
-Owns the outstanding Horovod operations, all of them named. Starts neither library (`startup.py`), and stops neither
-(`shutdown.py`). Horovod's own `synchronize` sleeps inside C++, where Python's signal handlers cannot run: every wait here
-polls instead.
+Every outstanding Horovod operation has a name. `connection.py` starts both libraries, and `health/shutdown.py` stops
+them. Horovod's `synchronize` blocks inside C++, where Python's signal handlers cannot run, so every wait here polls.
 """
 
 from __future__ import annotations
@@ -42,16 +41,16 @@ from pushreduce.communication.mpi.health import shutdown
 from pushreduce.communication.mpi.rma import one_sided
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
 
-mpi4py.rc.initialize = False  # `mpi_start.py` starts MPI, with what it needs in the environment
+mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402
 
 _SHORTEST_PAUSE_SECONDS = 20e-6
-_LONGEST_PAUSE_SECONDS = 1e-3  # Horovod's own cycle: looking more often finds nothing new
+_LONGEST_PAUSE_SECONDS = 1e-3  # This is Horovod's cycle time, so faster polling finds nothing new.
 _PAUSE_SHARE = 1 / 8
-"""The pause between two looks, of the time waited so far: what is over is noticed so much later at most."""
-_SECONDS_UNTIL_RANKS_ARE_LOOKED_FOR = 1.0  # of a wait; most are shorter, and cost nothing more
+"""The pause between polls as a fraction of the time waited so far. It bounds how late a completion is noticed."""
+_SECONDS_UNTIL_RANKS_ARE_LOOKED_FOR = 1.0  # Most waits are shorter and never pay for this check.
 
-_STANDSTILL_SECONDS = 1.0  # a pause between two looks that takes longer was not the rank's own
+_STANDSTILL_SECONDS = 1.0  # A longer pause between polls means that the process could not run.
 
 
 class WallClock:
@@ -65,10 +64,11 @@ class WallClock:
 
 
 class HorovodMPI(Communicator):
-    """Communicator over Horovod and MPI, to be made once per process after `startup.start()`.
+    """The communicator over Horovod and MPI. Create it once per process, after `connection.start()`.
 
     Args:
-        leaders: None: of all ranks. Else the communicator of the first ranks of all hosts, for `split_by_host`.
+        leaders: the MPI communicator of the hosts' first ranks, for `split_by_host`. If it is None, all ranks take
+            part.
     """
 
     def __init__(self, leaders: MPI.Intracomm | None = None) -> None:
@@ -81,10 +81,10 @@ class HorovodMPI(Communicator):
         self.rank, self.size = self._ranks.rank, self._ranks.size
         self.clock: Clock = WallClock()
         self._outstanding: set[str] = set()
-        self._rounded: TwoStageAverages | None = None  # has a thread, which most runs do not need
+        self._rounded: TwoStageAverages | None = None  # created on first use, because it starts a thread
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
-        if self.size == 1:  # Horovod would wait for its next cycle, a millisecond, to copy it
+        if self.size == 1:  # Horovod would wait up to a millisecond for its next cycle, only to copy it.
             return MeanOfOne(buffer.clone() if out is None else out.copy_(buffer))
         result = torch.empty_like(buffer) if out is None else out
         source, work = buffer, result
@@ -93,7 +93,7 @@ class HorovodMPI(Communicator):
         elif buffer.stride() != work.stride():
             source = work.copy_(buffer)
         self._claim(name)
-        # With input and output apart, which Horovod has no public call for, its own thread does the copying.
+        # Horovod has no public call with separate input and output. This private one copies in Horovod's thread.
         try:
             handles = [
                 _allreduce_async(*segment, f"{name}.{index}", hvd.Average, 1.0, 1.0, self._process_set)
@@ -123,9 +123,9 @@ class HorovodMPI(Communicator):
         self._claim(name)
         has_holes = not torch.ops.aten.is_non_overlapping_and_dense(buffer)
         work = buffer.clone() if has_holes else buffer
-        as_bytes = _linear(work).view(torch.uint8)  # any dtype, bit for bit
+        as_bytes = _linear(work).view(torch.uint8)  # This copies any dtype bit for bit.
         root = self._process_set.ranks[0]
-        handles = [  # in segments, also since MPI counts to 2^31
+        handles = [  # Segments also keep the size below MPI's limit of 2^31 elements.
             hvd.broadcast_async_(segment, root, name=f"{name}.{index}", process_set=self._process_set)
             for index, segment in enumerate(as_bytes.split(SEGMENT_BYTES))
         ]
@@ -161,7 +161,7 @@ class HorovodMPI(Communicator):
             raise ValueError(
                 'hosts are to be workers: say so at the start, init(worker="host") or connect(worker="host")'
             )
-        # On every rank, also where no mailbox is to be freed: else leaders at their end would wait for the others.
+        # Register it on every rank, even one without a mailbox to free. Otherwise the leaders would wait at exit.
         shutdown.before_shut_down(in_host.Free)
         return HostSplit(
             host=HostMemory(
@@ -188,7 +188,7 @@ class HorovodMPI(Communicator):
     def _in_flight(
         self, name: str, handles: list[int], work: torch.Tensor, result: torch.Tensor
     ) -> HorovodHandle:
-        """Horovod's operations `handles` on `work`; `result` is what the caller gets."""
+        """Returns a handle for the Horovod operations `handles` on `work`. Waiting for it returns `result`."""
 
         def take() -> torch.Tensor:
             for handle in handles:
@@ -199,11 +199,11 @@ class HorovodMPI(Communicator):
 
 
 class HorovodHandle:
-    """What the ranks of `communicator` do together in Horovod.
+    """A Horovod operation in flight among the ranks of `communicator`.
 
     Args:
-        is_done: whether it is over, or has failed.
-        take: ends it; called once. HorovodInternalError: it has failed.
+        is_done: returns whether the operation has completed or failed.
+        take: is called once and returns the result. It raises HorovodInternalError if the operation has failed.
     """
 
     def __init__(
@@ -231,7 +231,7 @@ class HorovodHandle:
         return self._result
 
     def _explain(self, error: HorovodInternalError) -> RuntimeError:
-        """Horovod reports a time limit and a rank that has ended in the same words."""
+        """Distinguishes a timeout from a rank that has exited, which Horovod reports with the same message."""
         rank, limit = self._communicator.rank, time_limit_seconds(os.environ)
         if 0 < limit <= time.perf_counter() - self._posted_at:
             return TimeLimitError(
@@ -249,7 +249,7 @@ def _other_rank_ended(name: str, rank: int, error: HorovodInternalError) -> Rank
 
 
 class MeanOfOne:
-    """The handle where one rank is all: complete from the beginning."""
+    """The handle for a job with a single rank. It is complete from the start."""
 
     def __init__(self, mean: torch.Tensor) -> None:
         self._mean = mean
@@ -270,7 +270,7 @@ def _wait_until(predicate: Callable[[], bool], timeout_seconds: float = math.inf
         if now >= deadline:
             break
         if now >= next_look_for_ranks:
-            if has_lost_a_rank:  # and what it sent before has had its time to arrive
+            if has_lost_a_rank:  # Its last messages have had time to arrive.
                 has_called = shutdown.call_lost_ranks()
                 if not has_called:
                     raise RankEndedError(
@@ -302,18 +302,18 @@ def _allgather(ranks: MPI.Intracomm, value: Any) -> list[Any]:
 
 
 def _segments(source: torch.Tensor, work: torch.Tensor) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
-    """Both in parts of `SEGMENT_BYTES`, since MPI takes as much memory again as half of a message, or all of it."""
+    """Splits both tensors into `SEGMENT_BYTES`, because MPI allocates another 50 to 100 % of a message's size."""
     num_elements = SEGMENT_BYTES // work.element_size()
     if work.numel() <= num_elements:
-        # Gradients, mostly: two splits would cost as much as handing it to Horovod.
+        # This is usually a gradient, for which two splits would cost as much as the call to Horovod.
         return ((source, work),)
     return zip(source.split(num_elements), work.split(num_elements), strict=True)
 
 
 def _linear(tensor: torch.Tensor) -> torch.Tensor:
-    """All elements as one dimension in memory order, without a copy (Horovod wants contiguous tensors)."""
+    """Returns a one-dimensional view in memory order, because Horovod needs contiguous tensors."""
     if tensor.is_contiguous():
         return tensor.view(-1)
-    # Dense in another order, such as channels_last: strides are equal on all ranks, so memory order is as good.
+    # The tensor is dense in another order, such as channels_last. All ranks have the same strides, so this is safe.
     assert torch.ops.aten.is_non_overlapping_and_dense(tensor), "cannot send a tensor with holes"
     return tensor.as_strided((tensor.numel(),), (1,), tensor.storage_offset())

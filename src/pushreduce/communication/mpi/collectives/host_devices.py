@@ -1,8 +1,8 @@
-"""The GPUs of a host's ranks, one each: sums and copies between them by NCCL, past Horovod's queue.
+"""Sums and broadcasts between the GPUs of one host with NCCL, bypassing Horovod's queue.
 
-Owns a process group of torch's for each worker that is a host; the process's default group stays the user's. On
-processors, for tests of all around it, it is gloo's. NCCL works beside Horovod's own on another stream; with one queue
-for all streams (CUDA_DEVICE_MAX_CONNECTIONS=1) nothing overlaps any more.
+Each host that acts as one worker gets its own torch process group, so the default group remains free for the user. On
+CPUs the group uses gloo, which lets tests run the surrounding code. NCCL runs on a separate stream from Horovod's NCCL
+operations. With a single queue for all streams (CUDA_DEVICE_MAX_CONNECTIONS=1), the two cannot overlap.
 """
 
 from __future__ import annotations
@@ -19,21 +19,22 @@ from pushreduce.communication.mpi.health import shutdown
 
 _LOOPBACK = "127.0.0.1"
 _TRIAL_TIMEOUT = timedelta(minutes=1)
-"""Devices that cannot reach each other's memory often hang; later, a step's computation may lie before the sum."""
+"""Applies only to the self-test, where unreachable devices often hang. Later sums may wait for a step's computation."""
 
 
 class HostDevices(DeviceGroup):
-    """See `DeviceGroup`. All ranks of the host make it together.
+    """A `DeviceGroup` over a torch process group. All ranks of the host must create it together.
 
-    NCCL makes its connections when they are first used, so all that will be is tried here. A rank that fails alone
-    leaves the others inside NCCL, where nobody reaches them: it ends the job, with a line of its own and exit code 2.
+    NCCL connects lazily, so the constructor tests every operation that will be used. If only one rank fails, the others
+    are stuck inside NCCL and cannot be notified. The failing rank therefore prints one line and aborts with exit code
+    2.
 
     Args:
-        host: its ranks.
-        scratch: as large as what will be summed, on this rank's device; overwritten.
+        host: the ranks of this host.
+        scratch: a tensor on this rank's device, as large as those that will be summed. It is overwritten.
 
     Raises:
-        ValueError: on all ranks alike: torch has nothing that averages between such devices.
+        ValueError: on all ranks, if torch has no backend for this type of device.
     """
 
     def __init__(self, host: HostGroup, scratch: torch.Tensor) -> None:
@@ -61,7 +62,7 @@ class HostDevices(DeviceGroup):
         shutdown.before_shut_down(self.close)
 
     def _try_out(self, scratch: torch.Tensor) -> str:
-        """What is wrong; "": nothing."""
+        """Tests an all-reduce and a broadcast, and returns a description of the problem, or ""."""
         self._host.barrier()
         self._group.allreduce(scratch.fill_(1), timeout=_TRIAL_TIMEOUT).wait()
         if not bool((scratch == self._host.size).all()):
@@ -82,18 +83,18 @@ class HostDevices(DeviceGroup):
             return
         if self._device.type == "cuda":
             torch.cuda.synchronize(self._device)
-            self._host.barrier()  # what others wait for has been sent
+            self._host.barrier()  # After this, all data that other ranks wait for has been sent.
             group.abort()
-        self._host.barrier()  # nobody asks the first rank's store any more
+        self._host.barrier()  # After this, no rank uses the first rank's store.
 
 
 def _meet(host: HostGroup) -> dist.Store:
-    """At a free port of this host, which its first rank tells the others."""
+    """Returns a store on a free local port, which the host's first rank passes to the others."""
     port = host.shared(1, torch.int64)
     if host.rank > 0:
         host.barrier()
         return dist.TCPStore(_LOOPBACK, int(port), host.size, is_master=False)
-    # Left to itself the store listens on all interfaces, and lets everybody in.
+    # By default, the store would listen on all interfaces and accept any client.
     socket_of_store = socket.create_server((_LOOPBACK, 0))
     port.fill_(socket_of_store.getsockname()[1])
     store = dist.TCPStore(
@@ -109,7 +110,7 @@ def _meet(host: HostGroup) -> dist.Store:
 
 
 def _new_group(kind: str, store: dist.Store, host: HostGroup) -> Any:
-    """One of torch's backends as it is, which has more than torch's type hints say."""
+    """Returns a raw torch backend. It is typed as Any because torch's type hints omit some of its methods."""
     if kind == "cuda":
         return dist.ProcessGroupNCCL(store, host.rank, host.size, dist.ProcessGroupNCCL.Options())
     return dist.ProcessGroupGloo(store, host.rank, host.size)

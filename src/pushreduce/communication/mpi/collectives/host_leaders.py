@@ -1,7 +1,7 @@
-"""Horovod's process set of the first ranks of all hosts, which average with each other where the hosts are workers.
+"""The Horovod process set of the hosts' first ranks, which average with each other when each host is one worker.
 
-Owns when there is one: it costs a negotiation in every cycle of Horovod's thread, so only where it was asked for.
-Imports neither Horovod nor MPI; `startup.py` hands in the one that it has loaded.
+The set is created only on request, because it adds a negotiation to every cycle of Horovod's background thread. This
+module imports neither Horovod nor MPI. `connection.py` passes in the Horovod module that it has loaded.
 """
 
 from __future__ import annotations
@@ -9,15 +9,15 @@ from __future__ import annotations
 from typing import Any
 
 process_set: Any = None
-"""A `horovod.torch.ProcessSet`; None: not asked for, or the same as no set or all ranks."""
+"""A `horovod.torch.ProcessSet`. It is None if it was not requested, or if it would contain one rank or all ranks."""
 
 
 def init_horovod(hvd: Any, places: list[tuple[int, str]]) -> None:
-    """Starts Horovod, once. Collective.
+    """Initialises Horovod unless it is already running. It is collective.
 
     Args:
         hvd: the module `horovod.torch`.
-        places: of every rank, its rank in its host, and "host" where it asks for the set.
+        places: each rank's local rank and kind of worker. The worker "host" requests the process set.
     """
     global process_set
     if hvd.is_initialized():

@@ -1,8 +1,8 @@
-"""The ranks of a real host: memory that they share, a barrier between them, and their GPUs (`host_devices.py`).
+"""The `HostGroup` of a real host: shared memory, a barrier, and the host's GPUs (`host_devices.py`).
 
-Owns where that memory is: a file in /dev/shm, mapped by every rank and unlinked at once, so that the system takes it
-back with the last tensor or process, however that ends. (A window of MPI would have to be freed before MPI's end, under
-the parameters that alias it.) Knows no MPI: the barrier and the exchange of small objects are given.
+The shared memory is a file in /dev/shm, which is unlinked as soon as every rank has mapped it. The system thus frees it
+with the last tensor or process, however that ends. An MPI window would not work, because it must be freed before MPI is
+finalised, while the parameters are still views of it. This module does not use MPI directly.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ _DIRECTORY = "/dev/shm"
 
 
 class HostMemory(HostGroup):
-    """See `HostGroup`.
+    """A `HostGroup` over a memory-mapped file.
 
     Args:
-        rank, size: of this host's ranks.
-        barrier: between them; also orders memory, as MPI's messages inside a host do.
-        allgather: of a small object, between them.
+        rank, size: the local rank and the number of ranks on this host.
+        barrier: a barrier of those ranks. It must also be a memory barrier, as MPI's messages within a host are.
+        allgather: gathers a small object from those ranks.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class HostMemory(HostGroup):
         memory = None
         if not problem:
             try:
-                os.stat(path)  # or it would be made anew
+                os.stat(path)  # `from_file` would create a missing file.
                 memory = torch.from_file(path, shared=True, size=num_elements, dtype=dtype)
             except (OSError, RuntimeError) as error:
                 problem = (
@@ -73,13 +73,14 @@ class HostMemory(HostGroup):
 
 
 def _new_file(num_bytes: int) -> tuple[str, str]:
-    """(path of a file whose memory is there, "") or ("", what is wrong)"""
+    """Creates a file with allocated memory, and returns (path, "") or, on failure, ("", error message)."""
     try:
         descriptor, path = tempfile.mkstemp(prefix="pushreduce-", dir=_DIRECTORY)
     except OSError as error:
         return "", f"{_DIRECTORY} cannot be written ({error.strerror}): mount a tmpfs there"
     try:
-        os.posix_fallocate(descriptor, 0, num_bytes)  # else a lack of memory would be a bus error, later
+        # Otherwise a lack of memory would cause a bus error later.
+        os.posix_fallocate(descriptor, 0, num_bytes)
     except OSError as error:
         os.unlink(path)
         return "", (

@@ -1,7 +1,7 @@
-"""Plain MPI and the memory of a host, timed: what lies below the communicator that training uses, for a calibration.
+"""Times plain MPI calls and shared-memory sums, the layer below the communicator, for `pushreduce calibrate`.
 
-Owns the calls that are timed. Does not own sizes, budgets and repetitions (`simulation/measurement.py`). Messages and
-sums are mpi4py's upper-case calls, since a mailbox may be open (`push_sum_window.py` says why).
+`simulation/measurement.py` chooses the sizes, time budgets and repetitions. Messages and sums use mpi4py's upper-case
+(buffer) calls, because a mailbox may be open. `rma/push_sum_window.py` explains why that matters.
 """
 
 from __future__ import annotations
@@ -14,14 +14,15 @@ from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.mpi.collectives.host_memory import HostMemory
 
-mpi4py.rc.initialize = False  # the program has started MPI, with what it needs in the environment
+mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402
 
 _NUM_SUMS = 20
 
 
 class PlainMPI:
-    """See `simulation/measurement.py`, `BelowTheCommunicator`. Collective; of all ranks of the run."""
+    """Implements `BelowTheCommunicator` of `simulation/measurement.py`. All ranks of the job must create it together.
+    """
 
     def __init__(self, communicator: Communicator) -> None:
         self._communicator, self._world = communicator, MPI.COMM_WORLD.Dup()
@@ -39,7 +40,7 @@ class PlainMPI:
     def message_seconds(self, first: int, second: int, num_bytes: int) -> float | None:
         rank, now = self._world.rank, self._communicator.clock.now
         seconds = None
-        for size in (8, num_bytes):  # the first brings the two together
+        for size in (8, num_bytes):  # The first exchange synchronises the two ranks.
             buffer = np.zeros(size, np.uint8)
             if rank == first:
                 start = now()
@@ -62,12 +63,12 @@ class PlainMPI:
 
     def host_sum_seconds(self, num_bytes: int) -> float | None:
         num_elements = self._memory.size * (num_bytes // 4)
-        memory = build_on_all(  # one host may have too little
+        memory = build_on_all(  # A single host may have too little shared memory.
             self._communicator, lambda: self._memory.shared(num_elements, torch.float32)
         )
         rows = memory.view(self._memory.size, -1)
         rows[self._memory.rank] = 1.0
-        self._memory.sum_rows(rows)  # every page of the memory has been touched
+        self._memory.sum_rows(rows)  # This warm-up touches every page.
         start = self._communicator.clock.now()
         self._memory.sum_rows(rows)
         return self._communicator.clock.now() - start if self._memory.rank == 0 else None

@@ -18,7 +18,7 @@ _LENGTH_BYTES = 2
 
 
 class MPISideChannel(SideChannel):
-    """See `SideChannel`. The constructor is collective.
+    """A `SideChannel` over MPI. The constructor is collective.
 
     Args:
         ranks: an mpi4py communicator, which is duplicated.
@@ -71,7 +71,7 @@ class MPISideChannel(SideChannel):
         while self._ranks.Iprobe():
             source, status = self._ranks.recv()
             self._num_received += 1
-            # A new dictionary, because the main thread may be iterating over the old one.
+            # Build a new dictionary, because the main thread may be iterating over the old one.
             self._statuses = {**self._statuses, source: status}
 
     def _close(self) -> None:
@@ -87,7 +87,7 @@ class MPISideChannel(SideChannel):
 
 
 class _Gathering:
-    """Every header is padded to the same length, so that one round trip is enough."""
+    """An all-gather in flight. Every header is padded to the same length, so that one round trip is enough."""
 
     def __init__(self, ranks: Any, header: bytes) -> None:
         padded = len(header).to_bytes(_LENGTH_BYTES, "little") + header.ljust(MAX_HEADER_BYTES, b"\0")

@@ -1,8 +1,8 @@
-"""Averages whose elements travel as bfloat16 or float16, by Horovod: all to all, then the means of the parts to all.
+"""Averages in bfloat16 or float16 over Horovod: an all-to-all of the parts, and then an all-gather of their means.
 
-Horovod's own sums have no bfloat16, and in float16 they are rounded at every rank, so that nobody could keep what
-rounding takes. Owns the end of the first stage, where a helper thread sums a part and posts the second: the main thread
-computes meanwhile. The arithmetic is `interface/rounding.py`'s.
+Horovod's all-reduce does not support bfloat16. In float16 it rounds at every rank, so no rank could keep the rounding
+error. Here, a helper thread sums this rank's part after the first stage and starts the second one, while the main
+thread computes. The arithmetic is in `interface/rounding.py`.
 """
 
 from __future__ import annotations
@@ -21,42 +21,42 @@ from pushreduce.communication.mpi.helper_thread import HelperThread
 
 @dataclass(eq=False)
 class _Segment:
-    """Some elements of every part, in two stages of their own: one segment travels while another is summed."""
+    """A slice of every part, with its own two stages, so that one segment can be sent while another is summed."""
 
     name: str
     rest: torch.Tensor
-    """What this rank keeps of those whose mean it rounds."""
+    """This rank's residual for the elements whose mean it rounds."""
     dtype: torch.dtype
     exchange: int
-    """Horovod's handle of the first stage."""
+    """The Horovod handle of the first stage."""
     gathering: int | None = None
-    """Of the second, once it has begun."""
+    """The Horovod handle of the second stage, once that has started."""
     error: HorovodInternalError | None = None
-    """What has ended the first, or kept the second from beginning."""
+    """The error that ended the first stage or kept the second one from starting."""
 
 
 class TwoStageAverages:
-    """Those of one communicator. All but the sums is the main thread's.
+    """The rounded averages of one communicator. Everything except the sums runs in the main thread.
 
     Args:
-        rank, size, process_set: of the ranks that take part.
+        rank, size, process_set: this rank, the number of participating ranks, and their Horovod process set.
     """
 
     def __init__(self, rank: int, size: int, process_set: hvd.ProcessSet) -> None:
         self._rank, self._size, self._process_set = rank, size, process_set
-        self._in_first_stage: list[_Segment] = []  # the main thread appends, the helper thread removes
+        self._in_first_stage: list[_Segment] = []  # The main thread appends, and the helper thread removes.
         self._helper = HelperThread("rounded averages", self._tend, lambda: not self._in_first_stage)
         self._helper.start()
         shutdown.before_shut_down(self._helper.close)
 
     def start(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> list[_Segment]:
-        """See `Communicator.average_rounded_async`."""
+        """Starts the first stage of `Communicator.average_rounded_async`."""
         parts = split_rounded(buffer, dtype, self._size)
         rest = part_of(buffer, self._rank, self._size)
         length = max(1, SEGMENT_BYTES // parts[:, 0].nbytes)
         segments = []
         for index, sent in enumerate(parts.split(length, dim=1)):
-            as_int16 = sent.reshape(-1).view(torch.int16)  # which Horovod has
+            as_int16 = sent.reshape(-1).view(torch.int16)  # Horovod supports int16.
             exchange = hvd.alltoall_async(
                 as_int16, name=f"{name}.{index}.parts", process_set=self._process_set
             )
@@ -67,7 +67,7 @@ class TwoStageAverages:
         return segments
 
     def are_done(self, segments: list[_Segment]) -> bool:
-        """Whether `take` need not wait. RuntimeError: the helper thread has ended."""
+        """Returns whether `take` would return at once. It raises RuntimeError if the helper thread has failed."""
         if self._helper.failure is not None:
             raise RuntimeError("the thread that sums rounded averages has failed") from self._helper.failure
         return all(
@@ -76,7 +76,10 @@ class TwoStageAverages:
         )
 
     def take(self, segments: list[_Segment], num_elements: int) -> torch.Tensor:
-        """The mean [num_elements], as it was sent; once. HorovodInternalError: another rank has ended."""
+        """Returns the mean [num_elements] in the dtype in which it was sent. Call it only once.
+
+        It raises HorovodInternalError if another rank has exited.
+        """
         means = []
         for each in segments:
             if each.error is not None:
@@ -90,18 +93,18 @@ class TwoStageAverages:
             try:
                 self._begin_second_stage(segment)
             except HorovodInternalError as error:
-                segment.error = error  # for the main thread, if it still wants the mean
+                segment.error = error  # The main thread raises it if it asks for the mean.
             self._in_first_stage.remove(segment)
         return bool(arrived)
 
     def _begin_second_stage(self, segment: _Segment) -> None:
         received, _ = hvd.synchronize(segment.exchange)
-        with torch.cuda.device_of(received):  # a thread begins with the first
+        with torch.cuda.device_of(received):  # A new thread starts with GPU 0 as its current device.
             mean = rounded_mean(self._by_part(received, segment.dtype).unbind(), segment.rest)
             segment.gathering = hvd.allgather_async(
                 mean.view(torch.int16), name=segment.name, process_set=self._process_set
             )
 
     def _by_part(self, as_int16: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-        """What has come from every rank, [size, elements]."""
+        """Returns the data received from all ranks, as [size, elements]."""
         return as_int16.view(dtype).view(self._size, -1)

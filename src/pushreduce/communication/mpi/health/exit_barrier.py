@@ -1,9 +1,12 @@
-"""The last meeting: ranks at their end wait for the others, and learn whether those wait for them in vain.
+"""The barrier at which ranks wait before they exit. It detects when an exiting rank would deadlock the others.
 
-Owns a communicator of all ranks, and what is said over it. Ranks may come at very different times, and rightly so: the
-last may still be writing a file. So a rank that has waited for a while tells the others that it has come, and what it
-has left undone; who waits for something while others are at their end says so to those; and only where all that have
-not come wait, something that was left undone is what they wait for. Does not decide what follows (`shutdown.py`).
+Ranks may legitimately arrive at very different times, for example while the last one writes a file. The protocol is:
+
+1. A rank that has waited for a while announces that it has arrived, and which work it has left unfinished.
+2. A rank that is blocked elsewhere reports this to the ranks that have arrived.
+3. If work is unfinished and all ranks that have not arrived are blocked, they must be waiting for that work.
+
+The barrier has its own MPI communicator. `shutdown.py` decides what happens in case of a deadlock.
 """
 
 from __future__ import annotations
@@ -16,18 +19,18 @@ _PAUSE_SECONDS = 1e-3
 
 
 class ExitBarrier:
-    """One rank's part.
+    """One rank's side of the exit barrier. The constructor is collective.
 
     Args:
-        world: all ranks; duplicated. Collective.
+        world: the MPI communicator of all ranks, which is duplicated.
     """
 
     def __init__(self, world: Any) -> None:
         self._ranks = world.Dup()
         self._everyone = frozenset(range(world.size))
-        self._come: dict[int, str] = {}  # ranks at their end, with what each has left undone
-        self._waiting: set[int] = set()  # ranks that have said so to this one, which is at its end
-        self._called: set[int] = set()  # ranks at their end that this one, which waits, has told so
+        self._come: dict[int, str] = {}  # the ranks at the barrier, with their unfinished work
+        self._waiting: set[int] = set()  # the ranks that have told this one that they are blocked
+        self._called: set[int] = set()  # the ranks that this one has told that it is blocked
         self._requests: list[Any] = []
         self._num_sent = [0] * world.size
         self._num_received = 0
@@ -40,13 +43,13 @@ class ExitBarrier:
         when_alone: Callable[[], object],
         when_awaited: Callable[[], object],
     ) -> None:
-        """Returns when all ranks are here. Collective; to be called once, and nothing after it.
+        """Blocks until all ranks have arrived. It is collective, and it must be the last call on this object.
 
         Args:
-            left_undone: what this rank has left undone that others may wait for, in words; "": nothing.
-            patience_seconds: how long others may take before they are told that this rank has come.
-            when_alone: called before they are told, where nothing was left undone.
-            when_awaited: called, on one rank, where all that have not come wait, and something was left undone.
+            left_undone: a description of unfinished work that other ranks may wait for, or "" if there is none.
+            patience_seconds: how long this rank waits before it announces its arrival.
+            when_alone: is called just before that announcement, if no work is unfinished.
+            when_awaited: is called on one rank if work is unfinished and all ranks that have not arrived are blocked.
         """
         request = self._ranks.Ibarrier()
         deadline = time.monotonic() + patience_seconds
@@ -63,18 +66,18 @@ class ExitBarrier:
                 when_awaited()
             time.sleep(_PAUSE_SECONDS)
         num_sent = sum(row[self._ranks.rank] for row in self._ranks.allgather(self._num_sent))
-        while self._num_received < num_sent:  # who was told of others that were late has not heard all of it
+        while self._num_received < num_sent:  # Announcements may still be unread if some ranks were late.
             self._receive()
         for request in self._requests:
             request.Wait()
         self._ranks.Free()
 
     def has_lost_a_rank(self) -> bool:
-        """Whether another rank has come and said so, while this one has not."""
+        """Returns whether another rank has announced its arrival while this rank is still running."""
         return bool(self._come) or self._ranks.Iprobe()
 
     def call(self) -> bool:
-        """Says to the ranks that have come that this one waits; whether each of them has left something undone."""
+        """Tells the ranks at the barrier that this rank is blocked, and returns whether all have unfinished work."""
         self._receive()
         for to in self._come.keys() - self._called:
             self._called.add(to)
@@ -82,7 +85,7 @@ class ExitBarrier:
         return all(self._come.values())
 
     def call_off(self) -> None:
-        """This rank does not wait any more."""
+        """Tells the ranks at the barrier that this rank is running again."""
         for to in self._called:
             self._send(False, to)
         self._called.clear()

@@ -1,12 +1,13 @@
-"""Has every host watched by a process beside its ranks (`watchdog.py`), so that nobody waits for who is lost.
+"""Starts a watchdog process (`watchdog.py`) on every host, so that no rank waits forever for a lost rank or host.
 
-The heartbeat is TCP's own probes, on a connection between hosts that is idle otherwise. The kernels send and answer
-them: they take no processor from the ranks, and a process that computes for long, swaps or was stopped (SIGSTOP) is
-slow and not lost. The hosts are joined in a star, the first in the middle; of its own loss the second tells.
+The heartbeat consists of TCP keepalive probes on otherwise idle connections between hosts. The kernels send and answer
+the probes, so they cost the ranks no CPU time, and a process that computes for a long time, swaps or is suspended
+(SIGSTOP) does not count as lost. The hosts form a star around the first host. The second host reports the loss of the
+first.
 
-Owns those connections, the start of the watchdogs, and the word that the job ends in order. All connections are made
-while the ranks start: on the loopback, and on one address of the first host, in a network that MPI may use. Who
-connects has to know a token, which travels through MPI; afterwards nothing listens.
+This module makes the connections, starts the watchdogs and tells them when the job ends normally. It listens only
+during start-up, on the loopback interface and on one address of the first host, in a network that MPI may use. A peer
+must present a token, which is distributed through MPI.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from pushreduce.communication.mpi.startup import emulated_host
 from pushreduce.communication.mpi.startup.mpi_settings import BRIDGE
 
 SILENCE_SECONDS = 20.0
-"""A host that has not answered for so long is lost; shorter outages pass."""
+"""A host counts as lost if it has not answered for this long. Shorter outages are tolerated."""
 _PROBE_SECONDS = 2
 _SECONDS_TO_CONNECT = 10.0
 _RANK_DIGITS = 8
@@ -42,21 +43,21 @@ _own_watchdog: socket.socket | None = None
 
 @dataclass(frozen=True)
 class Place:
-    """Where a rank is."""
+    """The host and process of a rank."""
 
     host: str
     processes: tuple[str, int]
-    """The running system, since hosts may have one name, and its container, if any: there a process id counts."""
+    """The boot id (hosts may share a name) and the PID namespace, which together give `pid` its meaning."""
     pid: int
     interfaces: Sequence[ipaddress.IPv4Interface]
-    """That MPI may use, in the system's order."""
+    """The network interfaces that MPI may use, in the system's order."""
 
 
 def start(world: Any) -> str:
-    """Has the ranks of `world` and their hosts watched from now on. Collective, idempotent.
+    """Starts monitoring the ranks of `world` and their hosts. It is collective and idempotent.
 
     Returns:
-        What is wrong, the same on all ranks: then a lost host is not noticed. "": nothing.
+        "" on success. Otherwise, all ranks get the same description of why a lost host will not be detected.
     """
     global _own_watchdog
     if world.size == 1 or _own_watchdog is not None:
@@ -82,7 +83,8 @@ def start(world: Any) -> str:
         watched = {in_host[rank]: Watched(own.host, [rank], places[rank].pid) for rank in in_host}
         for first, connection in between.items():
             _send_probes(connection)
-            is_announced = first != 0 or world.rank == firsts[1]  # all hosts notice the loss of the first
+            # All hosts notice the loss of the first one, but only the second reports it.
+            is_announced = first != 0 or world.rank == firsts[1]
             watched[connection] = Watched(
                 places[first].host, ranks_of_host[firsts.index(first)], None, is_announced
             )
@@ -90,20 +92,23 @@ def start(world: Any) -> str:
     else:
         (to_watchdog,) = in_host.values()
     _own_watchdog = to_watchdog
-    # Else a loader's process would keep it open when the rank has gone.
+    # Otherwise a data loader's worker process would keep the connection open after the rank has died.
     os.register_at_fork(after_in_child=to_watchdog.close)
     return problem
 
 
 def announce_exit() -> None:
-    """From now on the job ends in order, or for a reason that has been told: no rank that goes is lost."""
+    """Tells the watchdog that the job is ending normally or with a reported error, so that exits are not losses."""
     if _own_watchdog is not None:
-        with suppress(OSError):  # another rank has said so before
+        with suppress(OSError):  # Another rank has already announced it.
             _own_watchdog.send(watchdog.OVER)
 
 
 def common_address(interfaces_of_hosts: Sequence[Sequence[ipaddress.IPv4Interface]]) -> str:
-    """The first host's address in a network that all are in, else its first; the loopback's where it has none."""
+    """Returns the first host's address in a network that all hosts share.
+
+    Without such a network, it returns that host's first address, or the loopback address if the host has none.
+    """
     addresses = interfaces_of_hosts[0]
     for own in addresses:
         if all(any(other.ip in own.network for other in each) for each in interfaces_of_hosts):
@@ -112,7 +117,7 @@ def common_address(interfaces_of_hosts: Sequence[Sequence[ipaddress.IPv4Interfac
 
 
 def _interfaces(environment: Mapping[str, str]) -> list[ipaddress.IPv4Interface]:
-    """Those that the user has named for MPI, else all but the loopback's and containers' bridges."""
+    """Returns the interfaces that the user has chosen for MPI, or else all except loopback and container bridges."""
     import psutil
 
     named = {name for variable in _INTERFACES_OF_USER for name in environment.get(variable, "").split(",")}
@@ -129,10 +134,10 @@ def _interfaces(environment: Mapping[str, str]) -> list[ipaddress.IPv4Interface]
 def _join(
     world: Any, own: Place, members: Sequence[int], address: str
 ) -> tuple[dict[int, socket.socket], str]:
-    """Connects the first of `members` with each other one. Collective over `world`.
+    """Connects the first rank in `members` to each of the others. It is collective over `world`.
 
     Returns:
-        This rank's connections by the rank at their other end, and what is wrong on any rank: then there are none.
+        This rank's connections by peer rank, and "". If any rank fails, it returns no connections and that problem.
     """
     listener, told = None, None
     if world.rank == members[0]:
@@ -162,7 +167,7 @@ def _join(
 
 
 def _accept(listener: socket.socket, token: str, number: int) -> dict[int, socket.socket]:
-    """So many connections by the rank at their other end; who does not know the token is sent away."""
+    """Accepts `number` connections and returns them by peer rank. It closes those that do not present the token."""
     listener.settimeout(_SECONDS_TO_CONNECT)
     by_rank: dict[int, socket.socket] = {}
     while len(by_rank) < number:
@@ -178,7 +183,7 @@ def _accept(listener: socket.socket, token: str, number: int) -> dict[int, socke
 
 
 def _send_probes(connection: socket.socket) -> None:
-    """Reading from `connection` fails once its other end has been silent for too long."""
+    """Enables keepalive probes, so that reading from `connection` fails once the peer has been silent for too long."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
         connection.setsockopt(socket.IPPROTO_TCP, option, _PROBE_SECONDS)
@@ -190,7 +195,7 @@ def _silence_seconds() -> float:
 
 
 def _start_watchdog(watched: Mapping[socket.socket, Watched]) -> None:
-    """Hands the connections over to a process of their own."""
+    """Starts the watchdog process and hands the connections over to it."""
     process = subprocess.Popen(
         [sys.executable, "-I", "-S", str(Path(watchdog.__file__))],
         cwd="/",
@@ -211,19 +216,19 @@ def _start_watchdog(watched: Mapping[socket.socket, Watched]) -> None:
         file.write(json.dumps(task).encode())
     for connection in watched:
         connection.close()
-    process.returncode = 0  # it outlives this process, which does not wait for it
+    process.returncode = 0  # The watchdog outlives this process, which does not wait for it.
 
 
 def _launchers() -> list[int]:
-    """The processes on this host that have started this job: the next of that name above this one, and no other's.
+    """Returns the process ids of this job's launcher on this host, which is the nearest ancestor with such a name.
 
-    With their ssh, which outlives them by hours where its host is lost.
+    The launcher's ssh processes are included, because they can outlive it by hours if their host is lost.
     """
     import psutil
 
     found: list[int] = []
     process = psutil.Process()
-    # Some systems hide other users' processes; above those is no launcher of this job.
+    # Some systems hide the processes of other users. This job's launcher cannot be above one of those.
     with suppress(psutil.Error):
         while parent := process.parent():
             process = parent

@@ -1,8 +1,8 @@
-"""The end of a process: in order, with bad input, by an exception, or by an abort; and nobody is left waiting.
+"""Ends a process without leaving other ranks waiting: normally, on bad input, on an exception, or by an abort.
 
-Owns exit codes, the exception hook, what is to be given back before Horovod and MPI stop, and what was left undone.
-How ranks at their end wait for the others is `exit_barrier.py`'s, an orderly stop on signals `stop_signals.py`'s.
-mpi4py and Horovod are imported inside functions only.
+This module manages exit codes, the exception hook, the clean-up before Horovod and MPI stop, and reports of unfinished
+work. `exit_barrier.py` makes exiting ranks wait for each other, and `stop_signals.py` handles signals. mpi4py and
+Horovod are only imported inside functions.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from pushreduce.communication.mpi.startup import emulated_host
 from pushreduce.communication.mpi.startup.mpi_start import rank_without_horovod, read_launch, start_mpi
 
 BAD_INPUT = 2
-"""Exit code for what the user can put right."""
+"""The exit code for errors that the user can fix."""
 
 _SECONDS_TO_FORWARD = 0.5
-"""Before an abort: MPICH's launcher drops what it has not yet read from a rank, such as the traceback."""
+"""The pause before an abort. MPICH's launcher drops any output that it has not read yet, such as the traceback."""
 _SECONDS_TO_COME = 3.0
 _SECONDS_FOR_RANK_0 = 2.0
 """Most usage errors are raised on all ranks. The others give rank 0 this long to report it, so that it appears once."""
@@ -36,32 +36,32 @@ _first_at_shut_down: list[Callable[[], object]] = []
 _before_shut_down: list[Callable[[], object]] = []
 _left_undone: list[Callable[[], str]] = []
 _exit_code: object = None
-"""What `sys.exit` was called with, if it was."""
+"""The argument of `sys.exit`, if it has been called."""
 _meeting: ExitBarrier | None = None
-"""Of all ranks at their end; None before the start and after it."""
+"""The exit barrier of all ranks. It is None before start-up and after shutdown."""
 
 
 def meet_at_end(world: Any) -> None:
-    """From now on the ranks of `world` wait for each other in `shut_down`. Collective, idempotent."""
+    """Makes the ranks of `world` wait for each other in `shut_down`. It is collective and idempotent."""
     global _meeting
     _meeting = _meeting or ExitBarrier(world)
 
 
 def end_before_horovod() -> None:
-    """Has the end of the process begin with `shut_down`; to be called when Horovod has started."""
+    """Registers `shut_down` to run first when the process exits. Call it after Horovod has started."""
     atexit.unregister(_end)
-    atexit.register(_end)  # now, so that it runs before what Horovod has registered
+    atexit.register(_end)  # Handlers run in reverse order, so this one runs before Horovod's.
 
 
 def exit_with_bad_input(message: str) -> NoReturn:
-    """Prints `error: message` on rank 0 only and exits with code 2 on all. To be called by all ranks.
+    """Prints `error: message` on rank 0 and exits with code 2 on all ranks. All ranks must call it.
 
-    A rank that cannot start MPI says it of itself, as it may be the only one.
+    A rank that cannot start MPI prints the message itself, because it may be the only rank with that problem.
     """
     launch = read_launch()
     try:
         mpi = start_mpi()
-    except Exception:  # what was wrong is the message, or less than that
+    except Exception:  # The message either describes this failure or matters more.
         where = f" (rank {launch.rank} on {socket.gethostname()})" if launch.num_ranks > 1 else ""
         say(f"error: {message}{where}")
         _tell_launcher(BAD_INPUT)
@@ -70,19 +70,19 @@ def exit_with_bad_input(message: str) -> NoReturn:
     _exit_code = BAD_INPUT
     if rank_without_horovod() == 0:
         say(f"error: {message}")
-    # Some launchers end all ranks when the first has gone with a code: the message must be out by then.
+    # Some launchers kill all ranks as soon as one exits with an error, so the message must be printed before that.
     mpi.COMM_WORLD.Barrier()
     shut_down()
     sys.exit(BAD_INPUT)
 
 
 def abort(message: str, exit_code: int) -> NoReturn:
-    """Prints `message` and ends all ranks. For one rank alone, anywhere."""
+    """Prints `message` and terminates all ranks. A single rank may call it at any point."""
     say(message)
     heartbeat.announce_exit()
     try:
         mpi = start_mpi()
-    except Exception:  # what ends this rank has been said
+    except Exception:  # The reason for the abort has already been printed.
         _tell_launcher(exit_code)
         os._exit(exit_code)
     time.sleep(_SECONDS_TO_FORWARD)
@@ -91,18 +91,18 @@ def abort(message: str, exit_code: int) -> NoReturn:
 
 
 def _tell_launcher(exit_code: int) -> None:
-    """That this rank ends before MPI has begun: MPICH's launcher takes no note of it, and others wait in MPI_Init."""
+    """Reports an exit before MPI_Init. MPICH's launcher would ignore it and leave the other ranks waiting there."""
     if connection := os.environ.get("PMI_FD"):
         time.sleep(_SECONDS_TO_FORWARD)
         os.write(int(connection), f"cmd=abort exitcode={exit_code}\n".encode())
 
 
 def install_exception_hook(*, usage_errors_in_one_line: bool = False) -> None:
-    """From now on an uncaught exception in any thread prints its traceback and ends all ranks with code 1.
+    """Makes an uncaught exception in any thread print its traceback and end all ranks with exit code 1.
 
     Args:
-        usage_errors_in_one_line: a `UsageError` prints one line instead, and the code is 2. This is for users' own
-            scripts. Our programs keep code 1 for a time limit, because the supervisor restarts a job after that.
+        usage_errors_in_one_line: makes a `UsageError` print one line and exit with code 2 instead. This is for users'
+            own scripts. Our commands keep code 1 for a time limit, because the supervisor then restarts the job.
     """
 
     def end(kind: type[BaseException], value: BaseException | None, trace: TracebackType | None) -> None:
@@ -122,36 +122,38 @@ def install_exception_hook(*, usage_errors_in_one_line: bool = False) -> None:
 
     sys.excepthook = end
     threading.excepthook = end_thread
-    sys.exit = _exit  # which is an exception that no hook is told of
+    sys.exit = _exit  # SystemExit never reaches an exception hook.
 
 
 _python_exit = sys.exit
 
 
 def _exit(status: Any = None, /) -> NoReturn:
-    """`sys.exit`, and the code is known at the end."""
+    """Replaces `sys.exit` and records the exit code for `shut_down`."""
     global _exit_code
-    if threading.current_thread() is threading.main_thread():  # else it ends the thread, and no more
+    if threading.current_thread() is threading.main_thread():  # Elsewhere it ends only the thread.
         _exit_code = status
     _python_exit(status)
 
 
 def before_shut_down(action: Callable[[], object], *, first: bool = False) -> None:
-    """Has `shut_down` call `action` before it stops anything, the latest first. Collective, as `action` may be.
+    """Registers `action` to run in `shut_down`, before Horovod stops. Actions run in reverse order of registration.
+
+    All ranks must make this call, because `action` may be collective.
 
     Args:
-        first: call it before all other actions, because it stops a thread that uses what they free.
+        first: runs it before all other actions, because it stops a thread that uses the resources that they free.
     """
     (_first_at_shut_down if first else _before_shut_down).append(action)
 
 
 def at_end(left_undone: Callable[[], str]) -> None:
-    """See `Communicator.at_end`."""
+    """Implements `Communicator.at_end`."""
     _left_undone.append(left_undone)
 
 
 def shut_down() -> None:
-    """Stops Horovod; MPI is finalised later, when the interpreter ends. Collective, idempotent."""
+    """Stops Horovod. It is collective and idempotent. MPI is finalised later, when the interpreter exits."""
     if _meeting is not None:
         _wait_for_all()
     for actions in (_first_at_shut_down, _before_shut_down):
@@ -162,7 +164,8 @@ def shut_down() -> None:
 
 
 def _wait_for_all() -> None:
-    """Until all ranks are here. One that ends alone, by `sys.exit`, lets fail what others wait for."""
+    """Waits at the exit barrier. If this rank exits alone, the operations that other ranks wait for are made to fail.
+    """
     global _meeting
     meeting, _meeting = _meeting, None
     assert meeting is not None
@@ -171,7 +174,7 @@ def _wait_for_all() -> None:
         return next(filter(None, (say_what() for say_what in _left_undone)), "")
 
     meeting.wait_for_all(
-        "" if _exit_code else left_undone(),  # with a code there is another error, which has been reported
+        "" if _exit_code else left_undone(),  # With an exit code, another error has already been reported.
         seconds_to_come(),
         when_alone=_stop_horovod,
         when_awaited=lambda: abort(f"error: rank {rank_without_horovod()} {left_undone()}", BAD_INPUT),
@@ -179,22 +182,25 @@ def _wait_for_all() -> None:
 
 
 def seconds_to_come() -> float:
-    """How long a rank at its end waits for the others before it takes itself to be the only one."""
+    """Returns how long a rank waits at the exit barrier before it assumes that it is exiting alone."""
     return _SECONDS_TO_COME * emulated_host.this_host().time_stretch
 
 
 def has_lost_a_rank() -> bool:
-    """Whether another rank has come to its end and waits for this one there."""
+    """Returns whether another rank is waiting for this one at the exit barrier."""
     return _meeting is not None and _meeting.has_lost_a_rank()
 
 
 def call_lost_ranks() -> bool:
-    """Lets them know that this rank waits: one of them ends the job if all do. False: they have left nothing undone."""
+    """Tells the ranks at the exit barrier that this rank is blocked. One of them ends the job if all others are.
+
+    It returns False if one of those ranks has no unfinished work.
+    """
     return _meeting is not None and _meeting.call()
 
 
 def call_off() -> None:
-    """After `call_lost_ranks`: what this rank has waited for has come."""
+    """Withdraws the report that this rank is blocked, because its wait has ended."""
     if _meeting is not None:
         _meeting.call_off()
 
@@ -208,7 +214,7 @@ def _stop_horovod() -> None:
 
 
 def _end() -> None:
-    """`shut_down` where a script has not called it: MPI would wait for ever for windows that are still locked."""
+    """Calls `shut_down` if the script has not, because MPI would wait forever for windows that are still locked."""
     try:
         shut_down()
     except BaseException:
@@ -216,8 +222,8 @@ def _end() -> None:
 
 
 def say(message: str) -> None:
-    """Prints it on standard error."""
-    # One write: a launcher labels, and mixes, what it gets in pieces.
+    """Prints `message` to standard error."""
+    # Use a single write, because launchers label and interleave output that arrives in pieces.
     sys.stdout.flush()
     sys.stderr.write(message + "\n")
     sys.stderr.flush()

@@ -1,4 +1,4 @@
-"""A signal asks for a stop: a flag that the training loop reads, and what happens where nobody reads it in time."""
+"""Turns stop signals into a flag for the training loop, and aborts the job if the loop does not stop in time."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ def _abort_as_rank(message: str, exit_code: int) -> NoReturn:
 def install_signal_flag(
     grace_seconds: float, abort_job: Callable[[str, int], object] = _abort_as_rank
 ) -> Callable[[], int | None]:
-    """SIGTERM, SIGUSR1 and SIGINT set a flag from now on; returns its reader: the first's number, or None.
+    """Installs handlers for SIGTERM, SIGUSR1 and SIGINT, and returns a function that gives the first signal or None.
 
-    SIGUSR1, because Open MPI's mpirun passes it on without killing (`scripts/launch` makes use of that), and
-    Slurm is often told to send it. Where the process has not ended `grace_seconds` after the first signal, or on a
-    second SIGINT, the job is aborted with exit code 128 + the signal's number, by `abort_job(message, exit code)`.
+    SIGUSR1 is included because Open MPI's mpirun forwards it without killing the ranks, which `pushreduce launch`
+    relies on, and because Slurm is often configured to send it. If the process is still running `grace_seconds` after
+    the first signal, or on a second SIGINT, `abort_job(message, 128 + signal number)` aborts the job.
 
-    The end of the launcher's process that has started this one counts as SIGTERM: without it ranks would go on, but no
-    signal reaches them any more, and what they say fills a pipe that nobody empties.
+    The exit of the launcher process that started this rank counts as SIGTERM. Otherwise the ranks would keep running
+    out of the reach of signals, and their output would fill a pipe that no process reads.
     """
     received: list[int] = []
     launcher = os.getppid() if mpi_start.read_launch().variable else None

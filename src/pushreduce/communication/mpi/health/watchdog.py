@@ -1,12 +1,12 @@
-"""Beside the ranks of a host, a process that notices when a rank or another host is lost, says so, and ends the job.
+"""A process on each host that detects a lost rank or host, reports it, and ends the job.
 
-MPI alone may wait for ever for a host that has vanished, and a launcher that ends the other ranks names none. A lost
-process closes its connection; how a lost host is found is `heartbeat.py`'s, which makes the connections and starts this
-program. It needs the standard library only, and sleeps nearly all the time.
+MPI may wait forever for a host that has vanished, and a launcher that kills the remaining ranks does not say which one
+was lost. A process that dies closes its connection to the watchdog. `heartbeat.py` makes the connections, starts this
+program and explains how a lost host is detected. The program needs only the standard library and is almost always idle.
 
-A process and no thread, since a rank inside a collective may hold its interpreter's lock for ever. It has a session of
-its own, so that it outlives what launchers kill, and its ranks' standard error, whose end they wait for: so what it
-says arrives.
+It is a process and not a thread because a rank inside a collective may hold the GIL forever. It runs in its own
+session, so it survives when the launcher kills the ranks. It inherits the ranks' standard error, and launchers wait for
+that stream to close, so its message reaches the user.
 """
 
 from __future__ import annotations
@@ -24,36 +24,39 @@ from dataclasses import dataclass
 from typing import Any, NoReturn, cast
 
 OVER, LOST = b"o", b"l"
-"""Said over a connection: the job ends in order, or has told why it does not; a rank is lost, which has been told."""
+"""The messages. OVER: the job ends normally or with a reported error. LOST: a lost rank has been reported."""
 _SECONDS_TO_END = 3
-"""Of a launcher whose ranks have gone."""
+"""The time that a launcher gets to exit after its ranks are gone."""
 _SECONDS_TO_FORWARD = 0.5
-"""Launchers drop what they have not yet read when the first ranks are gone."""
+"""The pause before killing ranks, because launchers drop unread output once the first ranks are gone."""
 _SECONDS_BETWEEN_LOOKS = 0.02
-"""At the ranks of a host that has several. A killed one gives its memory back before it closes its connection; a rank
-that reads from that memory fails at once, and on a busy machine its connection may close first."""
+"""The interval for polling the ranks of a host that has several.
+
+A killed rank releases its memory before it closes its connection. A rank that reads that memory fails at once, and on a
+busy machine its connection may close first.
+"""
 _KILLED = "killed, or crashed: dmesg there tells whether memory ran out"
 
 
 @dataclass(frozen=True)
 class Watched:
-    """What ends with one connection: a rank of this host, or another host."""
+    """The peer of one connection, which is either a rank on this host or another host."""
 
     host: str
     ranks: Sequence[int]
     pid: int | None
-    """Of a rank of this host."""
+    """The process id of a local rank, or None for another host."""
     is_announced: bool = True
-    """False: another watchdog tells of its loss."""
+    """Whether this watchdog reports the loss. If it is False, another watchdog does."""
 
 
 class Watchdog:
-    """The watch of one host.
+    """The watchdog of one host.
 
     Args:
-        watched: by its connection.
-        silence_seconds: after which a connection to another host ends.
-        launchers: processes of this host's that wait for the ranks, and may wait for ever for a lost host's.
+        watched: the peer of each connection.
+        silence_seconds: the time without an answer after which a connection to another host fails.
+        launchers: the local processes that wait for the ranks, and may wait forever for those of a lost host.
     """
 
     def __init__(
@@ -67,7 +70,7 @@ class Watchdog:
             self._selector.register(connection, selectors.EVENT_READ)
 
     def run(self) -> NoReturn:
-        """Until the end of the job, whichever it is."""
+        """Watches until the job ends, normally or not."""
         message, lost, why = self.wait()
         if message:
             self._end(message)
@@ -78,16 +81,16 @@ class Watchdog:
             announcement = (
                 f"error: {are} gone ({why}); all others end: start again, src/train.py with --resume\n"
             )
-            with suppress(OSError):  # nobody is left to read it
+            with suppress(OSError):  # No process is left to read it.
                 os.write(2, announcement.encode())
         self._end(LOST)
 
     def wait(self) -> tuple[bytes, Watched, str]:
-        """What happens first: what is said by whom; or nothing, who is lost, and why."""
+        """Waits for the first event, and returns its message (empty for a loss), the peer, and the cause of a loss."""
         local = {connection: each.pid for connection, each in self._watched.items() if each.pid is not None}
         while True:
-            # On a busy machine there may be more by now: others fail for want of the lost one, or the launcher has
-            # ended them. epoll tells first what happened first.
+            # On a busy machine several peers may be gone by now, because they failed without the lost rank or the
+            # launcher killed them. epoll reports the events in the order in which they happened.
             events = self._selector.select(_SECONDS_BETWEEN_LOOKS if len(local) > 1 else None)
             first = cast(socket.socket, events[0][0].fileobj) if events else None
             killed = _killed_alone(local) if first is None or first in local else None
@@ -98,47 +101,49 @@ class Watchdog:
                 return message, self._watched.pop(first), why
 
     def _hear(self, connection: socket.socket) -> tuple[bytes, str]:
-        """What is said over it; or nothing, and why nothing will be."""
+        """Reads one message, which is empty if the peer is lost. It also returns the cause of such a loss."""
         try:
             return connection.recv(1), _KILLED
         except ConnectionError:
             return b"", _KILLED
-        except OSError:  # a time-out, or no route to it
+        except OSError:  # The connection timed out, or there is no route to the host.
             silence = f"no sign of life at {socket.gethostname()} for {self._silence_seconds:g} s"
             return b"", f"{silence}: see whether both hosts are up, and the network between them"
 
     def _end(self, message: bytes) -> NoReturn:
         for connection in self._watched:
-            with suppress(OSError):  # it is at its end, too
+            with suppress(OSError):  # That peer is exiting too.
                 connection.send(message)
         if message == LOST:
-            # Silent first, or each would tell at length that it cannot reach what is gone.
+            # Suspend the ranks first, or each would print a long error about the peer that it cannot reach.
             _signal(self._ranks, signal.SIGSTOP)
             time.sleep(_SECONDS_TO_FORWARD)
             _signal(self._ranks, signal.SIGKILL)
-            os.close(2)  # launchers wait for that
+            os.close(2)  # Launchers wait for standard error to close.
             if self._launchers:
                 time.sleep(_SECONDS_TO_END)
-            for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):  # the second means it, to most
+            # Most launchers exit on the second SIGTERM.
+            for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
                 if _signal(self._launchers, number):
                     time.sleep(1)
         os._exit(0)
 
 
 def _started(pid: int) -> str:
-    """When this process started, in ticks since the system did; "": there is none."""
+    """Returns the start time of a process in clock ticks since boot, or "" if the process does not exist."""
     return _stat(pid, 22)
 
 
 def _killed_alone(pids: Mapping[socket.socket, int]) -> socket.socket | None:
-    """Of the process that SIGKILL is ending while all others are well, so not by a launcher that cleans up."""
-    statuses = {connection: _stat(pid, 52) for connection, pid in pids.items()}  # as `wait` will tell them
+    """Returns the connection of a process that is dying of SIGKILL while all others run, which rules out a launcher."""
+    # exit statuses, as `wait` reports them
+    statuses = {connection: _stat(pid, 52) for connection, pid in pids.items()}
     ending = [connection for connection, status in statuses.items() if status != "0"]
     return ending[0] if len(ending) == 1 and statuses[ending[0]] == str(signal.SIGKILL.value) else None
 
 
 def _stat(pid: int, field: int) -> str:
-    """By its number in proc_pid_stat(5), from 3 on; "": there is no such process."""
+    """Returns a field of proc_pid_stat(5) by its number (3 or higher), or "" if the process does not exist."""
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
             return file.read().rpartition(")")[2].split()[field - 3]
@@ -147,14 +152,15 @@ def _stat(pid: int, field: int) -> str:
 
 
 def _signal(processes: Mapping[int, str], number: int) -> bool:
-    """Whether there is one of these processes left. After weeks its id may be another's, who started later.
+    """Sends a signal to those of `processes` that still exist, and returns whether there were any.
 
     Args:
-        processes: id -> when it started.
+        processes: the start time for each process id. It guards against ids that were reused during a long run.
     """
     is_left = False
     for pid, started in processes.items():
-        with suppress(ProcessLookupError, PermissionError):  # it has just ended; a launcher is another user's
+        # The process has just exited, or it is a launcher that belongs to another user.
+        with suppress(ProcessLookupError, PermissionError):
             if started and _started(pid) == started:
                 os.kill(pid, number)
                 is_left = True
@@ -162,7 +168,7 @@ def _signal(processes: Mapping[int, str], number: int) -> bool:
 
 
 def main() -> NoReturn:
-    """Watches what standard input names, as `heartbeat.py` writes it."""
+    """Reads the task that `heartbeat.py` writes to standard input, and runs the watchdog."""
     task: dict[str, Any] = json.load(sys.stdin)
     watched = {socket.socket(fileno=each.pop("connection")): Watched(**each) for each in task["watched"]}
     Watchdog(watched, task["silence_seconds"], task["launchers"]).run()

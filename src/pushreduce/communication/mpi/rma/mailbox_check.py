@@ -1,7 +1,7 @@
-"""The rehearsal before a run: do messages arrive whole, once, and in the right slot, between the real neighbours?
+"""The mailbox's self-test, which checks before a run that messages arrive intact, once, and in the right slot.
 
-Some MPIs lose what is put into their windows, silently. Works on any `Mailbox`; owns what is sent, what is expected,
-and that nothing waits for ever for a message that was lost.
+Some MPI libraries silently lose data that is put into their windows. The test works on any `Mailbox`, uses the run's
+real neighbours, and limits its waits so that a lost message cannot hang it.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from pushreduce.communication.interface.mailbox import (
 )
 
 LIMIT_SECONDS = 20.0
-"""A wait that takes longer counts as for ever; a rehearsal that goes well takes a fraction of a second."""
-_NUM_BYTES = 4 << 20  # a rank sends in all: a third of a second at 100 Mbit/s
+"""A longer wait counts as a failure. A successful self-test takes a fraction of a second."""
+_NUM_BYTES = 4 << 20  # the total that each rank sends: a third of a second at 100 Mbit/s
 _MAX_PERIOD = 16
 _TOLERANCE = 1e-9
 
 
 class WaitedTooLongError(MailboxError):
-    """What is waited for has not come, and may never come."""
+    """A wait has exceeded its limit and may never end."""
 
 
 class LimitedWait:
-    """A `wait_until` whose waits are not to last longer than `limit_seconds`, or raise WaitedTooLongError."""
+    """Wraps `wait_until` and raises WaitedTooLongError if a wait lasts longer than `limit_seconds`."""
 
     def __init__(self, wait_until: WaitUntil) -> None:
         self._wait_until = wait_until
@@ -48,10 +48,10 @@ class LimitedWait:
 
 
 def find_problem(mailbox: Mailbox, allgather: Callable[[Any], list[Any]]) -> str:
-    """What is wrong with a mailbox that has not been used: one clause, or "". Collective; the same on all ranks.
+    """Tests an unused mailbox, and returns a clause that describes the problem, or "". All ranks get the same result.
 
-    Rounds of PushSum over at least one period of the topology (up to 16 rounds), and over every slot more than once.
-    The mailbox has been used afterwards. Where messages are lost this returns only if the mailbox's waits are limited.
+    This collective call runs PushSum for at least one period of the topology (up to 16 rounds) and uses every slot more
+    than once, so the mailbox needs a reset afterwards. If messages are lost, it returns only if the waits are limited.
     """
     problem, is_wait, weight = "", False, math.nan
     try:
@@ -59,7 +59,7 @@ def find_problem(mailbox: Mailbox, allgather: Callable[[Any], list[Any]]) -> str
     except MailboxError as error:
         problem, is_wait = f"rank {mailbox.rank}: {error}", isinstance(error, WaitedTooLongError)
     outcomes = allgather((problem, is_wait, weight))
-    # Where a rank has found something, others wait for it in vain.
+    # Report timeouts last. When one rank finds a real error, the others time out while they wait for it.
     for problem, *_ in sorted(outcomes, key=lambda outcome: outcome[1]):
         if problem:
             return problem
@@ -70,19 +70,20 @@ def find_problem(mailbox: Mailbox, allgather: Callable[[Any], list[Any]]) -> str
 
 
 def num_rounds(mailbox: Mailbox) -> int:
-    """Rounds of a rehearsal."""
+    """Returns the number of rounds of the self-test."""
     period = mailbox.topology.period or _MAX_PERIOD // 2
     return max(min(period, _MAX_PERIOD), 2 * mailbox.num_slot_rounds)
 
 
 def num_end_bytes(mailbox: Mailbox) -> int:
-    """Bytes at each end of a message that are looked at, a multiple of 64; of shorter messages all."""
+    """Returns how many bytes are tested at each end of a message, a multiple of 64. Shorter messages are tested whole.
+    """
     per_message = _NUM_BYTES // (num_rounds(mailbox) * mailbox.num_places)
     return max(per_message // 2 // 64, 8) * 64
 
 
 def _rehearse(mailbox: Mailbox) -> float:
-    """This rank's weight after the last round."""
+    """Runs the rounds of the self-test and returns this rank's final PushSum weight."""
     pattern = _Pattern(mailbox)
     weight = 1.0
 
@@ -108,16 +109,16 @@ def _rehearse(mailbox: Mailbox) -> float:
 
 
 class _Pattern:
-    """What the payload of a rank's message of a round is."""
+    """The test payload, which depends on the sender and the round."""
 
     def __init__(self, mailbox: Mailbox) -> None:
         size, end = mailbox.num_payload_bytes, num_end_bytes(mailbox)
         self._parts = [slice(0, size)]
         if 2 * end < mailbox.num_message_bytes:
-            # Less what else is in the ends of a message, the padding of up to 63 bytes included.
+            # The ends of a message also hold the header, the trailer and up to 63 bytes of padding.
             length = end - HEADER_BYTES - TRAILER_BYTES - 64
             self._parts = [slice(0, length), slice(size - length, size)]
-        # Neighbouring and far bytes differ, so that a displaced message is seen.
+        # Bytes differ over both short and long distances, so that a shifted message is detected.
         self._bytes = [
             (
                 np.arange(part.start, part.stop, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)

@@ -1,6 +1,6 @@
-"""Opens what goes over one-sided MPI, once a rehearsal has shown that this MPI keeps its promises; else one line.
+"""Opens mailboxes and locked vectors after a self-test has shown that one-sided MPI works on this cluster.
 
-Owns the rehearsals' limits and the words of a refusal. The rehearsals: `mailbox_check.py`, `vector_check.py`.
+This module sets the time limits of the self-tests (`mailbox_check.py`, `vector_check.py`) and reports their failures.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from pushreduce.communication.mpi.startup import mpi_start
 from pushreduce.communication.mpi.startup.emulated_host import this_host
 from pushreduce.communication.mpi.startup.environment import transport_settings
 
-mpi4py.rc.initialize = False  # `mpi_start.py` starts MPI, with what it needs in the environment
+mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402
 
 _REHEARSED_ELEMENTS = 8192
 _rehearsed: WeakSet[Communicator] = WeakSet()
-"""Whose vectors have been found to be sound."""
+"""The communicators that have passed the self-test of locked vectors."""
 
 
 def open_mailbox(
@@ -48,7 +48,7 @@ def open_mailbox(
     num_payload_bytes: int,
     num_slot_rounds: int,
 ) -> Mailbox:
-    """See `Communicator.open_mailbox`; `ranks` are those of `communicator`."""
+    """Implements `Communicator.open_mailbox`. `ranks` is the MPI communicator behind `communicator`."""
     wait = LimitedWait(communicator.wait_until)
     try:
         mailbox = PushSumWindow(
@@ -73,7 +73,7 @@ def open_mailbox(
 
 
 def open_vectors(communicator: Communicator, ranks: MPI.Intracomm, own: torch.Tensor) -> LockedVectors:
-    """See `Communicator.open_vectors`; `ranks` are those of `communicator`."""
+    """Implements `Communicator.open_vectors`. `ranks` is the MPI communicator behind `communicator`."""
     vector = own.detach().cpu().numpy()
     if communicator not in _rehearsed:
         _rehearse(communicator, ranks, vector.dtype)
@@ -84,7 +84,7 @@ def open_vectors(communicator: Communicator, ranks: MPI.Intracomm, own: torch.Te
 
 
 def _rehearse(communicator: Communicator, ranks: MPI.Intracomm, dtype: DTypeLike) -> None:
-    """Raises ValueError where changes of vectors are lost."""
+    """Runs the self-test of locked vectors, and raises ValueError if changes are lost."""
     wait = LimitedWait(communicator.wait_until)
     wait.limit_seconds = LIMIT_SECONDS * this_host().time_stretch
     try:
@@ -100,10 +100,10 @@ def _rehearse(communicator: Communicator, ranks: MPI.Intracomm, dtype: DTypeLike
 
 
 def _refuse(communicator: Communicator, opened: Mailbox | LockedVectors, problem: str) -> None:
-    """Always raises ValueError, or ends the run."""
+    """Frees `opened` and raises ValueError. If it cannot be freed, this aborts the job."""
     try:
         opened.free()
-    except MailboxError:  # a call of MPI that never returns: no rank can end in order
+    except MailboxError:  # An MPI call never returns, so no rank can exit normally.
         communicator.abort(f"error: {_refusal(communicator, problem)}", shutdown.BAD_INPUT)
     raise ValueError(_refusal(communicator, problem))
 

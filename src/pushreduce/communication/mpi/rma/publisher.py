@@ -1,15 +1,16 @@
-"""The helper thread of a mailbox: it flushes and publishes while the main thread computes.
+"""The mailbox's helper thread, which flushes and publishes messages while the main thread computes.
 
-Owns what is on its way and what is owed to other ranks, and when each may go. A message is published in this order,
-since MPI orders nothing inside one put: put of all of it; Flush; then its number into the receiver's counter, by an
-atomic Accumulate; Flush. The main thread begins the put where it can, the helper thread does the rest. A Flush spins,
-and takes a core from computation: so that thread sleeps between looks at a put's requests, and flushes when they are
-done. And a Flush waits for all that is on its way to a rank: a put begins when the message before it, to the same
-receiver, has been published, and other counters are set between puts to their rank, as a rule.
+MPI does not order the bytes within a put, so a message is published in four steps: put the whole message, flush, write
+its number to the receiver's counter with an atomic Accumulate, and flush again. The main thread starts the put if it
+can, and the helper thread does the rest.
 
-Between two hosts all goes over one connection, in order: what a rank answers to a Flush waits for what it is sending
-itself. So a message goes in parts, few at a time: on a slow network that makes D-PSGD 15 % faster
-(experiments/speed/networks).
+A flush spins and takes a core away from computation, so the thread polls a put's requests with pauses and flushes only
+when they are complete. A flush also waits for everything that is in flight to its target. A put therefore starts only
+after the previous message to the same receiver is published, and other counters are normally set between puts.
+
+All traffic between two hosts goes through one connection in order, so a rank's reply to a flush waits behind the data
+that this rank is sending. Messages are therefore sent in parts, a few at a time, which makes D-PSGD 15 % faster on a
+slow network (see experiments/speed/networks).
 """
 
 from __future__ import annotations
@@ -24,30 +25,31 @@ from pushreduce.communication.interface.mailbox import Bytes
 from pushreduce.communication.mpi.helper_thread import HelperThread
 from pushreduce.communication.mpi.rma.window_memory import WindowMemory
 
-mpi4py.rc.initialize = False  # whoever makes a mailbox has started MPI, with what it needs in the environment
+mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402
 
 
 @dataclass(eq=False)
 class Put:
-    """A message on its way to one receiver, which has not been told of it yet."""
+    """A message in flight to one receiver, which has not been published yet."""
 
     to: int
     slot: tuple[int, int]
     round_number: int
     buffer: Bytes
-    """Lent; shared by the receivers of a message."""
+    """The borrowed send buffer, which the puts to all receivers of the message share."""
     parts: deque[slice] | None = None
-    """Of the buffer, that have not been begun; None: no part has."""
+    """The parts of the buffer that have not been started. It is None until the put starts."""
     num_at_a_time: int = 1
-    """Parts that may be on their way; grows before the first, too."""
+    """The number of parts that may be in flight at once. It already grows before the first part is sent."""
     requests: list[MPI.Request] = field(default_factory=list)
-    """Theirs."""
+    """The requests of the parts in flight."""
 
 
 @dataclass(eq=False)
 class Owed:
-    """A counter to be set at `to`: a grant, or an empty message, which waits until its round is granted."""
+    """A pending write to a counter on rank `to`. It is a grant, or an empty message that waits for its round's grant.
+    """
 
     to: int
     index: int
@@ -56,12 +58,12 @@ class Owed:
 
 
 class Publisher:
-    """See above. Its methods are the main thread's, but those of the helper thread.
+    """Sends and publishes messages as the module docstring describes. The main thread calls the public methods.
 
     Args:
-        memory: the windows; the thread uses them until `close()`.
-        is_granted: (round, receiver) -> whether the message of the round may be written; both threads may ask.
-        give_back: takes buffers that no put reads any more; called in the helper thread.
+        memory: the windows, which the helper thread uses until `close()`.
+        is_granted: takes a round and a receiver, and returns whether the message may be written. Both threads call it.
+        give_back: is called in the helper thread with each buffer that no put is reading any more.
     """
 
     def __init__(
@@ -71,20 +73,20 @@ class Publisher:
         give_back: Callable[[Bytes], object],
     ) -> None:
         self._memory, self._is_granted, self._give_back = memory, is_granted, give_back
-        self._puts: list[Put] = []  # the main thread appends to both lists, the helper thread removes
+        self._puts: list[Put] = []  # The main thread appends to both lists, and the helper thread removes.
         self._owed: list[Owed] = []
         self._helper = HelperThread("mailbox", self._tend, lambda: not self._puts and not self._owed)
         self._helper.start()
 
     @property
     def failure(self) -> BaseException | None:
-        """What has ended the thread."""
+        """The exception that ended the helper thread, if any."""
         return self._helper.failure
 
     # -- the main thread -------------------------------------------------------------------------------------------
 
     def send(self, puts: Sequence[Put]) -> None:
-        """Has the receivers of one message get it, and be told of it."""
+        """Queues the puts of one message, one per receiver, to be sent and published."""
         occupied = {put.to for put in list(self._puts)}
         for put in puts:
             if put.to not in occupied:
@@ -93,20 +95,20 @@ class Publisher:
         self._helper.wake()
 
     def owe(self, owed: Owed) -> None:
-        """Has the counter set as soon as it may be."""
+        """Queues a counter to be set as soon as that is allowed."""
         self._owed.append(owed)
         self._helper.wake()
 
     def has_puts(self) -> bool:
-        """Whether any message is on its way."""
+        """Returns whether any message is in flight."""
         return bool(self._puts)
 
     def is_idle(self) -> bool:
-        """Whether nothing is on its way or due; whoever owes an empty message may not be granted it any more."""
+        """Returns whether nothing is in flight or due. It ignores empty messages, whose grants may never come."""
         return not self._puts and all(owed.awaited_round is not None for owed in list(self._owed))
 
     def close(self) -> None:
-        """Ends the thread; no message may be on its way."""
+        """Stops the helper thread. No message may be in flight."""
         self._helper.close()
         assert not self._puts, "a message is under way"
 
@@ -115,10 +117,10 @@ class Publisher:
         self._go_on(put)
 
     def _go_on(self, put: Put) -> bool:
-        """Begins further parts; whether all of the message has left."""
+        """Starts further parts of a put, and returns whether the whole message has been sent."""
         assert put.parts is not None
         put.requests = [request for request in put.requests if not request.Test()]
-        if put.parts and not put.requests:  # the link may have been idle: it is faster than these looks
+        if put.parts and not put.requests:  # The link is faster than the polling and may have been idle.
             put.num_at_a_time *= 4
         while put.parts and len(put.requests) < put.num_at_a_time:
             part = put.parts.popleft()
@@ -135,7 +137,7 @@ class Publisher:
         return has_published or num_paid > 0
 
     def _tend_puts(self) -> bool:
-        """Begins the puts that nothing is before any more, and publishes those that are done; whether any was."""
+        """Starts the puts that are next in line, publishes the completed ones, and returns whether there were any."""
         occupied, has_published = set(), False
         for put in list(self._puts):
             if put.to in occupied:
@@ -146,7 +148,7 @@ class Publisher:
                 occupied.add(put.to)
                 continue
             self._publish(put)
-            self._pay(put.to)  # before the next put to that rank can begin
+            self._pay(put.to)  # Do this before the next put to that rank can start.
             self._puts.remove(put)
             if all(other.buffer is not put.buffer for other in list(self._puts)):
                 self._give_back(put.buffer)
@@ -158,7 +160,7 @@ class Publisher:
         self._memory.set_counter(put.to, self._memory.arrived_index(put.slot), put.round_number + 1)
 
     def _pay(self, to: int) -> int:
-        """Sets the counters that are due to a rank to which no put is on its way; how many there were."""
+        """Sets the counters that are due on rank `to` and returns their number. No put to it may be in flight."""
         num_paid = 0
         for owed in list(self._owed):
             if owed.to == to and (owed.awaited_round is None or self._is_granted(owed.awaited_round, to)):

@@ -1,14 +1,14 @@
-"""PushSum's mailbox over one-sided MPI: a message costs its receiver's main thread nothing until it is applied.
+"""The PushSum mailbox over one-sided MPI. A message costs the receiver's main thread nothing until it is applied.
 
-Owns the main thread's part: the send buffers, and where ranks wait for each other. Which slot a message takes and when
-is `mailbox.py`'s, where it lies `window_memory.py`'s, its flush and publication `publisher.py`'s; whether MPI keeps its
-promises is found out by `mailbox_check.py`. Where one host has all ranks there is no buffer, no put and no flush: a
-message is written straight into its slot, and published at once.
+This module has the main thread's part: the send buffers and the synchronisation between ranks. `interface/mailbox.py`
+assigns slots, `window_memory.py` lays them out, `publisher.py` flushes and publishes messages, and `mailbox_check.py`
+tests the MPI library. If all ranks are on one host, a message is written directly into its slot and published at once,
+without a send buffer, put or flush.
 
-Between hosts both ends of a put need to enter MPI now and then: Horovod's background thread does, the helper thread
-while it waits, and every wait here. And mpi4py's upper-case calls only, in the program that has a mailbox, too: the
-first pickled collective on a communicator keeps the interpreter's lock until all ranks have come, and the helper thread
-from publishing.
+Between hosts, a put makes progress only if both ends call MPI regularly. Horovod's background thread does so, as do the
+waiting helper thread and every wait in this module. A program with a mailbox must use only mpi4py's upper-case (buffer)
+collectives. The first pickle-based collective on a communicator holds the GIL until all ranks have entered it, which
+keeps the helper thread from publishing.
 """
 
 from __future__ import annotations
@@ -25,22 +25,24 @@ from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.mpi.rma.publisher import Owed, Publisher, Put
 from pushreduce.communication.mpi.rma.window_memory import WindowMemory, aligned
 
-mpi4py.rc.initialize = False  # whoever makes a mailbox has started MPI, with what it needs in the environment
+mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402
 
 _Slots = list[tuple[int, tuple[int, int]]]
 
 
 class PushSumWindow(Mailbox):
-    """See `Mailbox`. MPI runs at MPI_THREAD_MULTIPLE. Collective; until `free()` the windows are locked.
+    """A `Mailbox` over MPI windows, which stay locked until `free()`. The constructor is collective.
+
+    MPI must run with MPI_THREAD_MULTIPLE.
 
     Args:
-        communicator: of all ranks of the topology; duplicated.
-        in_place: where one host has all ranks, write messages straight into the slots of their receivers.
+        communicator: the MPI communicator of all ranks of the topology, which is duplicated.
+        in_place: writes messages directly into the receivers' slots if all ranks are on one host.
 
     Raises:
-        OutOfWindowMemoryError: on all ranks alike, where a host's shared memory is too small.
-        ValueError: on all ranks alike, where no window can be made, or its memory is not what others write to.
+        OutOfWindowMemoryError: on all ranks, if a host has too little shared memory.
+        ValueError: on all ranks, if a window cannot be created or does not have the unified memory model.
     """
 
     def __init__(
@@ -71,7 +73,7 @@ class PushSumWindow(Mailbox):
                 num_message_bytes=self.num_message_bytes,
                 shared=in_place,
             )
-        except ValueError:  # on all ranks
+        except ValueError:  # It is raised on all ranks.
             self._communicator.Free()
             raise
         self._clear()
@@ -81,11 +83,11 @@ class PushSumWindow(Mailbox):
 
     @property
     def is_in_place(self) -> bool:
-        """Whether messages are written straight into the slots of their receivers."""
+        """Whether messages are written directly into the receivers' slots."""
         return self._memory.is_shared
 
     def restart(self) -> None:
-        """Back to a mailbox that has not been used; collective. All that was sent has been received."""
+        """Resets the mailbox to its unused state. It is collective, and all sent messages must have been received."""
         self._check_open()
         self._meet()
         self._clear()
@@ -94,7 +96,7 @@ class PushSumWindow(Mailbox):
         self.begin_at(0)
 
     def send_ends_only(self, num_bytes: int) -> None:
-        """Until `restart()` only the first and the last `num_bytes` of a longer message are sent."""
+        """Sends only the first and the last `num_bytes` of longer messages, until `restart()`."""
         assert not self._publisher.has_puts()
         self._memory.put_ends_only(num_bytes)
 
@@ -111,7 +113,7 @@ class PushSumWindow(Mailbox):
 
             def is_free() -> bool:
                 self._check_failure()
-                self._communicator.Iprobe()  # progress of the messages that have the buffers
+                self._communicator.Iprobe()  # Let MPI progress the messages that hold the buffers.
                 return bool(self._free_buffers)
 
             self._wait_until(is_free, math.inf)
@@ -123,7 +125,8 @@ class PushSumWindow(Mailbox):
             self._free_buffers.append(buffer)
             return
         if self._memory.is_shared:
-            for to, slot in slots[1:]:  # before anyone is told: a receiver may empty the first
+            # Copy before publishing, because a receiver may then clear the first slot.
+            for to, slot in slots[1:]:
                 self._memory.copy(buffer, to, slot)
             for to, slot in slots:
                 self._memory.set_counter(to, self._memory.arrived_index(slot), round_number + 1)
@@ -143,7 +146,7 @@ class PushSumWindow(Mailbox):
 
     def _read_arrived(self) -> NDArray[np.int64]:
         self._check_failure()
-        self._communicator.Iprobe()  # progress: messages on the way to this rank
+        self._communicator.Iprobe()  # Let MPI progress incoming messages.
         return self._memory.read_arrived()
 
     def _read_granted(self, receiver: int, s: int) -> int:
@@ -157,29 +160,29 @@ class PushSumWindow(Mailbox):
 
     def _close(self) -> None:
         self._publisher.close()
-        self._outgoing = None  # it may lie in that memory
+        self._outgoing = None  # It may be a view of the window.
         self._memory.free()
-        self._free_buffers.clear()  # even where this object is kept
+        self._free_buffers.clear()  # Release them even if this object stays referenced.
         self._communicator.Free()
 
     def _meet(self) -> None:
-        """Returns when all ranks have come and this rank's messages have arrived.
+        """Waits for all ranks, and then until this rank's messages have arrived.
 
-        In this order: until all have come, others may still need the empty messages that this rank owes them. Whoever
-        owes one afterwards (the program ends early) keeps it.
+        The order matters, because other ranks may need this rank's pending empty messages to reach the barrier. An
+        empty message that is still pending afterwards, because the program ends early, is never sent.
         """
         self._complete(self._communicator.Ibarrier())
 
         def is_idle() -> bool:
             self._check_failure()
-            self._communicator.Iprobe()  # progress: another rank may be flushing
+            self._communicator.Iprobe()  # Let MPI progress, because another rank may be flushing.
             return self._publisher.is_idle()
 
         self._wait_until(is_idle, math.inf)
 
     def _clear(self) -> None:
-        """All counters 0 and all slots empty, on all ranks; collective. Nothing of this rank's is under way."""
-        self._complete(self._communicator.Ibarrier())  # nor of another's
+        """Clears all counters and slots on all ranks. It is collective, and this rank may have nothing in flight."""
+        self._complete(self._communicator.Ibarrier())  # After this, no rank has anything in flight.
         self._memory.clear()
         self._complete(self._communicator.Ibarrier())
 

@@ -1,6 +1,6 @@
-"""The rehearsal of locked vectors before a run: is any change lost, or seen by halves, where all ranks change at once?
+"""The self-test of locked vectors, which checks before a run that concurrent changes are neither lost nor torn.
 
-Owns what is changed and what is expected. Like `mailbox_check.py` it needs no torch.
+Like `mailbox_check.py`, it does not need torch.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from pushreduce.communication.mpi.rma.mailbox_check import WaitedTooLongError
 from pushreduce.communication.mpi.rma.vector_windows import VectorWindows
 
 _NUM_OWNERS = 3
-"""Ranks whose vectors a rank changes: so much is sent, whatever the number of ranks."""
+"""The number of vectors that each rank changes. It is fixed so that a rank's traffic does not grow with the job."""
 
 
 def find_problem(vectors: VectorWindows, wait: WaitUntil, allgather: Callable[[Any], list[Any]]) -> str:
-    """What is wrong with vectors of zeros: one clause, or "". Collective; the same on all ranks.
+    """Tests vectors of zeros, and returns a clause that describes the problem, or "". All ranks get the same result.
 
-    Ranks add to the vectors of their neighbours, all at once; no amount must be lost. Where a change does not end this
-    returns only if `wait` is limited.
+    In this collective call, all ranks add to their neighbours' vectors at the same time, and no addition may be lost.
+    If a change never completes, the call returns only if `wait` is limited.
     """
     rank, size = vectors.rank, len(vectors.num_elements)
     owners = [(rank + distance) % size for distance in range(min(size, _NUM_OWNERS))]
@@ -50,7 +50,7 @@ def find_problem(vectors: VectorWindows, wait: WaitUntil, allgather: Callable[[A
                 wait(change.done, math.inf)
         except WaitedTooLongError as error:
             problem = f"rank {rank}: {error}"
-        return agree(problem)  # also where all has gone well: others wait for this rank there
+        return agree(problem)  # Call it on success too, because the other ranks wait there.
 
     if problem := carry_out([vectors.change(owner, add) for owner in owners]):
         return problem

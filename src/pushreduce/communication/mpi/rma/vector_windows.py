@@ -1,15 +1,14 @@
-"""Locked vectors over one-sided MPI: a change costs the vector's owner nothing but what its network carries.
+"""Locked vectors over one-sided MPI. A change costs the vector's owner only network traffic.
 
-Owns the lock and the order of the calls. A lock is a queue of ranks (Mellor-Crummey and Scott 1991): its owner knows
-the last one, each knows who comes after it, and whoever is done tells that one. So who waits looks at its own memory.
-Questions to the owner would wait behind the vectors on slow links, and `MPI_Win_lock` in MPI, where no signal can
-enter. A change is
+Each vector has a queue lock (Mellor-Crummey and Scott 1991). The owner stores the last rank in the queue, each rank
+stores its successor, and a rank that is done notifies that successor. A waiting rank thus polls only its own memory.
+Polling the owner would queue behind the vectors on slow links, and `MPI_Win_lock` would block inside MPI, where signal
+handlers cannot run. A change consists of these steps:
 
-    join the queue; wait for one's turn; get; the function; put; flush; tell the next
+    join the queue, wait for the lock, get, apply the function, put, flush, notify the successor
 
-in a helper thread (`helper_thread.py`), one step after another of all changes that are under way.
-
-Both ends of a transfer need to enter MPI now and then; see `push_sum_window.py`.
+A helper thread (`helper_thread.py`) interleaves the steps of all changes in flight. Both ends of a transfer must call
+MPI regularly, as `push_sum_window.py` explains.
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ from pushreduce.communication.interface.mailbox import WaitUntil
 from pushreduce.communication.mpi.helper_thread import HelperThread
 from pushreduce.communication.mpi.rma.windows import make_windows
 
-mpi4py.rc.initialize = False  # whoever opens vectors has started MPI, with what it needs in the environment
+mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402
 
 _COUNTER = MPI.INT64_T
 _LAST, _CHANGED = 0, 1
-"""Counters of a vector: the last rank in its queue, counted from 1 (0: nobody is), and its changes that are over."""
+"""A vector's counters: 1 + the last rank in its queue (0 if the queue is empty), and its completed changes."""
 _PLACES = 2
-"""From here on two counters for each vector's queue, of this rank's place in it: see `_next` and `_turn`."""
+"""From this index on, two counters per vector hold this rank's place in that queue. See `_next` and `_turn`."""
 _TYPES = {np.dtype(np.float32): MPI.FLOAT, np.dtype(np.float64): MPI.DOUBLE}
 
 
@@ -48,7 +47,7 @@ class _Change:
     number: int = -1
     is_done: bool = False
     failure: Exception | None = None
-    """What the function has raised."""
+    """The exception that the function raised, if any."""
 
     def done(self) -> bool:
         if not self.is_done and (failure := self.failure or self.vectors.failure) is not None:
@@ -57,17 +56,19 @@ class _Change:
 
 
 class VectorWindows(LockedVectors):
-    """See `LockedVectors`. MPI runs at MPI_THREAD_MULTIPLE. Collective; until `free()` the windows are locked, shared.
+    """`LockedVectors` over MPI windows, which hold a shared lock until `free()`. The constructor is collective.
+
+    MPI must run with MPI_THREAD_MULTIPLE.
 
     Args:
-        communicator: of all ranks; duplicated.
-        own: this rank's vector at the beginning, float32 or float64 [num_elements].
-        wait_until: the communicator's.
-        view: what functions get for a vector, in its memory; default: the array itself.
+        communicator: the MPI communicator of all ranks, which is duplicated.
+        own: the initial value of this rank's vector, as float32 or float64 [num_elements].
+        wait_until: the communicator's `wait_until`.
+        view: wraps an array, without a copy, before it is passed to a function. By default the array itself is passed.
 
     Raises:
-        OutOfWindowMemoryError: on all ranks alike, where a host's shared memory is too small.
-        ValueError: on all ranks alike, where no window can be made.
+        OutOfWindowMemoryError: on all ranks, if a host has too little shared memory.
+        ValueError: on all ranks, if a window cannot be created.
     """
 
     def __init__(
@@ -83,17 +84,17 @@ class VectorWindows(LockedVectors):
         self.rank, self._dtype, self._view = communicator.rank, own.dtype, view
         self._communicator, self._wait_until = communicator.Dup(), wait_until
         try:
-            num_bytes = max(own.nbytes, own.itemsize)  # no window is empty
+            num_bytes = max(own.nbytes, own.itemsize)  # Avoid an empty window.
             self._vectors, self._counters, _ = make_windows(
                 self._communicator, num_bytes, _PLACES + 2 * communicator.size, shared=False
             )
-        except ValueError:  # on all ranks
+        except ValueError:  # It is raised on all ranks.
             self._communicator.Free()
             raise
         sizes = np.empty(communicator.size, np.int64)
         self._communicator.Allgather(np.array([own.size], np.int64), sizes)
         self.num_elements = sizes.tolist()
-        self._vectors.Lock_all(MPI.MODE_NOCHECK)  # nobody locks exclusively
+        self._vectors.Lock_all(MPI.MODE_NOCHECK)  # No rank takes an exclusive lock.
         self._counters.Lock_all(MPI.MODE_NOCHECK)
         np.asarray(self._vectors.tomemory())[: own.nbytes].view(own.dtype)[:] = own
         self._own_counters = np.asarray(self._counters.tomemory()).view(np.int64)
@@ -101,17 +102,17 @@ class VectorWindows(LockedVectors):
         self._vectors.Sync()
         self._counters.Sync()
         self._queues: defaultdict[int, deque[_Change]] = defaultdict(deque)  # by owner
-        self._steps: dict[_Change, Iterator[bool]] = {}  # of the first of each queue: what it has still to do
-        self._asked: deque[_Change] = deque()  # by the main thread, for the helper thread
-        self._buffers: defaultdict[int, list[NDArray[Any]]] = defaultdict(list)  # that are free, by size
+        self._steps: dict[_Change, Iterator[bool]] = {}  # the remaining steps of each queue's first change
+        self._asked: deque[_Change] = deque()  # passed from the main thread to the helper thread
+        self._buffers: defaultdict[int, list[NDArray[Any]]] = defaultdict(list)  # free buffers by size
         self._helper = HelperThread("vectors", self._tend, self._is_idle)
-        self._complete(self._communicator.Ibarrier())  # all vectors are there
+        self._complete(self._communicator.Ibarrier())  # Wait until all vectors are initialised.
         self._helper.start()
         self._open = True
 
     @property
     def failure(self) -> BaseException | None:
-        """What has ended the helper thread."""
+        """The exception that ended the helper thread, if any."""
         return self._helper.failure
 
     # -- the main thread -------------------------------------------------------------------------------------------
@@ -126,7 +127,7 @@ class VectorWindows(LockedVectors):
 
     @property
     def num_changed(self) -> int:
-        self._communicator.Iprobe()  # progress: who changes this rank's vector may need it
+        self._communicator.Iprobe()  # Let MPI progress other ranks' changes of this vector.
         self._counters.Sync()
         return int(self._own_counters[_CHANGED])
 
@@ -134,10 +135,10 @@ class VectorWindows(LockedVectors):
         if not self._open:
             return
         self._open = False
-        self._complete(self._communicator.Ibarrier())  # others may still change this rank's vector
+        self._complete(self._communicator.Ibarrier())  # Other ranks may still be changing this vector.
         self._wait_until(lambda: self._is_idle() or self.failure is not None, math.inf)
         self._helper.close()
-        del self._own_counters  # a view of the memory
+        del self._own_counters  # It is a view of the window.
         for window in (self._counters, self._vectors):
             window.Unlock_all()
             window.Free()
@@ -153,14 +154,14 @@ class VectorWindows(LockedVectors):
     # -- the helper thread -----------------------------------------------------------------------------------------
 
     def _tend(self) -> bool:
-        """Takes every change that is the first of its owner's one step further, if it can go; whether any went."""
+        """Advances the first change for each owner as far as possible, and returns whether any made progress."""
         has_gone = False
         while self._asked:
             change = self._asked[0]
             self._queues[change.owner].append(change)
             if len(self._queues[change.owner]) == 1:
                 self._steps[change] = self._carry_out(change)
-            self._asked.popleft()  # not before it is among the steps: `_is_idle` looks at both
+            self._asked.popleft()  # Remove it only now, so that `_is_idle` always sees it somewhere.
             has_gone = True
         for change, steps in list(self._steps.items()):
             for has_got_on in steps:
@@ -181,7 +182,7 @@ class VectorWindows(LockedVectors):
         change.is_done = change.failure is None
 
     def _carry_out(self, change: _Change) -> Iterator[bool]:
-        """Yields whether it has got on, wherever it might have to wait."""
+        """Runs a change as a generator. Wherever it may have to wait, it yields whether it has made progress."""
         owner = change.owner
         yield from self._lock(change)
         size = self.num_elements[owner]
@@ -190,7 +191,7 @@ class VectorWindows(LockedVectors):
         try:
             has_changed = change.function(self._view(buffer))
         except Exception as error:
-            change.failure = error  # raised where it is waited for; the vector stays locked
+            change.failure = error  # `done()` raises it, and the vector stays locked.
             return
         if has_changed:
             yield from self._transfer(self._vectors.Rput, buffer, owner)
@@ -214,7 +215,8 @@ class VectorWindows(LockedVectors):
             self._exchange(owner, _CHANGED, num_changed)
             if self._exchange(owner, _LAST, 0, only_if=own) == own:
                 return
-            while not (after := self._take(_next(owner))):  # it has joined, and is about to say so
+            # A successor has joined the queue and is about to register.
+            while not (after := self._take(_next(owner))):
                 yield False
         self._exchange(after - 1, _turn(owner), num_changed + 1)
 
@@ -230,8 +232,8 @@ class VectorWindows(LockedVectors):
         yield True
 
     def _take(self, index: int) -> int:
-        """One of this rank's own counters, which is 0 again afterwards. Another rank sets it once, and waits."""
-        self._communicator.Iprobe()  # progress: what the other rank sets is on its way
+        """Reads and resets one of this rank's counters. Another rank sets such a counter once and then waits."""
+        self._communicator.Iprobe()  # Let MPI progress the other rank's write.
         self._counters.Sync()
         if value := int(self._own_counters[index]):
             self._own_counters[index] = 0
@@ -241,7 +243,7 @@ class VectorWindows(LockedVectors):
     def _exchange(
         self, rank: int, index: int, value: int | None = None, *, only_if: int | None = None
     ) -> int:
-        """A counter of `rank` as it was, which is `value` afterwards, if one is given (and it was `only_if`)."""
+        """Atomically reads a counter on `rank`. It stores `value`, if given, unless the counter is not `only_if`."""
         new, found = np.array([value or 0], np.int64), np.empty(1, np.int64)
         if only_if is None:
             operation = MPI.NO_OP if value is None else MPI.REPLACE
@@ -256,10 +258,10 @@ class VectorWindows(LockedVectors):
 
 
 def _next(owner: int) -> int:
-    """The counter of who comes after this rank in the queue for the vector of `owner`, from 1; 0: nobody yet."""
+    """Returns the index of the counter that holds 1 + this rank's successor in the queue of `owner`, or 0 if none."""
     return _PLACES + 2 * owner
 
 
 def _turn(owner: int) -> int:
-    """The counter that says that it is this rank's turn there: 1 + the number of its change; 0: not yet."""
+    """Returns the index of the counter that hands this rank the lock. It holds 1 + the change's number, or 0 before."""
     return _PLACES + 2 * owner + 1

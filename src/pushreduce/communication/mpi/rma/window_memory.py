@@ -1,13 +1,14 @@
-"""The memory of a mailbox: two windows of MPI, one of slots (bytes) and one of counters (int64).
+"""The memory of a mailbox: one MPI window of slots (bytes) and one of counters (int64).
 
-Owns where a slot and a counter lie, on this rank and on the others, and the calls of one-sided MPI. Waits for nobody
-and decides nothing: what is sent when is `push_sum_window.py`'s and its `publisher.py`'s.
+This module lays out the slots and counters of all ranks and makes the one-sided MPI calls. `push_sum_window.py` and
+`publisher.py` decide what is sent and when, and do the waiting.
 
-Where one host has all ranks, the windows are of memory that they share: others' slots and counters are written as one's
-own are, with `Sync`, which orders memory, between a message and its counter.
+If all ranks are on one host, the windows are in shared memory and other ranks' slots and counters are written directly.
+`Sync` then acts as the memory barrier between a message and its counter.
 
-Rules that implementations impose, beside those of `windows.py`: no atomics but on int64, both datatypes of an
-Accumulate named alike (MPICH refuses a mixture), windows unlocked before MPI's finalisation.
+MPI implementations impose some rules in addition to those in `windows.py`. Atomic operations must use int64, the origin
+and target datatypes of an Accumulate must have the same name (MPICH rejects a mixture), and windows must be unlocked
+before MPI is finalised.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from numpy.typing import NDArray
 from pushreduce.communication.interface.mailbox import HEADER_BYTES, TRAILER_BYTES, Bytes
 from pushreduce.communication.mpi.rma.windows import make_windows
 
-mpi4py.rc.initialize = False  # whoever makes a mailbox has started MPI, with what it needs in the environment
+mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402
 
 _ALIGNMENT_BYTES = 64
@@ -30,17 +31,19 @@ _LEAST_PART_BYTES, _MOST_PARTS = 65536, 64
 
 
 class WindowMemory:
-    """This rank's slots and counters, and the way to the others'. Collective; until `free()` the windows are locked.
+    """This rank's slots and counters, and access to those of the other ranks.
+
+    The constructor is collective, and the windows stay locked until `free()`.
 
     Args:
-        communicator: of all ranks; stays the caller's.
-        num_slot_rounds, num_places: the slots are [num_slot_rounds, num_places].
-        num_message_bytes: of a slot; a multiple of 64.
-        shared: write others' memory directly, where one host has all ranks and its MPI makes such windows.
+        communicator: the MPI communicator of all ranks. The caller remains responsible for freeing it.
+        num_slot_rounds, num_places: the shape of the array of slots.
+        num_message_bytes: the size of a slot, which is a multiple of 64.
+        shared: writes directly to other ranks' memory if all ranks are on one host and MPI supports shared windows.
 
     Raises:
-        OutOfWindowMemoryError: on all ranks alike, where a host's shared memory is too small.
-        ValueError: likewise, where no window can be made, or its memory is not what others write to.
+        OutOfWindowMemoryError: on all ranks, if a host has too little shared memory.
+        ValueError: on all ranks, if a window cannot be created or does not have the unified memory model.
     """
 
     def __init__(
@@ -61,7 +64,7 @@ class WindowMemory:
             num_slots + communicator.size * num_slot_rounds,
             shared=shared,
         )
-        # MPI aligns to 8 or 16 bytes, differently on each rank.
+        # MPI aligns only to 8 or 16 bytes, so the offset differs between ranks.
         memory = np.asarray(self._slots.tomemory())
         start = -memory.ctypes.data % _ALIGNMENT_BYTES
         self._starts = np.empty(communicator.size, np.int64)
@@ -77,11 +80,11 @@ class WindowMemory:
                 self._memory_of.append(self._slots_in(np.asarray(self._slots.Shared_query(rank)[0]), rank))
                 self._counters_of.append(np.asarray(self._counters.Shared_query(rank)[0]).view(np.int64))
         self.put_all()
-        self._slots.Lock_all(MPI.MODE_NOCHECK)  # nobody locks exclusively
+        self._slots.Lock_all(MPI.MODE_NOCHECK)  # No rank takes an exclusive lock.
         self._counters.Lock_all(MPI.MODE_NOCHECK)
 
     def _slots_in(self, memory: Bytes, rank: int) -> Bytes:
-        """The slots [num_slot_rounds, num_places, num_message_bytes] in the whole window of a rank."""
+        """Returns the slots [num_slot_rounds, num_places, num_message_bytes] within a rank's whole window."""
         shape = (self._num_slot_rounds, self._num_places, self._num_message_bytes)
         start = int(self._starts[rank])
         return memory[start : start + math.prod(shape)].reshape(shape)
@@ -89,27 +92,27 @@ class WindowMemory:
     # -- this rank's own -------------------------------------------------------------------------------------------
 
     def slot(self, s: int, p: int) -> Bytes:
-        """uint8 [num_message_bytes]"""
+        """Returns one of this rank's slots, as uint8 [num_message_bytes]."""
         return self._memory[s, p]
 
     def read_arrived(self) -> NDArray[np.int64]:
-        """The counters of the slots [num_slot_rounds, num_places] as they are now; the slots are no older."""
+        """Returns the arrival counters [num_slot_rounds, num_places]. The slots are at least as recent afterwards."""
         self._counters.Sync()
         arrived = self._arrived.copy()
         self._slots.Sync()
         return arrived
 
     def read_granted(self, receiver: int, s: int) -> int:
-        """What `receiver` has last granted this rank of its slots `s`."""
+        """Returns the latest grant from `receiver` to this rank for slot round `s`."""
         self._counters.Sync()
         granted = int(self._granted[receiver, s])
-        self._slots.Sync()  # a slot is written after its grant was read
+        self._slots.Sync()  # A slot must be written only after its grant has been read.
         return granted
 
     def clear(self) -> None:
-        """Zeroes the counters, and the ends of the slots, where an earlier window's messages may still lie.
+        """Zeroes the counters and both ends of each slot, which may still hold messages from an earlier window.
 
-        Nobody may be writing.
+        No rank may be writing during the call.
         """
         self._memory[..., :HEADER_BYTES] = 0
         self._memory[..., -TRAILER_BYTES:] = 0
@@ -121,11 +124,11 @@ class WindowMemory:
     # -- the others' -----------------------------------------------------------------------------------------------
 
     def put_all(self) -> None:
-        """From now on all of a message is sent."""
+        """Makes later puts send the whole message."""
         self._set_ranges([slice(0, self._num_message_bytes)])
 
     def put_ends_only(self, num_bytes: int) -> None:
-        """From now on only the first and the last `num_bytes` of a longer message are sent."""
+        """Makes later puts send only the first and the last `num_bytes` of a longer message."""
         if 2 * num_bytes < self._num_message_bytes:
             end = self._num_message_bytes
             self._set_ranges([slice(0, num_bytes), slice(end - num_bytes, end)])
@@ -138,53 +141,54 @@ class WindowMemory:
             for each in ranges
             for start in range(each.start, each.stop, step)
         ]
-        """Of a message, each for a put of its own."""
+        """The ranges of a message that are sent, each by a separate put."""
 
     def begin_put(self, message: Bytes, part: slice, to: int, slot: tuple[int, int]) -> MPI.Request:
-        """Begins to write a part of `message` into a slot of `to`; once done, it has been read, no more."""
+        """Starts putting a part of `message` into a slot on `to`. The request completes locally, not at the target."""
         s, p = slot
         start = int(self._starts[to]) + (s * self._num_places + p) * self._num_message_bytes + part.start
         num_bytes = part.stop - part.start
         return self._slots.Rput((message[part], num_bytes, MPI.BYTE), to, (start, num_bytes, MPI.BYTE))
 
     def flush(self, to: int) -> None:
-        """Returns when all puts to `to` have been written there; spins."""
+        """Spins until all puts to rank `to` have completed at the target."""
         self._slots.Flush(to)
 
     def slot_at(self, to: int, slot: tuple[int, int]) -> Bytes:
-        """A slot of `to`, uint8 [num_message_bytes], where memory is shared. Written before its counter is set."""
+        """Returns a slot of `to` in shared memory, as uint8 [num_message_bytes]. Write it before setting its counter.
+        """
         return self._memory_of[to][slot]
 
     def copy(self, message: Bytes, to: int, slot: tuple[int, int]) -> None:
-        """Writes `message`, or its ends, into a slot of `to`, where memory is shared."""
+        """Copies `message`, or only its ends, into a slot of `to` in shared memory."""
         for part in self.parts:
             self._memory_of[to][slot][part] = message[part]
 
     def set_counter(self, to: int, index: int, value: int) -> None:
-        """Sets one of the counters of `to` (`arrived_index`, `granted_index`).
+        """Sets a counter on rank `to`. `index` comes from `arrived_index` or `granted_index`.
 
-        Where memory is not shared it spins until the counter is set.
+        Without shared memory, the call spins until the counter is set.
         """
         if self.is_shared:
-            self._slots.Sync()  # all that was written or read before is done
+            self._slots.Sync()  # Complete all earlier reads and writes first.
             self._counters_of[to][index] = value
             self._counters.Sync()
             return
-        number = np.array([value], np.int64)  # MPI may read it until the flush
+        number = np.array([value], np.int64)  # MPI may read this array until the flush.
         self._counters.Accumulate([number, 1, _COUNTER], to, (index, 1, _COUNTER), op=MPI.REPLACE)
         self._counters.Flush(to)
 
     def arrived_index(self, slot: tuple[int, int]) -> int:
-        """The counter of a slot."""
+        """Returns the index of a slot's arrival counter."""
         return slot[0] * self._num_places + slot[1]
 
     def granted_index(self, s: int) -> int:
-        """The counter, at a sender, of what this rank grants it of its slots `s`."""
+        """Returns the index of the counter on a sender that holds this rank's grants for slot round `s`."""
         return self._arrived.size + self._rank * self._num_slot_rounds + s
 
     def free(self) -> None:
-        """Gives the memory back. Collective; nobody may be writing."""
-        del self._memory, self._arrived, self._granted  # numpy's views of the memory end with it
+        """Frees the windows. It is collective, and no rank may be writing."""
+        del self._memory, self._arrived, self._granted  # These views become invalid with the windows.
         self._memory_of.clear()
         self._counters_of.clear()
         for window in (self._counters, self._slots):
@@ -193,7 +197,7 @@ class WindowMemory:
 
 
 def aligned(num_bytes: int) -> Bytes:
-    """Memory for a message, zero, aligned as slots are."""
+    """Allocates a zeroed message buffer with the same alignment as the slots."""
     memory = np.zeros(num_bytes + _ALIGNMENT_BYTES, np.uint8)
     start = -memory.ctypes.data % _ALIGNMENT_BYTES
     return memory[start : start + num_bytes]

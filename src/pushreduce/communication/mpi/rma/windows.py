@@ -1,8 +1,8 @@
-"""Windows of MPI, and whether there is room for their memory: all that an implementation may refuse, told in one line.
+"""Creates MPI windows, checks that their memory is available, and reports any failure in one line.
 
-Rules that implementations impose: `Win.Allocate` and `Win.Allocate_shared` only (memory of one's own loses data on
-some), and MPI does not ask whether a host's shared memory has room. Owns no layout: see `window_memory.py` and
-`vector_windows.py`.
+Only `Win.Allocate` and `Win.Allocate_shared` are used, because some implementations lose data in windows over
+user-allocated memory. MPI does not check whether a host has enough shared memory, so this module does.
+`window_memory.py` and `vector_windows.py` define what the windows contain.
 """
 
 from __future__ import annotations
@@ -18,29 +18,30 @@ from pathlib import Path
 import mpi4py
 import numpy as np
 
-mpi4py.rc.initialize = False  # whoever makes a mailbox has started MPI, with what it needs in the environment
+mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402
 
 _SHARED_MEMORY = Path("/dev/shm")
 _MAX_PROBLEM_BYTES = 400
-_MADV_POPULATE_WRITE = 23  # of Linux, from 5.14 on; `mmap` does not name it yet
+_MADV_POPULATE_WRITE = 23  # Linux 5.14 or later. The `mmap` module has no constant for it.
 
 
 class OutOfWindowMemoryError(ValueError):
-    """The windows are larger than what is left of a host's shared memory."""
+    """The windows are larger than a host's free shared memory."""
 
 
 def make_windows(
     communicator: MPI.Intracomm, num_bytes: int, num_counters: int, *, shared: bool
 ) -> tuple[MPI.Win, MPI.Win, bool]:
-    """Windows (bytes, counters of int64), and whether their memory is shared; agreed upon by all ranks."""
+    """Returns a window of bytes, a window of int64 counters, and whether they are in shared memory. It is collective.
+    """
     sizes = ((num_bytes, 1), (8 * num_counters, 8))
     in_host = communicator.Split_type(MPI.COMM_TYPE_SHARED, key=communicator.rank)
     num_ranks_here = in_host.size
     in_host.Free()
     if problem := _agree(communicator, _lack_of_room(num_ranks_here, num_bytes + 8 * num_counters)):
         raise OutOfWindowMemoryError(problem)
-    is_shared = shared and num_ranks_here == communicator.size  # so it is on all ranks
+    is_shared = shared and num_ranks_here == communicator.size  # All ranks get the same result.
     if is_shared:
         windows, problem = _try_windows(communicator, sizes, MPI.Win.Allocate_shared)
         is_shared = not problem
@@ -53,7 +54,10 @@ def make_windows(
 
 
 def _refuse_too_much(communicator: MPI.Intracomm, num_ranks_here: int, windows: Sequence[MPI.Win]) -> None:
-    """Takes the windows' memory now, since others may have been promised the same; OutOfWindowMemoryError on all ranks alike."""
+    """Commits the windows' memory now, because the system may have promised the same memory to other processes.
+
+    It raises OutOfWindowMemoryError on all ranks if that fails on any of them.
+    """
     is_there = num_ranks_here == 1 or all(map(_take_memory, windows))
     problem = "" if is_there else _no_room("some of it being promised to others")
     if problem := _agree(communicator, problem):
@@ -63,7 +67,7 @@ def _refuse_too_much(communicator: MPI.Intracomm, num_ranks_here: int, windows: 
 
 
 def _take_memory(window: MPI.Win) -> bool:
-    """Whether the system has a page for every address of this rank's window; True where it cannot be asked."""
+    """Faults in all pages of this rank's window and returns whether that worked. An older kernel counts as success."""
     memory = np.asarray(window.tomemory())
     start = memory.ctypes.data // mmap.PAGESIZE * mmap.PAGESIZE
     length = memory.ctypes.data + memory.size - start
@@ -75,10 +79,10 @@ def _take_memory(window: MPI.Win) -> bool:
 def _try_windows(
     communicator: MPI.Intracomm, sizes: Iterable[tuple[int, int]], make: Callable[..., MPI.Win]
 ) -> tuple[list[MPI.Win], str]:
-    """A window for each (bytes, unit), and what is wrong with one of them, or ""; the same on all ranks."""
+    """Creates a window for each (bytes, displacement unit), and returns them with the problem of any rank, or ""."""
     windows = []
     info = MPI.Info.Create()
-    info.Set("alloc_shared_noncontig", "true")  # every rank's memory in pages of its own
+    info.Set("alloc_shared_noncontig", "true")  # Give each rank's memory its own pages.
     for num_bytes, unit in sizes:
         problem, window = "", MPI.WIN_NULL
         try:
@@ -99,9 +103,9 @@ def _try_windows(
 
 
 def _lack_of_room(num_ranks: int, num_bytes: int) -> str:
-    """What is wrong with the host's shared memory for windows of `num_bytes` on each of its `num_ranks`, or "".
+    """Returns an error message if `num_ranks` windows of `num_bytes` do not fit in shared memory, and otherwise "".
 
-    MPI does not ask: where there is no room the first write ends the process, by a bus error.
+    MPI does not check this, and the first write would kill the process with a bus error.
     """
     if num_ranks == 1 or not _SHARED_MEMORY.is_dir():
         return ""
@@ -119,13 +123,13 @@ def _no_room(needed: str) -> str:
 
 
 def free_bytes(directory: Path) -> float:
-    """Of the file system that a directory is in; infinity where it has no limit of its own."""
+    """Returns the free space of a directory's file system, or infinity if that has no size limit."""
     status = os.statvfs(directory)
     return status.f_bavail * status.f_frsize if status.f_blocks else math.inf
 
 
 def _agree(communicator: MPI.Intracomm, problem: str) -> str:
-    """The first rank's problem, or ""; the same on all ranks."""
+    """Returns the problem of the lowest rank that has one, or "", on all ranks."""
     problems = np.empty(communicator.size, f"S{_MAX_PROBLEM_BYTES}")
     own = np.array([problem.encode()], problems.dtype)
     communicator.Allgather([own, MPI.BYTE], [problems, MPI.BYTE])

@@ -1,7 +1,7 @@
-"""What has to be alike on all ranks: versions, this program's files, settings and the time; and who differs.
+"""Compares versions, source files, settings and clocks between ranks, and describes the differences.
 
-A host with another version or another file trains something else, or keeps the others waiting for ever. Owns what is
-compared and the words. Who compares: `startup.py` at every start, `scripts/check_cluster` before one.
+A host with a different version or file trains something else, or makes the other hosts wait forever. `connection.py`
+runs this comparison at every start, and `pushreduce check-cluster` runs it before a job.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from statistics import median_low
 from pushreduce.communication.mpi.startup import host_facts
 
 Facts = Mapping[str, Mapping[str, str]]
-"""Of a rank or a host: kind (a key of `_REMEDIES`) -> name -> value."""
+"""The facts about a rank or host, as kind -> name -> value. The kinds are the keys of `_REMEDIES`."""
 
 MAX_CLOCK_DIFFERENCE_SECONDS = 60.0
-"""Between ranks: far above what a crowded host takes to look at its clock."""
+"""The tolerance between the ranks' clocks. It is far above the time that an overloaded host needs to read its clock."""
 
 _REMEDIES = {
     "versions": "install the same there (scripts/setup.sh), or use one environment on a shared file system",
@@ -34,26 +34,26 @@ _VARIABLES = tuple(
     "HOROVOD_CONTROLLER HOROVOD_CPU_OPERATIONS HOROVOD_FUSION_THRESHOLD HOROVOD_CACHE_CAPACITY "
     "HOROVOD_HIERARCHICAL_ALLREDUCE HOROVOD_HIERARCHICAL_ALLGATHER HOROVOD_DYNAMIC_PROCESS_SETS".split()
 )
-"""Ranks that have them otherwise put messages together otherwise."""
+"""Ranks that differ in these variables would assemble their messages differently."""
 _MOST_NAMED = 3
 
 
 @dataclass(frozen=True)
 class Difference:
-    """Of one kind of facts."""
+    """A difference between ranks in one kind of facts."""
 
     kind: str
     text: str
-    """What differs where, and what to do; one line."""
+    """One line that says what differs on which host, and how to fix it."""
     ranks: frozenset[int]
-    """Who is unlike most."""
+    """The ranks that differ from the majority."""
 
 
 def own_facts(settings: Mapping[str, str]) -> Facts:
-    """This rank's.
+    """Returns the facts about this rank.
 
     Args:
-        settings: the program's, by option.
+        settings: the program's settings by option name.
     """
     script = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
     scripts = {str(script): host_facts.digest(script.read_bytes())} if script.is_file() else {}
@@ -66,18 +66,19 @@ def own_facts(settings: Mapping[str, str]) -> Facts:
 
 
 def fingerprint(facts: Facts) -> str:
-    """Equal for equal facts."""
+    """Returns a short hash of `facts`."""
     return host_facts.digest(json.dumps(facts, sort_keys=True).encode())
 
 
 def differences(facts: Sequence[Facts], hosts: Sequence[str]) -> list[Difference]:
-    """One for each kind of facts in which ranks differ.
+    """Returns one `Difference` for each kind of facts in which the ranks differ.
 
-    What not all have is not compared: a file that somebody left lying, or the scripts of ranks that run two.
+    Names that some ranks lack are not compared, for example a stray file, or the scripts of a job that runs two
+    programs.
 
     Args:
-        facts: [ranks]
-        hosts: [ranks], the name of each one's host.
+        facts: the facts of each rank.
+        hosts: the host name of each rank.
     """
     found = []
     for kind, remedy in _REMEDIES.items():
@@ -104,10 +105,10 @@ def differences(facts: Sequence[Facts], hosts: Sequence[str]) -> list[Difference
 
 
 def wrong_clock(seconds: Sequence[float], hosts: Sequence[str], most_seconds: float) -> Difference | None:
-    """Who is further from the others than `most_seconds`.
+    """Reports the ranks whose clocks are more than `most_seconds` from the median, or returns None.
 
     Args:
-        seconds: [ranks], each one's time at the same moment.
+        seconds: the time on each rank, read at the same moment.
     """
     usual = median_low(seconds)
     wrong = {rank: each - usual for rank, each in enumerate(seconds) if abs(each - usual) > most_seconds}
@@ -121,7 +122,7 @@ def wrong_clock(seconds: Sequence[float], hosts: Sequence[str], most_seconds: fl
 
 
 def _where(ranks: Sequence[int], hosts: Sequence[str]) -> str:
-    """Names of hosts; ranks of a host where its others are not meant."""
+    """Describes `ranks` by their host names, or one by one if they are only some of the ranks of a host."""
     meant, all_ranks = Counter(hosts[rank] for rank in ranks), Counter(hosts)
     places = [
         hosts[rank] if meant[hosts[rank]] == all_ranks[hosts[rank]] else f"rank {rank} of {hosts[rank]}"

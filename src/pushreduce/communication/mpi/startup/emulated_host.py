@@ -1,9 +1,8 @@
-"""What an emulated cluster says of the host that this process runs in.
+"""Reads the properties of the emulated host that this process runs on.
 
-`scripts/emulated_cluster` gives each of its hosts a file; this reads it. The hosts share one machine's processors, so
-that one is slower than the others, or that time is stretched, is up to the programs in them:
-`training/compute/emulated_compute.py` makes computation take longer, `mpi_settings.py` what goes by the clock inside Horovod.
-The links are the cluster's own.
+`pushreduce emulate` gives each host a file with its properties. The hosts share the CPUs of one machine, so the
+programs themselves must implement slow hosts and stretched time. `training/compute/emulated_compute.py` lengthens
+computation, and `mpi_settings.py` lengthens Horovod's cycle. The emulated cluster shapes the links itself.
 """
 
 from __future__ import annotations
@@ -13,21 +12,21 @@ from dataclasses import dataclass
 from pathlib import Path
 
 HOST_FILE = Path("/run/pushreduce-host.json")
-"""Inside an emulated host. On machines that have none up it does not exist; beside one it is empty."""
+"""The properties file. Outside an emulated host, it is empty while an emulated cluster is up and missing otherwise."""
 
 
 @dataclass(frozen=True)
 class EmulatedHost:
-    """How time passes on a host, against what the user asks for; the defaults are a real host's."""
+    """The factors by which an emulated host is slowed down. The defaults describe a real host."""
 
     slowness: float = 1.0
-    """How many times as long as on the cluster's other hosts a computation takes."""
+    """How many times as long a computation takes as on the cluster's other hosts."""
     time_stretch: float = 1.0
-    """How many times as long everything takes, on all hosts alike: the links have that part of their rate."""
+    """The factor by which everything takes longer on all hosts. The link rates are divided by it."""
 
 
 def this_host() -> EmulatedHost:
-    """The host that this process runs in."""
+    """Returns the properties of the host that this process runs on."""
     try:
         text = HOST_FILE.read_text(encoding="utf-8")
     except FileNotFoundError:

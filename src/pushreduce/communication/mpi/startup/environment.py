@@ -1,4 +1,4 @@
-"""What a run ran on, for its record and for messages: versions, hardware, settings. Imports neither MPI nor Horovod."""
+"""Describes a run's versions, hardware and variables for its record and for messages. It imports no MPI or Horovod."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from pushreduce.communication.mpi.startup import emulated_host, mpi_start
 
 _SETTINGS = ("HOROVOD_", "OMPI_MCA_", "PRTE_MCA_", "MPIR_CVAR_", "UCX_", "FI_", "NCCL_", "OMP_")
 _NOT_RECORDED = re.compile(
-    r"OMPI_MCA_(orte|ess|pmix|initial_wdir)"  # Open MPI's mpirun hands its ranks addresses and a key of the job
+    r"OMPI_MCA_(orte|ess|pmix|initial_wdir)"  # Open MPI's mpirun passes addresses and a job key in these.
     r"|.*(KEY|SECRET|TOKEN|PASSWORD)"
 )
 _TRANSPORT = tuple(
@@ -26,7 +26,7 @@ _TRANSPORT = tuple(
 
 
 def describe_environment(num_ranks: int) -> dict[str, Any]:
-    """This rank's part of `environment.json`: commit, versions, host, settings. After `startup.start`."""
+    """Returns this rank's part of `environment.json`: commit, versions, host and variables. MPI must be started."""
     ring = "MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE" in mpi_start.settings_made
     return {
         **describe_process(num_ranks),
@@ -46,7 +46,7 @@ def describe_environment(num_ranks: int) -> dict[str, Any]:
 
 
 def describe_process(num_ranks: int) -> dict[str, Any]:
-    """The part of it that neither MPI nor Horovod has to do with."""
+    """Returns the part of `environment.json` that does not depend on MPI or Horovod."""
     import torch
 
     host = emulated_host.this_host()
@@ -69,12 +69,12 @@ def describe_process(num_ranks: int) -> dict[str, Any]:
 
 
 def transport_settings() -> list[str]:
-    """NAME=value of every variable that is set about how MPI reaches other ranks."""
+    """Returns NAME=value for every environment variable that configures MPI's transport."""
     return sorted(f"{name}={value}" for name, value in os.environ.items() if name.startswith(_TRANSPORT))
 
 
 def find_commit() -> str | None:
-    """The checkout's commit, "-dirty" where files differ from it; None outside a checkout."""
+    """Returns the checkout's commit, with "-dirty" if files are modified, or None outside a checkout."""
     describe = "describe --always --dirty --abbrev=40 --exclude=*".split()
     command = ["git", "-C", str(Path(__file__).parent), *describe]
     try:

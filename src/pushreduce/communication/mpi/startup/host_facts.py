@@ -1,9 +1,9 @@
-"""What a host has: versions, this program's files, graphics processors, room on its disks, and the time.
+"""Collects a host's package versions, source files, GPUs, free disk space and time.
 
-    python host_facts.py      says all that in a line of JSON, then the time for every line that it reads
+Run as a script, it prints these facts as one line of JSON, and then prints the time for each line that it reads.
 
-Imports nothing of this package: `scripts/check_cluster` sends the text of this file to hosts whose checkout may be
-another one, or missing. Judges nothing (`consistency.py` does).
+It must not import this package, because `pushreduce check-cluster` sends its source to hosts whose installation may be
+different or missing. `consistency.py` compares the facts.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _GPU_SECONDS = 20.0
 
 
 def versions() -> dict[str, str]:
-    """Of what has to be the same on all hosts; `MISSING` where it is."""
+    """Returns the versions that must be the same on all hosts, with `MISSING` for anything that is not installed."""
     found = {"Python": ".".join(platform.python_version_tuple()[:2])}
     found |= {name: release(name) for name in _PACKAGES}
     try:
@@ -40,7 +40,7 @@ def versions() -> dict[str, str]:
 
 
 def release(package: str) -> str:
-    """The version of an installed package, without what says that it is built for GPUs; or `MISSING`."""
+    """Returns a package's version without its build suffix (such as +cpu), or `MISSING`."""
     try:
         return _without_build(version(package))
     except PackageNotFoundError:
@@ -48,9 +48,9 @@ def release(package: str) -> str:
 
 
 def mpi_library() -> str:
-    """First line of what `MPI_Get_library_version` says, without starting it.
+    """Returns the first line of `MPI_Get_library_version`, without initialising MPI.
 
-    ImportError, RuntimeError: there is none.
+    It raises ImportError or RuntimeError if there is no MPI library.
     """
     import mpi4py
 
@@ -61,7 +61,7 @@ def mpi_library() -> str:
 
 
 def torch_of_horovod() -> str:
-    """The release of torch that Horovod was built for, or `MISSING`."""
+    """Returns the torch version that Horovod was built for, or `MISSING`."""
     root = _package("horovod")
     if root is None or not (root / "metadata.json").exists():
         return MISSING
@@ -69,23 +69,23 @@ def torch_of_horovod() -> str:
 
 
 def code() -> dict[str, str]:
-    """A digest of every file of this program, by its path; empty where it is not installed."""
+    """Returns a digest of each source file of pushreduce by path. The result is empty if it is not installed."""
     root = _package("pushreduce")
     if root is None:
         return {}
     return {
         f"pushreduce/{path.relative_to(root)}": digest(path.read_bytes())
-        for path in root.rglob("[!.]*.py")  # hidden ones are editors', and may lead nowhere
+        for path in root.rglob("[!.]*.py")  # Hidden files belong to editors and may be broken links.
     }
 
 
 def digest(content: bytes) -> str:
-    """Equal for equal bytes, in 16 letters."""
+    """Returns a hash of 16 hexadecimal digits."""
     return hashlib.sha256(content).hexdigest()[:16]
 
 
 def free_bytes() -> dict[str, int]:
-    """Room by place; 0 where nothing can be written."""
+    """Returns the free space in each directory that a run uses, or 0 if the directory is not writable."""
     return {
         place: shutil.disk_usage(place).free if os.access(place, os.W_OK) else 0
         for place in _PLACES
@@ -94,7 +94,7 @@ def free_bytes() -> dict[str, int]:
 
 
 def gpus() -> list[str]:
-    """Names of the graphics processors that NVIDIA's driver lists."""
+    """Returns the names of the GPUs that `nvidia-smi` lists."""
     command = ["nvidia-smi", "--query-gpu=name", "--format=csv,noheader"]
     try:
         listed = subprocess.run(command, capture_output=True, text=True, timeout=_GPU_SECONDS)

@@ -1,11 +1,11 @@
-"""Hostfiles: the hosts of a job and how many ranks each may have.
+"""Reads and writes hostfiles, which list the hosts of a job and the number of ranks that each may run.
 
-    # comment              lines may end in one, too
-    node01 slots=4         Open MPI's form
-    node02:2               MPICH's form
+    # comment              a comment may also end a line
+    node01 slots=4         Open MPI's syntax
+    node02:2               MPICH's syntax
     node03                 one slot
 
-Owns reading and writing the format; imports nothing of MPI or torch.
+This module imports neither MPI nor torch.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ class Host:
     name: str
     slots: int
     line: int
-    """Number in the file, from 1."""
+    """The line number, starting at 1."""
 
 
 def parse(text: str, path: str) -> list[Host]:
-    """The hosts of a hostfile in order.
+    """Returns the hosts of a hostfile, in order.
 
     Raises:
-        ValueError: one line `path:number: what is wrong and what to write`.
+        ValueError: if the file is invalid. The one-line message starts with `path:line:` and gives the remedy.
     """
     hosts: list[Host] = []
     for number, whole in enumerate(text.splitlines(), start=1):
@@ -57,5 +57,5 @@ def parse(text: str, path: str) -> list[Host]:
 
 
 def host_list(hosts: list[Host]) -> str:
-    """`node01:4,node02:2`, as both MPICH's `-hosts` and Open MPI's `--host` take it."""
+    """Formats the hosts as `node01:4,node02:2`, which MPICH's `-hosts` and Open MPI's `--host` both accept."""
     return ",".join(f"{host.name}:{host.slots}" for host in hosts)

@@ -1,7 +1,7 @@
-"""What each MPI library and Horovod need in the environment before MPI starts: pure decisions, no MPI.
+"""Decides which environment variables each MPI library and Horovod need before MPI starts. It does not use MPI.
 
-Whoever starts MPI (`mpi_start.py`) hands in what it knows and puts the answer into `os.environ`. A variable
-that the user has set is never touched, so that every line here can be overruled.
+`mpi_start.py` passes in the facts about the host and writes the result to `os.environ`. A variable that the user has
+set is never changed, so the user can override every choice made here.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from typing import Any
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
 
 CYCLE_MILLISECONDS = 1.0
-"""Between two looks of Horovod's thread at what is to be done: its default."""
+"""The cycle time of Horovod's background thread. This is Horovod's default."""
 
 CROWDED_CYCLE_MILLISECONDS = 5.0
-"""The same where a host has more ranks than processors."""
+"""The cycle time on a host that has more ranks than cores."""
 
 STALL_SHUTDOWN_SECONDS = 600
-"""A collective that some ranks have not entered for so long ends the job instead of hanging for ever."""
+"""If some ranks have not entered a collective after this time, the job ends instead of hanging forever."""
 
 TIME_LIMIT_VARIABLE = "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"
-"""Sets that limit; 0 turns it off."""
+"""The variable that sets that time limit. A value of 0 disables the limit."""
 
 SIZE_OF_TORCHRUN = "WORLD_SIZE"
 """Set together with RANK by torchrun, `accelerate launch` and other launchers that start ranks without MPI."""
@@ -39,32 +39,33 @@ SIZE_OF_GLOO = "HOROVOD_SIZE"
 _SIZE_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS", SIZE_OF_GLOO)
 _LOCAL_SIZE_VARIABLES = ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")
 _LOCAL_RANK_VARIABLE = "MPI_LOCALRANKID"
-"""MPICH's. Open MPI does not number the ranks of a host in their order."""
+"""Only MPICH's variable is used, because Open MPI's local ranks do not follow the order of the global ranks."""
 _RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID", "HOROVOD_RANK")
 BRIDGE = re.compile(r"(docker|br-|virbr|cni|flannel)")
-"""Names of interfaces that lead to a host's own containers only."""
+"""Matches the names of network interfaces that lead only to a host's own containers."""
 
 
 @dataclass(frozen=True)
 class Launch:
-    """What the launcher's environment says, before MPI runs; good for preparing and checking, no more."""
+    """The job layout according to the launcher's variables. It is only for configuration and checks before MPI starts.
+    """
 
     num_ranks: int
     num_local_ranks: int
-    """Ranks on this host; `num_ranks` where the launcher does not say."""
+    """The number of ranks on this host, or `num_ranks` if the launcher does not report it."""
     rank: int
     variable: str | None
-    """The variable that `num_ranks` comes from; None without a launcher."""
+    """The variable that `num_ranks` comes from, or None without a launcher."""
     local_rank: int = 0
-    """Number of this process on its host, in the order of ranks; 0 where the launcher does not say."""
+    """The index of this process on its host, in rank order, or 0 if the launcher does not report it."""
 
 
 def read_launch(environment: Mapping[str, str], *, on_terminal: bool) -> Launch:
-    """Reads the variables of Open MPI's and MPICH's mpirun, srun and horovodrun --gloo; without a launcher: one rank.
+    """Reads the variables of mpirun (Open MPI, MPICH), srun, horovodrun --gloo and torchrun. The default is one rank.
 
     Args:
-        on_terminal: whether standard input is one. No task of srun has it, apart from the shell of `srun --pty bash`,
-            whose variables tell of that shell's step and not of what is started in it.
+        on_terminal: whether standard input is a terminal. The only srun task with a terminal is the shell of `srun
+            --pty bash`, whose Slurm variables describe that shell and not the programs started from it.
     """
     if on_terminal:
         environment = {name: value for name, value in environment.items() if not name.startswith("SLURM_")}
@@ -78,7 +79,7 @@ def read_launch(environment: Mapping[str, str], *, on_terminal: bool) -> Launch:
     variable, num_ranks = first(_SIZE_VARIABLES)
     rank = first(_RANK_VARIABLES)[1]
     if variable is None or (num_ranks == 1 and "TORCHELASTIC_RUN_ID" in environment):
-        # The second case is `srun torchrun` with one task, whose own variables say that it is alone.
+        # The second case is `srun torchrun` with one task, where Slurm's variables report a single rank.
         (name, size), (_, torchrun_rank) = first((SIZE_OF_TORCHRUN,)), first(("RANK",))
         if size is not None and torchrun_rank is not None:
             return Launch(size, first(("LOCAL_WORLD_SIZE",))[1] or size, torchrun_rank, name)
@@ -88,25 +89,26 @@ def read_launch(environment: Mapping[str, str], *, on_terminal: bool) -> Launch:
         first(_LOCAL_SIZE_VARIABLES)[1] or num_ranks,
         rank or 0,
         variable,
-        0 if rank is None else first((_LOCAL_RANK_VARIABLE,))[1] or 0,  # else it is an outer launcher's
+        # Without a rank, the variable comes from an outer launcher.
+        0 if rank is None else first((_LOCAL_RANK_VARIABLE,))[1] or 0,
     )
 
 
 def time_limit_seconds(environment: Mapping[str, str]) -> int:
-    """How long a collective may wait for ranks that have not entered it; 0 means that there is no limit."""
+    """Returns how long a collective may wait for ranks that have not entered it. 0 means that there is no limit."""
     value = environment.get(TIME_LIMIT_VARIABLE, "")
     return int(value) if value.isdigit() else STALL_SHUTDOWN_SECONDS
 
 
 def library_name(library_version: str) -> str:
-    """ "mpich" (Intel MPI, MVAPICH and Cray MPI too), "openmpi 4" or "openmpi 5", or "other"."""
+    """Returns "mpich" (also for Intel MPI, MVAPICH and Cray MPI), "openmpi 4", "openmpi 5" or "other"."""
     if match := re.search(r"Open MPI v?(\d+)", library_version):
         return "openmpi 4" if int(match[1]) <= 4 else "openmpi 5"
     return "mpich" if re.search(r"MPICH|MVAPICH|Intel\(R\) MPI", library_version) else "other"
 
 
 def launcher_is_open_mpi(mpirun_version: str) -> bool:
-    """Whether `mpirun --version`, which names the library otherwise than the library itself, is Open MPI's."""
+    """Returns whether this output of `mpirun --version` is from Open MPI, whose launcher may call itself OpenRTE."""
     return "Open MPI" in mpirun_version or "OpenRTE" in mpirun_version
 
 
@@ -119,14 +121,14 @@ def before_mpi(
     environment: Mapping[str, str],
     time_stretch: float = 1.0,
 ) -> dict[str, str]:
-    """The variables to set before MPI starts, without those that the user has set.
+    """Returns the variables to set before MPI starts, except those that the user has already set.
 
     Args:
-        library_version: what `MPI_Get_library_version` says.
-        num_cores: processors of this host.
-        interfaces: names of this host's network interfaces that are up and have an address.
-        has_rdma: whether this host has InfiniBand or the like.
-        time_stretch: of the emulated cluster that this host is in, else 1.
+        library_version: the result of `MPI_Get_library_version`.
+        num_cores: the number of CPU cores of this host.
+        interfaces: the names of this host's network interfaces that are up and have an address.
+        has_rdma: whether this host has InfiniBand or another RDMA device.
+        time_stretch: the time stretch of an emulated cluster, or 1 on a real one.
     """
     library = library_name(library_version)
     several_hosts = launch.num_local_ranks < launch.num_ranks
@@ -135,23 +137,23 @@ def before_mpi(
     wanted: dict[str, str] = {
         "HOROVOD_CONTROLLER": "mpi",
         "HOROVOD_CPU_OPERATIONS": "MPI",
-        # Else Horovod would put the segments together again, in a buffer of its own.
+        # Otherwise Horovod would fuse the segments again, in a buffer of its own.
         "HOROVOD_FUSION_THRESHOLD": str(SEGMENT_BYTES),
         TIME_LIMIT_VARIABLE: str(STALL_SHUTDOWN_SECONDS),
     }
     is_crowded = launch.num_local_ranks > num_cores
     if is_crowded and library.startswith("openmpi"):
         wanted["OMPI_MCA_mpi_yield_when_idle"] = "1"
-    # A waiting rank must leave the core to the one that it waits for.
+    # A waiting rank must yield the core to the rank that it is waiting for.
     cycle_milliseconds = time_stretch * (CROWDED_CYCLE_MILLISECONDS if is_crowded else CYCLE_MILLISECONDS)
     if cycle_milliseconds != CYCLE_MILLISECONDS:
         wanted["HOROVOD_CYCLE_TIME"] = f"{cycle_milliseconds:g}"
     if library == "openmpi 4":
-        # The default window (osc rdma over TCP) cannot be made between hosts.
+        # The default component (osc rdma over TCP) cannot create a window between hosts.
         wanted["OMPI_MCA_osc"] = "ucx"
         wanted["OMPI_MCA_opal_common_ucx_tls"] = "any"
         wanted["OMPI_MCA_opal_common_ucx_devices"] = "any"
-        # "Read -1, expected N" in containers.
+        # This avoids the error "Read -1, expected N" in containers.
         wanted["OMPI_MCA_btl_vader_single_copy_mechanism"] = "none"
     if library == "openmpi 5":
         wanted["OMPI_MCA_osc"] = "^ucx"
@@ -161,19 +163,19 @@ def before_mpi(
         and bridges
         and "OMPI_MCA_btl_tcp_if_include" not in environment
     ):
-        # Include and exclude exclude each other; the default, the loopback, is replaced: it must be named.
+        # Open MPI accepts only one of include and exclude. This replaces the default list, so it must name "lo".
         wanted["OMPI_MCA_btl_tcp_if_exclude"] = ",".join(["lo", *bridges])
     if library == "mpich" and several_hosts and bridges and not has_rdma:
-        # UCX knows no exclusion; and naming Ethernet interfaces would take its InfiniBand devices away.
+        # UCX cannot exclude devices. With RDMA we set nothing, because this list would hide the InfiniBand devices.
         wanted["UCX_NET_DEVICES"] = ",".join(name for name in interfaces if name not in ("lo", *bridges))
     return {name: value for name, value in wanted.items() if value and name not in environment}
 
 
 def ring_table(library: Path) -> str | None:
-    """MPICH's own table of collective algorithms, with a ring for large all-reduces, as JSON.
+    """Returns MPICH's table of collective algorithms as JSON, changed to use a ring for large all-reduces.
 
-    MPICH takes a table from a file only as a whole, and each version knows other algorithms: so the built-in
-    one is read out of the library. None where it does not look as expected (the default stays).
+    MPICH only accepts a complete table, and each version has different algorithms, so the built-in table is read from
+    the library file. If that table has an unexpected structure, the result is None and MPICH keeps its default.
     """
     content = library.read_bytes()
     for start in (match.start() for match in re.finditer(rb'\{"collective=', content)):
@@ -196,9 +198,9 @@ def ring_table(library: Path) -> str | None:
 
 
 def ring_variables(library: Path, launch: Launch, environment: Mapping[str, str]) -> dict[str, str]:
-    """The variable that sends MPICH's large all-reduces between hosts round a ring, if any.
+    """Returns the variable, if any, that makes MPICH use a ring for large all-reduces between hosts.
 
-    On one host there is none: through shared memory the default is many times faster.
+    A job on one host gets none, because the default algorithm is many times faster through shared memory.
     """
     name = "MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE"
     if launch.num_local_ranks >= launch.num_ranks or name in environment:
@@ -211,7 +213,7 @@ def ring_variables(library: Path, launch: Launch, environment: Mapping[str, str]
     digest = hashlib.sha256(table.encode()).hexdigest()[:12]
     path = Path(tempfile.gettempdir()) / f"pushreduce-mpich-{os.getuid()}-{digest}.json"
     if not path.exists() or path.read_text() != table:
-        # All ranks of a host write the same, each into a file of its own first: none reads half of it.
+        # All ranks of a host write the same table. Renaming a private file keeps them from reading a partial one.
         with tempfile.NamedTemporaryFile("w", dir=path.parent, delete=False) as file:
             file.write(table)
         os.replace(file.name, path)
@@ -219,6 +221,6 @@ def ring_variables(library: Path, launch: Launch, environment: Mapping[str, str]
 
 
 def mpi_libraries(memory_map: str) -> list[str]:
-    """MPI libraries in the text of /proc/self/maps, links resolved, sorted; two of them are two MPIs."""
+    """Returns the sorted real paths of the MPI libraries in /proc/self/maps. Two paths mean two different MPIs."""
     found = re.findall(r"\s(/\S*/libmpi(?:_abi|ch)?\.so\S*)", memory_map)
     return sorted({os.path.realpath(path) for path in found})

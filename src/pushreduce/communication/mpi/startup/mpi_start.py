@@ -1,7 +1,7 @@
-"""The start of MPI: what this MPI needs is put into the environment, then MPI is initialised, once.
+"""Sets the environment variables that the MPI library needs, and then initialises MPI once.
 
-Owns the setting of what must be set before MPI starts; `mpi_settings.py` decides it. Horovod is started by
-`startup.py`. mpi4py is imported inside functions only: importing this module starts nothing.
+`mpi_settings.py` chooses the variables, and `connection.py` starts Horovod. mpi4py is only imported inside functions,
+so importing this module starts nothing.
 """
 
 from __future__ import annotations
@@ -15,18 +15,19 @@ from typing import Any
 from pushreduce.communication.mpi.startup import emulated_host, host_facts, mpi_settings
 
 settings_made: dict[str, str] = {}
-"""What was put into the environment before MPI started."""
+"""The environment variables that were set before MPI started."""
 
 SET_UP = "scripts/setup.sh, or scripts/install_horovod.sh in an environment of your own"
-"""What makes MPI, mpi4py and Horovod fit each other."""
+"""The command that installs matching builds of mpi4py and Horovod."""
 
 
 class StartupError(ValueError):
-    """MPI and Horovod cannot be used as they are; one line, with the remedy. Raised on all ranks."""
+    """MPI or Horovod cannot be used as installed. It is raised on all ranks, with the remedy in its one-line message.
+    """
 
 
 def start_mpi() -> Any:
-    """The module `mpi4py.MPI`, initialised; what this MPI needs is in the environment before it starts."""
+    """Returns the module `mpi4py.MPI`. The first call sets the environment and initialises MPI."""
     try:
         import mpi4py
 
@@ -39,7 +40,7 @@ def start_mpi() -> Any:
         import psutil
 
         launch = read_launch()
-        if launch.rank < launch.local_rank:  # MPICH would wait for the missing rank for ever
+        if launch.rank < launch.local_rank:  # MPICH would wait forever for the missing rank.
             raise StartupError(
                 f"this is called rank {launch.rank}, and is process {launch.local_rank} of its host, counted from 0: "
                 "another one is called so, too; leave PMI_RANK and the like to mpirun"
@@ -66,44 +67,44 @@ def start_mpi() -> Any:
 
 
 def forget_shared_memory() -> None:
-    """Takes away the name of the memory that MPICH has made for a host's ranks, once all of them have opened it.
+    """Unlinks MPICH's shared-memory file for this host. Call it once all ranks have opened that file.
 
-    Else the file would stay in /dev/shm for ever where they are killed; so the system takes it back with the last.
+    The system then frees the memory when the last rank exits. Otherwise, killed ranks would leave the file in /dev/shm.
     """
     for path in re.findall(r"\s(/dev/shm/mpich_shm_\S+)$", Path("/proc/self/maps").read_text(), re.MULTILINE):
-        Path(path).unlink(missing_ok=True)  # another rank may have done so
+        Path(path).unlink(missing_ok=True)  # Another rank may have removed it already.
 
 
 def rank_without_horovod() -> int:
-    """This process's rank; starts MPI only. For messages about settings, before anything else is imported.
+    """Returns this process's rank and starts only MPI, so that bad settings can be reported before the slow imports.
 
-    Where MPI itself cannot be started: the rank that the launcher's environment names, or 0.
+    If MPI cannot start, it returns the rank from the launcher's variables, or 0.
     """
     launch = read_launch()
     try:
         world = start_mpi().COMM_WORLD
-    except Exception:  # said by whoever needs MPI
+    except Exception:  # The code that needs MPI reports this error.
         return launch.rank
-    # Launched by another MPI's mpirun, every rank is rank 0 of 1 to MPI.
+    # Under the mpirun of a different MPI, every process sees itself as rank 0 of 1.
     return launch.rank if world.size == 1 else world.rank
 
 
 def read_launch() -> mpi_settings.Launch:
-    """What this process's launcher says of its place."""
+    """Returns the job layout according to this process's launcher."""
     return mpi_settings.read_launch(os.environ, on_terminal=os.isatty(0))
 
 
 def mpi_library() -> str:
-    """First line of what `MPI_Get_library_version` says."""
+    """Starts MPI and returns the first line of `MPI_Get_library_version`."""
     start_mpi()
     return host_facts.mpi_library()
 
 
 def num_cores() -> int:
-    """Processors of this host; not the affinity, since launchers bind each rank to a core or two."""
+    """Returns the host's number of CPU cores. It ignores the affinity, as launchers bind each rank to a core or two."""
     return os.cpu_count() or 1
 
 
 def one_line(error: BaseException) -> str:
-    """What an error says, without its further lines."""
+    """Returns the first line of an error's message, or the name of its type if the message is empty."""
     return str(error).strip().split("\n")[0] or type(error).__name__
