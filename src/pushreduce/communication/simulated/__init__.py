@@ -1,4 +1,5 @@
-"""The same contract in one process and in virtual time: all ranks as greenlets, deterministic by their seed.
+"""The simulated backend, which runs all ranks as greenlets of one process, in virtual time and determined by a seed.
 
-Who meets whom is decided here; how long a message takes, by a `Transport`: a test's, or a cluster's (`cluster/`).
+This package matches the ranks' calls with each other. A `Transport` decides how long each message takes: either with
+random delays for tests, or from a model of a cluster (`cluster/`).
 """

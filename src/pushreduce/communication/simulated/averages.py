@@ -1,6 +1,6 @@
-"""Averages under way on a simulated cluster, as one rank sees them.
+"""The handles of averages in flight on a simulated cluster.
 
-Owns what a rank gets, and when. Does not own how ranks meet and what a mean of them is (`exchange.py`).
+They decide which result a rank receives, and when. `exchange.py` matches the ranks' calls and computes the mean.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from pushreduce.communication.interface.rounding import part_of, rounded_mean
 from pushreduce.communication.simulated.exchange import Exchange, Meeting
 
 _SPIN_SECONDS = (1e-6, 1e-2)
-"""Virtual time that a rank loses when it asks `done()` again with nothing in between: first, and at most."""
+"""The initial and the largest virtual time that a rank spends when it polls `done()` repeatedly at the same instant."""
 
 
 class AverageHandle:
-    """An average of one stage.
+    """The handle of an average with a single stage.
 
     Args:
-        name: for messages.
-        meeting: which `rank` has entered with a copy of `buffer`.
+        name: the name of the average, for error messages.
+        collective: the operation that `rank` has entered with a copy of `buffer`.
         out: see `Communicator.average_async`.
-        release: called once, when this rank has seen the end.
+        release: is called once, when this rank has seen the operation complete.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class AverageHandle:
         scheduler = self._exchange.scheduler
         if self._rank not in self._meeting.seen_by and scheduler.running is not None:
             if self._last_poll_seconds == scheduler.now:
-                # Asked again with nothing in between: a loop on done() must not stop the time.
+                # No time has passed since the last poll. A loop on done() must not freeze the virtual clock.
                 shortest, longest = _SPIN_SECONDS
                 self._spin_seconds = min(max(2 * self._spin_seconds, shortest), longest)
             else:
@@ -83,12 +83,12 @@ class AverageHandle:
 
 
 class RoundedHandle(AverageHandle):
-    """An average of two stages, of which the second begins when this rank has the first's parts, whatever it does then.
+    """The handle of a two-stage average. The second stage starts in the background once this rank has its parts.
 
     Args:
-        use: how often this rank has used the name before.
-        parts: what it sends to each, [size, part].
-        rest: what it keeps of them; not a number until the end, so that whoever reads it too early finds out.
+        use: how many times this rank has used the name before.
+        parts: the rounded values [size, part] that this rank sends, one row per receiver.
+        rest: the buffer with the rounding errors. It is NaN until the end, so that a premature read is noticed.
     """
 
     def __init__(
@@ -103,7 +103,7 @@ class RoundedHandle(AverageHandle):
     ) -> None:
         kind = f"rounded average {name!r} (use {use}) of {tuple(rest.shape)} {parts.dtype}"
         self._key, self._kind = (name, use), kind
-        # Each stage sends half of what an all-reduce of as many bytes does. Horovod fuses second stages only.
+        # Each stage sends half as much as an all-reduce of the same size. Horovod fuses only the second stages.
         self._num_bytes = parts.nbytes // 2
         meeting = exchange.meet(rank, (name, use), kind, parts, self._num_bytes, horovod_kind=kind)
         super().__init__(exchange, rank, name, meeting, rest, None, release)
@@ -133,5 +133,5 @@ class RoundedHandle(AverageHandle):
 
 
 def _bits(tensor: torch.Tensor) -> torch.Tensor:
-    """The bytes of `tensor`, so that NaN equals itself."""
+    """Returns the bytes of `tensor`, so that NaN compares equal to itself."""
     return tensor.contiguous().reshape(-1).view(torch.uint8)

@@ -1,9 +1,8 @@
-"""A cluster inside one process, in virtual time: the second form of `Communicator`, and the tests' adversary.
+"""The `Communicator` of a simulated cluster, which runs in one process in virtual time.
 
-Owns what a rank may ask for. Does not own what averages give it (`averages.py`), how collectives match and what they
-compute (`exchange.py`), how long anything is under way (`transport.py`), the order in which ranks run
-(`scheduler.py`), how long a gradient takes (`clock.sleep`), mailboxes (`mailbox.py`) or vectors
-(`locked_vectors.py`).
+Tests use it to expose algorithms to adversarial interleavings. This module has the calls that a rank can make, and
+delegates to `averages.py` (handles), `exchange.py` (matching collectives), `transport.py` (durations), `scheduler.py`
+(the order of ranks), `mailbox.py` and `locked_vectors.py`. Ranks account for compute time with `clock.sleep`.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ T = TypeVar("T")
 
 
 class Aborted(Exception):  # noqa: N818
-    """A rank called `abort`. Attributes: `rank`, `message`, `exit_code`."""
+    """A rank called `abort`. The exception has the attributes `rank`, `message` and `exit_code`."""
 
     def __init__(self, rank: int, message: str, exit_code: int) -> None:
         super().__init__(f"rank {rank} aborted the run with exit code {exit_code}: {message}")
@@ -49,23 +48,22 @@ class Aborted(Exception):  # noqa: N818
 
 
 class SimulatedCluster:
-    """`num_ranks` ranks in virtual time, deterministic by seed.
+    """A cluster of `num_ranks` ranks in virtual time. The same seed gives the same run.
 
     Args:
-        num_ranks: size of the cluster.
-        seed: decides every random choice: the order of simultaneous events, jitter, and each rank's initial
-            torch generator.
-        ranks_per_host: ranks are dealt to hosts in blocks of this size (`local_rank`, `local_size`).
-        average_seconds: (bytes of the buffer, ranks) -> seconds from the last rank's entry to the end, of
-            every collective. Default: 0.1 ms.
-        put_seconds: (bytes, ranks) -> seconds until a message of a mailbox has left its sender and is at its
-            receiver; after it a counter of 8 bytes takes its own time. Messages do not slow each other down.
-            Default: 0.1 ms.
-        jitter: a rank sees the end after average_seconds x (1 + jitter x (E + E_rank)), with E (one an
-            operation) and E_rank (one an operation and rank) exponential of mean 1; a put takes put_seconds x
-            (1 + jitter x E). 0: exact times.
-        transport: in place of the last three, makes what decides all times, for a run's scheduler; see
-            `cluster/transport.py`.
+        num_ranks: the size of the cluster.
+        seed: determines every random choice: the order of simultaneous events, the jitter, and the initial state of
+            each rank's torch generator.
+        ranks_per_host: ranks are assigned to hosts in blocks of this size, which sets `local_rank` and `local_size`.
+        average_seconds: maps (buffer bytes, ranks) to the duration of any collective, from the entry of its last rank.
+            The default is 0.1 ms.
+        put_seconds: maps (bytes, ranks) to the time for a mailbox message to reach its receiver. The 8-byte counter
+            that follows is timed separately, and messages do not slow each other down. The default is 0.1 ms.
+        jitter: the scale of random delays. A rank sees a collective complete after average_seconds x (1 + jitter x (E +
+            E_rank)), and a put takes put_seconds x (1 + jitter x E). E is drawn per operation and E_rank per operation
+            and rank, both exponential with mean 1. With 0, the times are exact.
+        transport: replaces the previous three arguments. It takes a run's scheduler and returns the `Transport` that
+            decides all times, as in `cluster/transport.py`.
     """
 
     def __init__(
@@ -95,15 +93,15 @@ class SimulatedCluster:
         )
 
     def run(self, body: Callable[[SimulatedCommunicator], T]) -> list[T]:
-        """Runs `body(communicator)` on every rank to its end; another call repeats the interleaving.
+        """Runs `body(communicator)` to completion on every rank. A second call repeats the same interleaving.
 
         Returns:
-            What the bodies returned, in rank order.
+            The results of the bodies, in rank order.
 
         Raises:
-            Aborted: a rank called `abort`.
-            Deadlock: ranks wait for what cannot happen.
-            BaseException: whatever a rank raised first, with its rank as a note; the other ranks are ended.
+            Aborted: if a rank calls `abort`.
+            Deadlock: if ranks wait for something that cannot happen.
+            BaseException: the first exception of any rank, with that rank in a note. The other ranks are terminated.
         """
         scheduler = Scheduler(self.num_ranks, self.seed)
         exchange = Exchange(scheduler, self._new_transport(scheduler), range(self.num_ranks))
@@ -114,9 +112,9 @@ class SimulatedCluster:
 
 
 class SimulatedCommunicator(Communicator):
-    """One rank's end of a `SimulatedCluster`. Others run only in calls that wait, sleep or ask `done()`."""
+    """One rank's communicator. Other ranks run only while this one waits, sleeps or polls `done()`."""
 
-    can_wait_in_backward = False  # a switch to another rank would leave autograd's own frames on the stack
+    can_wait_in_backward = False  # A switch to another rank would leave autograd's frames on the stack.
 
     def __init__(self, exchange: Exchange, rank: int, ranks_per_host: int) -> None:
         self.rank, self.size = rank, len(exchange.members)
@@ -131,13 +129,12 @@ class SimulatedCommunicator(Communicator):
     def average_async(
         self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None
     ) -> AverageHandle:
-        """See the contract. The k-th use of a name meets the k-th use of it on every other rank; never
-        switches.
+        """Starts an average without switching ranks. The k-th use of a name matches its k-th use on all other ranks.
 
         Raises:
-            ValueError: the buffer is not of floating point, or ranks disagree on shape or dtype.
-            RuntimeError: `name` is outstanding: since its last use `done()` was never true and `wait()` not
-                called. Later, at the end of the average: the buffer was changed meanwhile.
+            ValueError: if the buffer is not floating point, or if the ranks disagree on its shape or dtype.
+            RuntimeError: if `name` is still outstanding, meaning that since its last use `done()` has not been true and
+                `wait()` has not been called. It is also raised at completion if the buffer was modified in flight.
         """
         if not buffer.is_floating_point():
             raise ValueError(
@@ -157,7 +154,7 @@ class SimulatedCommunicator(Communicator):
         return AverageHandle(self._exchange, self.rank, name, meeting, buffer.detach(), out, release)
 
     def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> RoundedHandle:
-        """See the contract, and `average_async`."""
+        """Starts a rounded average, which is matched in the same way as in `average_async`."""
         use = self._claim(name)
         rest = buffer.detach()
         parts = split_rounded(rest, dtype, self.size)
@@ -172,7 +169,7 @@ class SimulatedCommunicator(Communicator):
             buffer.detach().copy_(values[0])
 
     def allgather(self, value: Any) -> list[Any]:
-        pickled = pickle.dumps(value)  # so that ranks share no objects
+        pickled = pickle.dumps(value)  # Pickling keeps the ranks from sharing objects.
         values = self._collective("allgather", pickled, len(pickled))
         return [pickle.loads(values[rank]) for rank in range(self.size)]
 
@@ -180,9 +177,9 @@ class SimulatedCommunicator(Communicator):
         self._collective("barrier", None, 0)
 
     def wait_until(self, predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
-        """See the contract. The predicate is evaluated whenever anything has happened, not as time passes.
+        """Waits for `predicate`, which is evaluated after every event and not merely because time has passed.
 
-        It may ask `done()`; it must neither communicate nor sleep.
+        The predicate may call `done()`, but it must not communicate or sleep.
         """
         return self._exchange.scheduler.wait_until(predicate, timeout_seconds)
 
@@ -234,16 +231,16 @@ class SimulatedCommunicator(Communicator):
         )
 
     def at_end(self, left_undone: Callable[[], str]) -> None:
-        """See the contract; it is said by the `Deadlock` that the run then ends with."""
+        """Registers a description of unfinished work, which appears in the `Deadlock` if the run ends in one."""
         self._exchange.scheduler.at_end(left_undone)
 
     def abort(self, message: str, exit_code: int = 1) -> NoReturn:
-        """Ends the run, which raises `Aborted`; no rank can catch it."""
+        """Ends the run, so that `SimulatedCluster.run` raises `Aborted`. No rank can catch it."""
         print(message, file=sys.stderr)
         self._exchange.scheduler.end_run(Aborted(self.rank, message, exit_code))
 
     def _claim(self, name: str) -> int:
-        """How often this rank, which must be running, has used the name of an average before."""
+        """Marks `name` as outstanding and returns how often this rank has used it before. The rank must be running."""
         self._exchange.scheduler.running_rank()
         if name in self._outstanding:
             raise RuntimeError(f"rank {self.rank}: average {name!r} is still outstanding; wait for it first")
@@ -263,7 +260,7 @@ class SimulatedCommunicator(Communicator):
 
 
 class SimulatedHost(HostGroup):
-    """The ranks of one simulated host, by a communicator of theirs. Shared memory begins as garbage."""
+    """The ranks of one simulated host, over their own communicator. Shared memory is initially filled with garbage."""
 
     def __init__(self, communicator: SimulatedCommunicator) -> None:
         self.rank, self.size = communicator.rank, communicator.size
@@ -283,7 +280,7 @@ class SimulatedHost(HostGroup):
 
 
 class SimulatedDevices(DeviceGroup):
-    """What GPUs would do, in the processor's memory."""
+    """A `DeviceGroup` that simulates a host's GPUs in CPU memory."""
 
     def __init__(self, communicator: SimulatedCommunicator) -> None:
         self._communicator = communicator
@@ -297,7 +294,7 @@ class SimulatedDevices(DeviceGroup):
         tensor.copy_(all_ranks[0])
 
     def close(self) -> None:
-        """Holds nothing."""
+        """Does nothing, because the group holds no resources."""
 
 
 class _VirtualClock:

@@ -1,8 +1,6 @@
-"""Where the ranks of a simulated cluster meet.
+"""Matches the collective calls of simulated ranks, computes averages, and tracks which ranks have seen them complete.
 
-Owns how collectives match, what averages compute, and who has seen their end. Does not own what a rank may ask for
-(`communicator.py`), how long anything is under way (`transport.py`) or the order in which ranks run
-(`scheduler.py`).
+`transport.py` decides how long an operation takes, and `scheduler.py` decides the order in which ranks run.
 """
 
 from __future__ import annotations
@@ -18,11 +16,13 @@ from pushreduce.communication.simulated.scheduler import Deadlock, Scheduler
 from pushreduce.communication.simulated.transport import Transport
 
 _MAX_IDLE_POLLS = 200_000
-"""False answers of `done()` in a row, with nothing under way, after which the run counts as hung."""
+"""The run counts as hung after `done()` has returned False this many times in a row with nothing in flight."""
 
 
 class Meeting:
-    """One collective operation: who has entered with what, and who has seen its end."""
+    """One collective operation, with the values of the ranks that have entered and the ranks that have seen it
+    complete.
+    """
 
     def __init__(self, kind: str, size: int) -> None:
         self.kind, self.size = kind, size
@@ -33,7 +33,7 @@ class Meeting:
         self._mean: torch.Tensor | None = None
 
     def mean(self) -> torch.Tensor:
-        """Of the tensors of all ranks, summed in rank order."""
+        """Returns the mean of all ranks' tensors, summed in rank order."""
         if self._mean is None:
             dtype = self.values[0].dtype
             total = self.values[0].to(dtype_of_sum(dtype), copy=True)
@@ -48,7 +48,7 @@ class Meeting:
 
 
 class Exchange:
-    """Where the ranks of a run meet: `members`, which are ranked here in this order."""
+    """The rendezvous for the collectives of a group of ranks. A rank's number here is its index in `members`."""
 
     def __init__(self, scheduler: Scheduler, transport: Transport, members: Sequence[int]) -> None:
         self.scheduler, self.members = scheduler, members
@@ -59,7 +59,7 @@ class Exchange:
         self._num_idle_polls = 0
 
     def part(self, key: Hashable, ranks: Sequence[int]) -> Exchange:
-        """Where some of the ranks meet; the same for all that ask with one `key`."""
+        """Returns the exchange of a subgroup. All ranks that pass the same `key` get the same object."""
         members = [self.members[rank] for rank in ranks]
         return self._parts.setdefault(key, Exchange(self.scheduler, self._transport, members))
 
@@ -73,7 +73,9 @@ class Exchange:
         *,
         horovod_kind: str | None,
     ) -> Meeting:
-        """Enters `rank`, running or not, with `value`; the last to enter starts the operation. Never switches."""
+        """Enters `rank` with `value`, whether or not it is running. The last rank starts the operation. It never
+        yields.
+        """
         size = len(self.members)
         self._num_idle_polls = 0
         meeting = self._meetings.setdefault(key, Meeting(kind, size))
@@ -91,11 +93,11 @@ class Exchange:
         return meeting
 
     def put(self, source: int, target: int, num_bytes: int, on_arrival: Callable[[], None]) -> None:
-        """See `Transport`; between members."""
+        """Calls `Transport.put` with the global ranks of two members."""
         self._transport.put(self.members[source], self.members[target], num_bytes, on_arrival)
 
     def put_counter(self, source: int, target: int, on_arrival: Callable[[], None]) -> None:
-        """See `Transport`; between members."""
+        """Calls `Transport.put_counter` with the global ranks of two members."""
         self._transport.put_counter(self.members[source], self.members[target], on_arrival)
 
     def wait(self, rank: int, meeting: Meeting) -> None:
@@ -104,7 +106,7 @@ class Exchange:
             self.scheduler.wait(meeting.describe)
 
     def poll(self, rank: int, seconds: float) -> None:
-        """Lets the others proceed before the answer of a `done()`."""
+        """Lets the other ranks run before a call of `done()` returns."""
         self._num_idle_polls += 1
         if self._num_idle_polls > _MAX_IDLE_POLLS and self._num_ends_to_come == 0:
             others = self.scheduler.describe_waiting() or "all others have ended or poll, too"

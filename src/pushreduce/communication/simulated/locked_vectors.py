@@ -1,7 +1,7 @@
-"""The simulated cluster's locked vectors: lock, get, function, put and unlock, each a message in virtual time.
+"""The locked vectors of a simulated cluster, in which the lock, get, put and unlock are messages in virtual time.
 
-Owns who holds a vector and who waits for it. Does not own how long a message takes (`transport.py`). A vector is
-garbage while a changed one is on its way back, so that whoever reads it without the lock is found out.
+This module tracks which rank holds each vector and which ranks wait for it. `transport.py` decides how long a message
+takes. A vector is NaN while its new value is in flight, so that a read without the lock is noticed.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ class _Change:
 
 
 class SimulatedVectors(LockedVectors):
-    """One rank's end of the vectors of a simulated run; see `LockedVectors`.
+    """One rank's side of the `LockedVectors` of a simulated run.
 
     Args:
-        own: this rank's vector at the beginning; copied.
-        put, put_counter: as `Transport`'s.
-        barrier: the communicator's.
+        own: the initial value of this rank's vector, which is copied.
+        put, put_counter: the methods of `Transport` with these names.
+        barrier: the communicator's barrier.
     """
 
     def __init__(
@@ -52,16 +52,16 @@ class SimulatedVectors(LockedVectors):
         self._vector = own.detach().clone()
         self._put, self._put_counter, self._barrier = put, put_counter, barrier
         self._all: Mapping[int, SimulatedVectors] = {}
-        self._queue: deque[_Change] = deque()  # of this rank's vector; the first has the lock
-        # Of this rank's, by owner, on the way.
+        self._queue: deque[_Change] = deque()  # for this rank's vector; the first holds the lock
+        # This rank's lock requests that are in flight, by owner.
         self._asked: defaultdict[int, deque[_Change]] = defaultdict(deque)
         self._num_changed = 0
-        self._num_granted = 0  # of this rank's vector
-        self._num_in_flight = 0  # of this rank's changes
+        self._num_granted = 0  # locks granted on this rank's vector
+        self._num_in_flight = 0  # unfinished changes that this rank has started
         self._open = True
 
     def connect(self, all_vectors: Mapping[int, SimulatedVectors]) -> None:
-        """Makes all ranks' ends, by rank, known to this one."""
+        """Connects this object to those of all ranks, which are given by rank."""
         self._all = all_vectors
         self.num_elements = [all_vectors[rank]._vector.numel() for rank in range(len(all_vectors))]
 
@@ -72,7 +72,7 @@ class SimulatedVectors(LockedVectors):
         self._num_in_flight += 1
 
         def ask() -> None:
-            # In order, though nothing else orders two messages.
+            # Keep the requests in order, although the transport may reorder messages.
             vectors._queue.append(self._asked[owner].popleft())
             if len(vectors._queue) == 1:
                 vectors._grant()
@@ -82,7 +82,7 @@ class SimulatedVectors(LockedVectors):
         return change
 
     def _grant(self) -> None:
-        """The first in the queue gets this rank's vector."""
+        """Sends this rank's vector to the first rank in the queue."""
         changer = self._queue[0].changer
         self._queue[0].number, self._num_granted = self._num_granted, self._num_granted + 1
         self._put(self.rank, changer.rank, self._vector.nbytes, self._got)
@@ -94,7 +94,7 @@ class SimulatedVectors(LockedVectors):
         try:
             has_changed = change.function(copy)
         except Exception as error:
-            change.failure = error  # raised where it is waited for; the vector stays locked
+            change.failure = error  # `done()` raises it, and the vector stays locked.
             return
         if has_changed:
             self._vector.fill_(torch.nan)

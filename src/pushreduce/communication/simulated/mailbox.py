@@ -1,11 +1,11 @@
-"""The simulated cluster's mailbox: one-sided puts in virtual time, as adversarial as MPI allows them to be.
+"""The mailbox of a simulated cluster, whose puts run in virtual time and are as adversarial as MPI allows.
 
-Owns when bytes and counters of a message appear at its receiver, and the detection of misuse that real windows cannot
-see. Does not own the protocol (`interface/mailbox.py`) or how long a put takes (`transport.py`).
+This module decides when a message's bytes and counter appear at the receiver, and it detects misuse that real windows
+cannot. `interface/mailbox.py` has the protocol, and `transport.py` decides how long a put takes.
 
-Nothing orders two messages, nor a message and a counter of another one; a slot holds part of a message and garbage from
-the moment of its put until just before its counter changes. Only the counter that two grants share takes them in
-order, as MPI promises for accumulates by one rank in one place.
+Messages may overtake each other and the counters of other messages. From the start of a put until just before its
+counter changes, a slot holds part of the message and garbage. Only grants to the same counter arrive in order, as MPI
+guarantees for accumulates from one rank to one location.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from pushreduce.communication.interface.mailbox import Apply, Bytes, Mailbox, Me
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.simulated.scheduler import Scheduler
 
-_GARBAGE = 0xFF  # NaN in every floating type
+_GARBAGE = 0xFF  # This byte gives NaN in every floating-point type.
 
 
 class SimulatedMailbox(Mailbox):
-    """One rank's mailbox in a simulated run; see `Mailbox`.
+    """One rank's `Mailbox` in a simulated run.
 
-    Raises, besides what the contract says, AssertionError with rank and round: a message goes into a slot that its
-    receiver has not advanced to that round; a buffer changes before it has left; a message is applied twice; something
-    is in flight at `free`.
+    In addition to the errors of the interface, it raises an AssertionError with the rank and round in four cases: a
+    message is written to a slot that the receiver has not advanced to that round, a buffer changes before it has been
+    sent, a message is applied twice, or something is still in flight at `free`.
 
     Args:
-        put, put_counter: as `Transport`'s.
-        barrier: the communicator's.
+        put, put_counter: the methods of `Transport` with these names.
+        barrier: the communicator's barrier.
     """
 
     def __init__(
@@ -62,19 +62,19 @@ class SimulatedMailbox(Mailbox):
         self._slots = np.full((*shape, self.num_message_bytes), _GARBAGE, np.uint8)
         self._arrived = np.zeros(shape, np.int64)
         self._granted = np.zeros((topology.size, num_slot_rounds), np.int64)
-        self._counters_changed = False  # since `receive` or `has_news` found nothing more
-        # The last round whose sender wrote into each slot, or said that it skips.
+        self._counters_changed = False  # since `receive` or `has_news` last found nothing
+        # The last round whose sender wrote to each slot or announced that it skips it.
         self._claimed = np.full(shape, -1)
-        self._applied = np.full(shape, -1)  # the last round whose payload was handed out
+        self._applied = np.full(shape, -1)  # the last round whose payload was delivered
         self._grants_in_flight: defaultdict[tuple[int, int], deque[int]] = defaultdict(deque)
-        self._skips: list[tuple[int, int, tuple[int, int]]] = []  # (round, to, slot), not granted yet
-        # As many messages can be under way as on real ranks before `outgoing` waits.
+        self._skips: list[tuple[int, int, tuple[int, int]]] = []  # (round, to, slot), awaiting a grant
+        # Use as many buffers as real ranks have, so that `outgoing` blocks at the same point.
         self._buffers: list[Bytes] = [
             np.zeros(self.num_message_bytes, np.uint8) for _ in range(num_slot_rounds)
         ]
 
     def connect(self, mailboxes: Mapping[int, SimulatedMailbox]) -> None:
-        """Makes the mailboxes of all ranks, by rank, known to this one."""
+        """Connects this mailbox to those of all ranks, which are given by rank."""
         self._mailboxes = mailboxes
 
     # -- sending ---------------------------------------------------------------------------------------------------
@@ -131,7 +131,7 @@ class SimulatedMailbox(Mailbox):
     def _claim(self, round_number: int, to: int, slot: tuple[int, int]) -> None:
         receiver = self._mailboxes[to]
         unread, expected = receiver._unread(slot), int(receiver._expected[slot])
-        # A receiver that has not begun may have `begin_at` before it.
+        # A receiver that has not started yet may still call `begin_at`.
         if unread is not None or (receiver._own_round >= receiver._first_round and expected != round_number):
             holds = f"holds round {unread}, unread" if unread is not None else f"awaits round {expected}"
             raise AssertionError(
@@ -153,7 +153,7 @@ class SimulatedMailbox(Mailbox):
         super().receive(own_round, apply)
 
     def has_news(self) -> bool:
-        # Every waiting rank is asked after every event of any rank: at 256 ranks the flag spares 4/5 of a run's time.
+        # This is called for every waiting rank after every event. With 256 ranks, the flag saves 4/5 of the run time.
         self._counters_changed = self._counters_changed and super().has_news()
         return self._counters_changed
 
@@ -188,14 +188,14 @@ class SimulatedMailbox(Mailbox):
         return int(self._granted[receiver, s])
 
     def _unread(self, slot: tuple[int, int]) -> int | None:
-        """The round of the message that has been begun in `slot`, and that this rank has yet to take out."""
+        """Returns the round of the message that a sender has started in `slot` and this rank has not read, or None."""
         claimed = int(self._claimed[slot])
         return claimed if claimed >= self._expected[slot] else None
 
     # -- end -------------------------------------------------------------------------------------------------------
 
     def _free(self) -> None:
-        # A rank that has received all may still have skips waiting for a grant: they go on until all are here.
+        # A rank that has received everything may still have skips that await a grant. They are sent during the barrier.
         self._barrier()
         if self._skips:
             raise AssertionError(

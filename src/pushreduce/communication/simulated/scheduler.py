@@ -1,10 +1,10 @@
-"""Ranks as greenlets in virtual time: the engine of the simulated cluster.
+"""The engine of the simulated cluster, which runs ranks as greenlets in virtual time.
 
-Owns the virtual clock, the order in which ranks run, torch's process-wide state of each rank, and the
-diagnosis of ranks that wait for ever. Knows nothing of collectives (`communicator.py`).
+It keeps the virtual clock, chooses which rank runs, swaps torch's process-wide state between ranks, and diagnoses
+deadlocks. It knows nothing about collectives.
 
-One rank runs at a time, until it sleeps or has to wait. Simultaneous events come in random order, by the
-seed; the same seed gives the same interleaving.
+One rank runs at a time, until it sleeps or waits. Simultaneous events run in a random order, and the same seed gives
+the same interleaving.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ T = TypeVar("T")
 
 
 class Deadlock(Exception):  # noqa: N818
-    """No rank can proceed. The message says what each waits for."""
+    """No rank can proceed. The message says what each rank is waiting for."""
 
 
 class Scheduler:
-    """Runs one body a rank, from time 0 to the end of the last. Used for one run.
+    """Runs one function per rank, from time 0 until the last one returns. A scheduler is used for only one run.
 
-    "Ranks only" marks what a rank's body calls; all else is called by actions, in the scheduler's own
-    greenlet.
+    The methods marked "Ranks only" must be called by a rank. Scheduled actions run in the scheduler's own greenlet and
+    may call the other methods.
 
     Args:
-        num_ranks: how many bodies `run` will get.
-        seed: decides the order of simultaneous events, and each rank's initial torch generator.
+        num_ranks: the number of functions that `run` will get.
+        seed: determines the order of simultaneous events, and the initial state of each rank's torch generator.
     """
 
     def __init__(self, num_ranks: int, seed: int) -> None:
@@ -44,18 +44,19 @@ class Scheduler:
         self.running: int | None = None
         self._seed, self._open = seed, True
         self._end: Exception | None = None
-        self._waiting: dict[int, Callable[[], str]] = {}  # rank -> what it waits for, in words
-        self._predicates: dict[int, Callable[[], bool]] = {}  # of those that wait in wait_until
-        self._left_undone: list[tuple[int, Callable[[], str]]] = []  # by ranks, should they end
+        self._waiting: dict[int, Callable[[], str]] = {}  # rank -> describes what it is waiting for
+        self._predicates: dict[int, Callable[[], bool]] = {}  # for the ranks that are in wait_until
+        # the callbacks of `at_end`, with their ranks
+        self._left_undone: list[tuple[int, Callable[[], str]]] = []
         self._events: list[tuple[float, float, int, Callable[[], None]]] = []
         self._num_events = 0
 
     def run(self, bodies: Sequence[Callable[[], T]]) -> list[T]:
-        """What the bodies return, in rank order.
+        """Runs all ranks and returns their results in rank order.
 
         Raises:
-            Deadlock: ranks wait for what cannot happen.
-            BaseException: whatever a rank raised first, with its rank as a note; the other ranks are ended.
+            Deadlock: if ranks wait for something that cannot happen.
+            BaseException: the first exception of any rank, with that rank in a note. The other ranks are terminated.
         """
         results: dict[int, T] = {}
 
@@ -66,7 +67,7 @@ class Scheduler:
         self._greenlets = [greenlet(partial(run_rank, rank)) for rank in range(self.num_ranks)]
         outside = _TorchState()
         self._torch_states = [outside.with_seed(self._seed, rank) for rank in range(self.num_ranks)]
-        self._owner: int | None = None  # whose torch state is in force
+        self._owner: int | None = None  # the rank whose torch state is active
         try:
             for rank in range(self.num_ranks):
                 self.at(0.0, partial(self._resume, rank))
@@ -85,12 +86,12 @@ class Scheduler:
         return [results[rank] for rank in range(self.num_ranks)]
 
     def at(self, time_seconds: float, action: Callable[[], None]) -> None:
-        """Schedules `action`; it runs in the scheduler's greenlet and must not wait."""
+        """Schedules `action`, which runs in the scheduler's greenlet and must not wait."""
         self._num_events += 1
         heapq.heappush(self._events, (time_seconds, self.random.random(), self._num_events, action))
 
     def sleep(self, seconds: float) -> None:
-        """Lets everything that happens within `seconds` happen. Ranks only."""
+        """Suspends the calling rank for `seconds` of virtual time. Ranks only."""
         rank, time_seconds = self.running_rank(), self.now + seconds
         if not self._predicates and (not self._events or self._events[0][0] > time_seconds):
             self.now = time_seconds
@@ -99,19 +100,19 @@ class Scheduler:
             self._pause()
 
     def wait(self, description: Callable[[], str]) -> None:
-        """Waits until `wake`. `description` says for what, after a deadlock. Ranks only."""
+        """Suspends the calling rank until `wake`. `description` explains the wait in case of a deadlock. Ranks only."""
         self._waiting[self.running_rank()] = description
         self._pause()
 
     def wait_until(self, predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
-        """Waits until `predicate()`, evaluated after every event in the scheduler's greenlet. Ranks only.
+        """Waits until `predicate()` is true or the timeout expires, and returns whether it is true. Ranks only.
 
-        Returns whether it is true; False once `timeout_seconds` are over.
+        The predicate is evaluated in the scheduler's greenlet after every event.
         """
         assert timeout_seconds >= 0, f"a wait of {timeout_seconds} s would turn the time back"
         rank, deadline = self.running_rank(), self.now + timeout_seconds
         if timeout_seconds < math.inf:
-            self.at(deadline, lambda: None)  # an event, after which the predicates are evaluated
+            self.at(deadline, lambda: None)  # This event makes the scheduler evaluate the predicates.
         while not predicate():
             if self.now >= deadline:
                 return False
@@ -120,12 +121,12 @@ class Scheduler:
         return True
 
     def wake(self, rank: int) -> None:
-        """Lets a waiting rank go on, now."""
+        """Resumes a waiting rank immediately."""
         del self._waiting[rank]
         self._resume(rank)
 
     def end_run(self, error: Exception) -> NoReturn:
-        """Makes `run` raise `error`; the rank that calls it cannot catch it. In a predicate, raises here."""
+        """Makes `run` raise `error`, which the calling rank cannot catch. Inside a predicate, it raises directly."""
         self._end = error
         if self.running is None:
             raise error
@@ -133,7 +134,7 @@ class Scheduler:
         raise AssertionError("a rank that ended the run was resumed")
 
     def running_rank(self) -> int:
-        """The rank that runs now; raises where nothing may wait or communicate."""
+        """Returns the running rank. It raises an error in contexts that must not wait or communicate."""
         if not self._open:
             raise RuntimeError("the simulated run has ended")
         assert self.running is not None, "a predicate of wait_until must not communicate or sleep"
@@ -143,7 +144,7 @@ class Scheduler:
         return "; ".join(f"rank {rank} waits for {what()}" for rank, what in sorted(self._waiting.items()))
 
     def at_end(self, left_undone: Callable[[], str]) -> None:
-        """See `Communicator.at_end`. Ranks only."""
+        """Implements `Communicator.at_end`. Ranks only."""
         self._left_undone.append((self.running_rank(), left_undone))
 
     def _describe_deadlock(self) -> str:
@@ -156,7 +157,7 @@ class Scheduler:
 
     def _pause(self) -> None:
         if torch._C._current_graph_task_id() != -1 or torch.is_inference_mode_enabled():
-            # Neither can be saved and restored at a switch.
+            # Neither state can be saved and restored when ranks switch.
             raise RuntimeError("a simulated rank must not wait inside backward() or torch.inference_mode()")
         self._scheduler.switch()
 
@@ -183,7 +184,7 @@ class Scheduler:
             try:
                 ready = predicate()
             except Exception:
-                ready = True  # the rank evaluates it again and meets the error in its own frame
+                ready = True  # The rank evaluates it again and gets the error on its own stack.
             if ready:
                 del self._predicates[rank]
                 self.at(self.now, partial(self.wake, rank))
@@ -193,15 +194,15 @@ class Scheduler:
             if not rank_greenlet.dead:
                 try:
                     rank_greenlet.throw(GreenletExit)
-                except Exception as error:  # a consequence only: what ended the run is being raised
+                except Exception as error:  # This is only a side effect of the error that is being raised.
                     print(f"rank {rank}, while being ended: {error!r}", file=sys.stderr)
 
 
 class _TorchState:
-    """What torch keeps process-wide: grad mode, autocast with its nesting, the default CPU generator.
+    """Torch's process-wide state: the grad mode, autocast with its nesting depth, and the default CPU generator.
 
-    Python's and NumPy's global generators are left out: they cost 14 and 78 us a switch, torch's costs 1.
-    Ranks share them.
+    Ranks share the global generators of Python and NumPy. Swapping those would cost 14 and 78 us per switch, compared
+    with 1 us for torch's.
     """
 
     def __init__(self) -> None:
@@ -216,7 +217,7 @@ class _TorchState:
         self._generator_state = torch.default_generator.get_state()
 
     def with_seed(self, seed: int, rank: int) -> _TorchState:
-        """A copy whose generator is `rank`'s own."""
+        """Returns a copy with a generator state that is specific to `rank`."""
         state = _TorchState.__new__(_TorchState)
         state.__dict__ |= self.__dict__
         state._generator_state = torch.Generator().manual_seed(hash((seed, rank)) % 2**63).get_state()
@@ -228,8 +229,8 @@ class _TorchState:
             torch.set_autocast_enabled(device, enabled)
             torch.set_autocast_dtype(device, dtype)
         torch.set_autocast_cache_enabled(self._autocast_cache)
-        # Autocast forgets its cast weights where the nesting returns to 0: with other ranks' regions counted,
-        # weights cast before an optimizer step would be used after it.
+        # Autocast clears its cache of cast weights when the nesting depth returns to 0. If other ranks' regions
+        # counted, weights that were cast before an optimizer step would still be used after it.
         nesting = torch.autocast_increment_nesting()
         while nesting > self._autocast_nesting:
             nesting = torch.autocast_decrement_nesting()

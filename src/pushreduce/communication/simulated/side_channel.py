@@ -10,7 +10,7 @@ from pushreduce.communication.simulated.exchange import Exchange, Meeting
 
 
 class SimulatedSideChannel(SideChannel):
-    """See `SideChannel`. Simulated ranks have no threads, so nothing runs in the background."""
+    """A simulated `SideChannel`. Simulated ranks have no threads, so nothing runs in the background."""
 
     is_instant = True
 
@@ -21,7 +21,7 @@ class SimulatedSideChannel(SideChannel):
         self._num_gatherings = 0
 
     def connect(self, channels: dict[int, SimulatedSideChannel]) -> None:
-        """Takes the ends of all ranks, by rank."""
+        """Connects this channel to those of all ranks, which are given by rank."""
         self._others = {rank: channel for rank, channel in channels.items() if rank != self._rank}
 
     def gather_async(self, header: bytes) -> _Gathering:

@@ -1,7 +1,6 @@
-"""How long what ranks send each other is under way in a simulated run: the contract, and the tests' adversary.
+"""The `Transport` interface, which decides how long messages take in a simulated run, and a random one for tests.
 
-Owns times only. Does not own what is sent (`communicator.py`, `mailbox.py`) or a model of a cluster
-(`cluster/transport.py`, the other class that fulfils the contract).
+A transport deals only with times and never sees the data. `cluster/transport.py` implements it for a cluster model.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ _COUNTER_BYTES = 8
 
 
 class Transport(Protocol):
-    """What is sent in one run. No call waits; what is given to it is called later, in the scheduler's own greenlet."""
+    """The timing of all messages of one run. No method blocks, and callbacks run later in the scheduler's greenlet."""
 
     def collective(
         self,
@@ -26,25 +25,25 @@ class Transport(Protocol):
         horovod_kind: str | None,
         show_end: Callable[[int], None],
     ) -> None:
-        """A collective operation that its last rank has just entered.
+        """Starts a collective operation that its last rank has just entered.
 
         Args:
             members: the ranks that take part.
-            num_bytes: of each rank's buffer.
-            horovod_kind: what it is to Horovod, which does one operation at a time, but sends averages of one kind that
-                are ready together as one. None: a barrier or an exchange of small objects, which go past it.
-            show_end: to be called once with each index into `members`, when that rank can see the end.
+            num_bytes: the size of each rank's buffer.
+            horovod_kind: the kind of Horovod operation. Horovod runs one operation at a time, but fuses those of the
+                same kind that are ready together. It is None for barriers and small objects, which bypass Horovod.
+            show_end: must be called once with each index into `members`, when that rank sees the operation complete.
         """
 
     def put(self, source: int, target: int, num_bytes: int, on_arrival: Callable[[], None]) -> None:
-        """A mailbox's message from rank to rank, which `source` has just handed over."""
+        """Starts the transfer of a mailbox message that `source` has just sent."""
 
     def put_counter(self, source: int, target: int, on_arrival: Callable[[], None]) -> None:
-        """A mailbox's counter of 8 bytes, likewise."""
+        """Starts the transfer of an 8-byte mailbox counter."""
 
 
 class JitteryTransport:
-    """Given times with random delays, nothing slowed down by anything else; see `SimulatedCluster`."""
+    """A transport with given times plus random delays, and no contention. `SimulatedCluster` explains the arguments."""
 
     def __init__(
         self,

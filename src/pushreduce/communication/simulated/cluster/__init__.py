@@ -1,5 +1,5 @@
-"""What a cluster costs: its numbers, its network of shared links, and the times that follow from both.
+"""The performance model of a cluster: its parameters, its network of shared links, and the resulting times.
 
-Arithmetic and events, no torch and no algorithm; `transport.py` alone puts ranks on it. Simulated runs and the planner
-take their times from here.
+Simulated runs and the planner both take their times from this package. It consists of arithmetic and discrete events,
+without torch or algorithm code. Only `transport.py` connects it to simulated ranks.
 """

@@ -1,7 +1,7 @@
-"""When averages of all ranks are done of which several are under way, for time lines without gradients.
+"""Computes when all-reduces finish if several are in flight, for cost models.
 
-As `transport.py` has it: Horovod's thread does one thing at a time, and whenever it is idle it averages all that all
-ranks have posted by then, fused.
+It follows the same rule as `transport.py`. Horovod's background thread runs one operation at a time, and whenever it is
+idle, it fuses everything that all ranks have posted into one all-reduce.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from collections.abc import Callable
 
 
 class AverageQueue:
-    """Averages in the order in which they are posted.
+    """A queue of all-reduces in the order in which they are posted.
 
     Args:
-        average_seconds: of an average of so many bytes.
+        average_seconds: returns the duration of an all-reduce of a given number of bytes.
     """
 
     def __init__(self, average_seconds: Callable[[int], float]) -> None:
@@ -22,20 +22,21 @@ class AverageQueue:
         self._done: list[float] = []
 
     def __len__(self) -> int:
-        """How many have been posted."""
+        """Returns the number of all-reduces posted so far."""
         return len(self._posted)
 
     def post(self, seconds: float, num_bytes: int) -> None:
-        """One more, posted by the last rank at `seconds`."""
+        """Adds an all-reduce that the last rank posts at time `seconds`."""
         self._posted.append((seconds, num_bytes))
 
     def done_seconds(self, number: int) -> float:
-        """When average `number` is done. What is posted before it begins must have been posted here."""
+        """Returns when all-reduce `number` finishes. Everything posted before it starts must already be in the queue.
+        """
         while len(self._done) <= number:
             first = len(self._done)
             begin = max(self._posted[first][0], self._done[-1] if self._done else 0.0)
             last = first + 1
-            # What ranks post because the one before is done comes too late for what begins then.
+            # An all-reduce posted in response to the previous one's end is too late to be fused with this one.
             while last < len(self._posted) and self._posted[last][0] < begin:
                 last += 1
             num_bytes = sum(num_bytes for _, num_bytes in self._posted[first:last])

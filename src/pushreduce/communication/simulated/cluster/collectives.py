@@ -1,7 +1,7 @@
-"""Messages that wait for others, run on the simulated network: an all-reduce as what it sends.
+"""Runs patterns of dependent messages, such as a ring all-reduce, on the simulated network.
 
-Owns such patterns of messages and when each arrives. Serves to check what is taken for granted elsewhere: the closed
-form of an average (`model.py`), and the network itself against another simulator (`experiments/simgrid`).
+The arrival times are used to validate other parts of the model: the closed-form time of an all-reduce (`model.py`), and
+the network itself against another simulator (`experiments/simgrid`).
 """
 
 from __future__ import annotations
@@ -16,30 +16,32 @@ from pushreduce.communication.simulated.cluster.network import Network
 
 @dataclass(frozen=True)
 class Message:
-    """Sent from host to host, `delay_seconds` after the last message that it waits for has arrived."""
+    """A message between two hosts. It is sent `delay_seconds` after all messages that it depends on have arrived."""
 
     source: int
     target: int
     num_bytes: float
     delay_seconds: float = 0.0
     waits_for: tuple[int, ...] = ()
-    """Positions in the pattern of messages; none: for the beginning."""
+    """The indices of the messages that it depends on. If there are none, the delay counts from time 0."""
 
 
 def ring_allreduce(host_of_rank: Sequence[int], num_bytes: float) -> list[Message]:
-    """2 (n - 1) steps in which each of n ranks sends 1/n of the buffer to the next, as soon as it has what it sends.
+    """Returns the 2 (n - 1) steps of a ring all-reduce, in each of which every rank sends 1/n of the buffer to the
+    next.
 
-    In the first half a rank adds what it gets to its own part and sends the sum on, in the second it passes on sums.
+    A rank sends as soon as it has the data. In the first half, it adds the received part to its own and forwards the
+    sum. In the second half, it forwards the finished sums.
 
     Args:
-        host_of_rank: of every rank, in the order of the ring.
-        num_bytes: of each rank's buffer.
+        host_of_rank: the host of each rank, in ring order.
+        num_bytes: the size of each rank's buffer.
     """
     size = len(host_of_rank)
     messages = []
     for step in range(2 * (size - 1)):
         for rank in range(size):
-            # From the rank before, and after its own previous message.
+            # A rank waits for its predecessor's message and for its own previous one.
             steps_before = ((rank - 1) % size, rank) if step else ()
             messages.append(
                 Message(
@@ -55,7 +57,7 @@ def ring_allreduce(host_of_rank: Sequence[int], num_bytes: float) -> list[Messag
 def arrival_seconds(
     messages: Sequence[Message], num_hosts: int, *, bits_per_second: float, latency_seconds: float
 ) -> list[float]:
-    """When each message has arrived, all of them alone on a network."""
+    """Returns the arrival time of each message on a network that carries no other traffic."""
     queue = EventQueue()
     network = Network(
         num_hosts,

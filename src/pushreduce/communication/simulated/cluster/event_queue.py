@@ -1,6 +1,6 @@
-"""Virtual time without ranks: what happens when, for what is simulated without gradients.
+"""A discrete-event queue in virtual time, for cost models that compute no gradients.
 
-Owns the order of events. Does not own ranks that wait (`simulated/scheduler.py`, which needs torch).
+Simulated ranks, which can block, use `simulated/scheduler.py` instead. That module needs torch.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 
 class EventQueue:
-    """Actions by their virtual time; simultaneous ones in the order in which they were scheduled."""
+    """Runs actions in the order of their virtual time. Simultaneous ones run in the order in which they were added."""
 
     def __init__(self) -> None:
         self._now = 0.0
@@ -18,17 +18,17 @@ class EventQueue:
         self._num_events = 0
 
     def now(self) -> float:
-        """Seconds since the start."""
+        """Returns the virtual time in seconds since the start."""
         return self._now
 
     def at(self, time_seconds: float, action: Callable[[], None]) -> None:
-        """Schedules `action` for a time that is not over."""
+        """Schedules `action` for a time that is not in the past."""
         assert time_seconds >= self._now, f"{time_seconds} s are over: it is {self._now} s"
         self._num_events += 1
         heapq.heappush(self._events, (time_seconds, self._num_events, action))
 
     def run(self) -> None:
-        """Runs all actions, and those that they schedule, until none is left."""
+        """Runs all actions, including those that they schedule, until none is left."""
         events = self._events
         while events:
             self._now, _, action = heapq.heappop(events)

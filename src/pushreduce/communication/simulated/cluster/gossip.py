@@ -1,9 +1,8 @@
-"""What gossip along a graph takes on a cluster: time lines without gradients, by events on a shared network.
+"""The cost model of gossip over a graph: a discrete-event simulation on a shared network, without gradients.
 
-Owns when a worker sends and for whom it waits, as pages that gossip and `communication/interface/mailbox.py` do it:
-slots and the grants that free them, buffers, and the blocking rule. A test holds pages and this module against each
-other to 1e-9. Does not own how messages share links (`network.py`) or who sends to whom (`topology.py`). Tallies, which
-nobody waits for, are left out.
+It models when a worker sends and waits, as the gossip algorithms and `interface/mailbox.py` do: slots, grants, send
+buffers and the blocking rule. A test checks that it agrees with the implementations to 1e-9. `network.py` models how
+messages share links. Control counters are left out, because no worker waits for them.
 """
 
 from __future__ import annotations
@@ -35,15 +34,15 @@ def gossip(
     *,
     is_ahead: bool = False,
 ) -> Timeline:
-    """Workers push a message when they have computed, and wait for those of tau rounds ago.
+    """Returns the timeline of workers that push a message after computing, and wait for those from tau rounds ago.
 
     Args:
-        num_model_bytes: of the weights.
-        compute_seconds: [iterations, workers].
-        topology: over the workers.
-        tau: rounds that a message may be late; sends are max(1, tau) rounds apart.
-        is_ahead: a round's message is pushed when the round before has ended, and travels during the computation; the
-            first as otherwise. With tau 0.
+        num_model_bytes: the size of the weights.
+        compute_seconds: the compute time of each step, with shape [iterations, workers].
+        topology: the graph over the workers.
+        tau: the maximum staleness of a message, in rounds. Workers send every max(1, tau) rounds.
+        is_ahead: pushes each message except the first at the end of the previous round, so that the transfer overlaps
+            with the computation. It requires tau = 0.
     """
     assert not (is_ahead and tau), "a message that is sent ahead is waited for in its round"
     num_bytes = num_message_bytes(num_model_bytes + _CANARY_BYTES)
@@ -54,16 +53,16 @@ def gossip(
 
 @dataclass(frozen=True)
 class _Neighbours:
-    """Of a sending round, by rank."""
+    """The receivers and senders of each rank in one sending round."""
 
     receivers: list[tuple[int, ...]]
     places: list[tuple[int, ...]]
-    """The sender's place in the list of each of its receivers."""
+    """The sender's place among the in-neighbours of each of its receivers."""
     senders: list[tuple[int, ...]]
 
 
 class _Worker:
-    """One worker's state. A slot has the index (round mod number of slot rounds) x places + place."""
+    """One worker's state. A slot's index is (round mod num_slot_rounds) x num_places + place."""
 
     __slots__ = (
         "arrived",
@@ -88,23 +87,23 @@ class _Worker:
         self.is_receiving = False
         self.is_sending_ahead = False
         self.has_ended = False
-        """It has taken all its steps and is in finish(), where it goes on receiving."""
+        """Whether it has taken all its steps and is in finish(), where it keeps receiving."""
         self.num_reserved = 0
-        """Receivers of the round whose slots are known to be free."""
+        """The number of this round's receivers whose slots are known to be free."""
         self.num_free_buffers = num_slot_rounds
         self.waits_for_buffer = False
         self.expected = [slot // num_places for slot in range(num_slots)]
-        """The sending round that each slot is to bring next."""
+        """The sending round of the next message that each slot expects."""
         self.arrived = [-1] * num_slots
         """The last sending round whose message has arrived in each slot."""
         self.granted_seconds = [0.0] * num_slots
-        """When the sender of the expected round knows that it may write."""
+        """The time at which each slot's next sender learns that it may write."""
         self.awaited_by: list[dict[int, int]] = [{} for _ in range(num_slots)]
-        """Who waits to write into each slot, by sending round: a fast sender may wait before the next one does."""
+        """The ranks that wait for each slot, by sending round. A fast rank may wait before an earlier round's does."""
 
 
 class _Pushing:
-    """One run. The methods are events, in the order of a worker's round."""
+    """One simulation. Its methods are the events of a worker's round, in order."""
 
     def __init__(
         self,
@@ -148,7 +147,8 @@ class _Pushing:
     def run(self) -> None:
         for rank in range(len(self._workers)):
             self._queue.at(self._compute_seconds[0][rank], partial(self._computed, rank))
-        gc.disable()  # no cycles come about, and looking for them takes a tenth of the time
+        # The events create no reference cycles, and garbage collection takes a tenth of the time.
+        gc.disable()
         try:
             self._queue.run()
         finally:
@@ -156,7 +156,7 @@ class _Pushing:
         assert all(worker.has_ended for worker in self._workers), "workers wait for each other"
 
     def _computed(self, rank: int) -> None:
-        """The gradient has been applied: the round's messages are to be sent."""
+        """Sends the round's messages, if there are any, after the gradient has been applied."""
         worker = self._workers[rank]
         sending_round, is_between = divmod(worker.round_number, self._sending_interval)
         worker.sending_round = sending_round
@@ -167,7 +167,7 @@ class _Pushing:
             self._reserve(rank)
 
     def _reserve(self, rank: int) -> None:
-        """Goes on as far as slots are free, then sends. Nothing is received meanwhile."""
+        """Reserves the receivers' slots as they become free, and then sends. The worker does not receive meanwhile."""
         worker = self._workers[rank]
         neighbours = self._neighbours(worker.sending_round)
         receivers, places = neighbours.receivers[rank], neighbours.places[rank]
@@ -198,7 +198,7 @@ class _Pushing:
             self._receive(rank)
 
     def _put(self, rank: int, sending_round: int, slot_round: int) -> None:
-        """The message is on its way to all its receivers."""
+        """Starts the transfers to all receivers."""
         workers, neighbours = self._workers, self._neighbours(sending_round)
         receivers = neighbours.receivers[rank]
         in_flight = list(receivers)
@@ -207,7 +207,7 @@ class _Pushing:
             self._network.transfer(workers[rank].host, workers[to].host, self._message_bytes, landed)
 
     def _landed(self, rank: int, to: int, sending_round: int, slot: int, in_flight: list[int]) -> None:
-        """The message is in its slot; its counter follows. The buffer is free when all receivers have theirs."""
+        """Sends the counter once the message is in its slot, and frees the buffer after the last receiver."""
         worker, receiver = self._workers[rank], self._workers[to]
         in_flight.remove(to)
         if not in_flight:
@@ -226,7 +226,7 @@ class _Pushing:
             self._go_on_if_complete(rank)
 
     def _receive(self, rank: int) -> None:
-        """The wait at the end of a round begins."""
+        """Starts the wait at the end of a round."""
         worker = self._workers[rank]
         worker.is_receiving = True
         for slot, expected in enumerate(worker.expected):
@@ -235,7 +235,7 @@ class _Pushing:
         self._go_on_if_complete(rank)
 
     def _apply(self, rank: int, slot: int) -> None:
-        """Applies what has arrived in a slot, and grants it to its next sender."""
+        """Applies the message in a slot, if it has arrived, and grants the slot to its next sender."""
         worker = self._workers[rank]
         place = slot % self._num_places
         while (expected := worker.expected[slot]) <= worker.sending_round:
@@ -254,7 +254,7 @@ class _Pushing:
                     self._queue.at(granted, partial(self._reserve, waiting))
 
     def _go_on_if_complete(self, rank: int) -> None:
-        """The blocking rule: all messages sent in rounds up to k - tau have been applied."""
+        """Applies the blocking rule: round k ends once all messages sent up to round k - tau have been applied."""
         worker = self._workers[rank]
         num_due = (worker.round_number - self._tau) // self._sending_interval + 1
         if worker.has_ended or min(worker.expected) < num_due:

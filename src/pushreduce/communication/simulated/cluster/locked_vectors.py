@@ -1,9 +1,8 @@
-"""What changing vectors under a lock takes on a cluster: time lines without gradients of workers at their own pace.
+"""The cost model of asynchronous workers that update locked vectors, without gradients.
 
-Owns who holds a vector when, as the simulated cluster's vectors do it (`simulated/locked_vectors.py`): a change is a
-lock, a get, a put and an unlock. Owns, too, when a worker at its own pace begins and waits for an exchange, as such
-pages do it; a test holds both against each other to 1e-9. Does not own how messages share links (`network.py`).
-Tallies, which nobody waits for, are left out.
+As in `simulated/locked_vectors.py`, a change is a lock, a get, a put and an unlock. Workers start and wait for
+exchanges as the asynchronous algorithms do, and a test checks that both agree to 1e-9. `network.py` models how messages
+share links. Control counters are left out, because no worker waits for them.
 """
 
 from __future__ import annotations
@@ -22,21 +21,21 @@ from pushreduce.communication.simulated.cluster.network import Network
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline
 
 Target = tuple[int, int]
-"""The owner of a vector that is changed, and the vector's bytes."""
+"""The owner of a vector to change, and the vector's size in bytes."""
 Targets = Callable[[int, int], Sequence[Target]]
-"""(rank, number of its exchange) -> what the exchange changes, in the order in which it asks."""
+"""Maps a rank and the number of its exchange to the vectors that the exchange changes, in request order."""
 
 
 def asynchronous_exchanges(
     model: ClusterModel, compute_seconds: Seconds, targets: Targets, *, period: int, wait_after: int
 ) -> Timeline:
-    """Workers that begin an exchange at the end of a step, and take further ones while it is under way.
+    """Returns the timeline of workers that start an exchange after a step and keep stepping while it is in flight.
 
     Args:
-        compute_seconds: [iterations, workers].
-        targets: what a worker's exchange changes.
-        period: steps from the beginning of an exchange to that of the next, at least.
-        wait_after: steps after which an exchange is waited for; 0: in the step that began it.
+        compute_seconds: the compute time of each step, with shape [iterations, workers].
+        targets: gives the vectors that each exchange changes.
+        period: the minimum number of steps between the starts of two exchanges.
+        wait_after: the number of steps after which a worker waits for its exchange. With 0, it waits in the same step.
     """
     workers = _Workers(model, compute_seconds, targets, period, wait_after)
     workers.run()
@@ -44,7 +43,7 @@ def asynchronous_exchanges(
 
 
 def shards(rank: int, num_servers: int, num_elements: int, element_bytes: int) -> list[Target]:
-    """The shards of a vector on the first `num_servers` ranks, none empty, in the order in which `rank` asks."""
+    """Returns the non-empty shards of a vector on the first `num_servers` ranks, in the request order of `rank`."""
     ends = [num_elements * number // num_servers for number in range(num_servers + 1)]
     owners = [(rank + offset) % num_servers for offset in range(num_servers)]
     sizes = [(owner, (ends[owner + 1] - ends[owner]) * element_bytes) for owner in owners]
@@ -57,14 +56,14 @@ class _Worker:
     def __init__(self) -> None:
         self.step = self.steps_since = self.num_exchanges = 0
         self.num_to_come = 0
-        """Changes of the exchange under way that are not over."""
+        """The number of unfinished changes of the current exchange."""
         self.is_in_flight = False
-        """The exchange has been begun, and not been taken."""
+        """Whether an exchange has started and its result has not been collected yet."""
         self.is_waiting = False
 
 
 class _Workers:
-    """One run. The methods are events, in the order of a worker's step."""
+    """One simulation. Its methods are the events of a worker's step, in order."""
 
     def __init__(
         self, model: ClusterModel, compute_seconds: Seconds, targets: Targets, period: int, wait_after: int
@@ -81,7 +80,8 @@ class _Workers:
     def run(self) -> None:
         for rank in range(len(self._workers)):
             self._queue.at(self._compute_seconds[0][rank], partial(self._computed, rank))
-        gc.disable()  # no cycles come about, and looking for them takes a tenth of the time
+        # The events create no reference cycles, and garbage collection takes a tenth of the time.
+        gc.disable()
         try:
             self._queue.run()
         finally:
@@ -100,7 +100,7 @@ class _Workers:
         self._go_on(rank)
 
     def _go_on(self, rank: int) -> None:
-        """Nothing that is to be waited for is under way."""
+        """Starts an exchange if one is due, and ends the step unless the worker must wait for that exchange."""
         worker = self._workers[rank]
         if not worker.is_in_flight and worker.steps_since >= self._period:
             worker.is_in_flight, worker.steps_since = True, 0
@@ -127,13 +127,13 @@ class _Workers:
 
 
 class Vectors:
-    """A queue for every rank's vector; whoever is first in it gets the vector, and puts it back if it has changed it.
+    """A lock queue for each rank's vector. The first in a queue gets the vector, and puts it back if it has changed it.
 
     Args:
-        model: of the cluster.
-        queue: the virtual time.
-        num_ranks: of which each has a vector.
-        network: that others use, too; default: one of these vectors' own.
+        model: the model of the cluster.
+        queue: the event queue that keeps the virtual time.
+        num_ranks: the number of ranks, each of which has one vector.
+        network: a network that is shared with other traffic. By default, the vectors get their own.
     """
 
     def __init__(
@@ -159,7 +159,8 @@ class Vectors:
         done: Callable[[], None],
         function: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`function` is called when `rank` has the vector, and says whether it changes it; `done` at the end."""
+        """Starts a change. `function` runs once `rank` has the vector and returns whether it wrote. `done` runs last.
+        """
         self._tell(rank, owner, partial(self._asked, owner, _Change(rank, num_bytes, function, done)))
 
     def _asked(self, owner: int, change: _Change) -> None:
@@ -180,7 +181,7 @@ class Vectors:
             self._tell(change.rank, owner, release)
 
     def _tell(self, rank: int, owner: int, told: Callable[[], None]) -> None:
-        """By a counter."""
+        """Sends a counter, which takes one latency between hosts and no time within a host."""
         if self._hosts[rank] == self._hosts[owner]:
             told()
         else:
@@ -202,7 +203,7 @@ class Vectors:
 
 class _Change(NamedTuple):
     rank: int
-    """Whose it is."""
+    """The rank that makes the change."""
     num_bytes: int
     function: Callable[[], bool]
     done: Callable[[], None]

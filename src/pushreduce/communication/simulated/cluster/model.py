@@ -1,8 +1,8 @@
-"""What a cluster costs: the numbers that the simulated cluster and `scripts/plan` take their times from.
+"""The parameters of a cluster, from which simulated runs and `pushreduce plan` compute their times.
 
-Owns names, units and ranges of the numbers, their YAML form, and the closed form of an undisturbed average. Does not
-measure them (`scripts/calibrate`), nor own how concurrent transfers share links (`network.py`) or how algorithms spend
-the time (`cost_model.py`). Needs neither torch nor MPI.
+This module defines their names, units, ranges and YAML format, and the closed-form time of an all-reduce on idle links.
+`pushreduce calibrate` measures the parameters, `network.py` models concurrent transfers, and each algorithm's
+`cost_model.py` models its steps. The module needs neither torch nor MPI.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from pushreduce.settings.file import load_dataclass, to_yaml
 _BITS = 8
 _BYTES_PER_ELEMENT = 4
 HALF_WIDTH_95 = 1.96
-"""Half the width of a normal distribution's 95 % interval, in standard deviations."""
+"""The half-width of a normal distribution's 95 % interval, in standard deviations."""
 
 
 @dataclass(frozen=True)
 class Uncertainty:
-    """Of each calibrated number, the half width of its 95 % interval relative to it; 0 where it is exact."""
+    """The relative half-width of the 95 % interval of each calibrated parameter. It is 0 for an exact value."""
 
     link_bits_per_second: float = 0.0
     latency_seconds: float = 0.0
@@ -49,47 +49,51 @@ class Uncertainty:
 
 @dataclass(frozen=True)
 class ClusterModel:
-    """Hosts on a non-blocking switch, each with one full-duplex link, and what the program needs on them.
+    """Hosts on a non-blocking switch, each with one full-duplex link, and the costs of software and computation on
+    them.
 
-    Ranks are dealt to hosts in blocks of `ranks_per_host`.
+    Ranks are assigned to hosts in blocks of `ranks_per_host`.
 
     Raises:
-        ValueError: a number out of range.
+        ValueError: if a parameter is out of range.
     """
 
     num_hosts: int
     link_bits_per_second: float
-    """Of every host's link, in each direction, as seen by MPI (payload, without headers)."""
+    """The bandwidth of each host's link in each direction, as seen by MPI (payload only, without headers)."""
     latency_seconds: float
-    """One small message between two hosts, one way."""
+    """The one-way time of a small message between two hosts."""
     step_seconds: float
-    """Mean time of a step's computation, forward, backward and local update."""
+    """The mean compute time of a step: forward pass, backward pass and local update."""
     ranks_per_host: int = 1
     ring_from_bytes: int = RING_THRESHOLD_BYTES
-    """All-reduces between hosts from this size on go round a ring; smaller ones halve and double recursively."""
+    """All-reduces between hosts use a ring from this size on. Smaller ones use recursive halving and doubling."""
     segment_bytes: int = SEGMENT_BYTES
-    """Longer averages are cut into segments of this size, which follow one another."""
+    """Larger all-reduces are split into segments of this size, which are sent one after another."""
     average_overhead_seconds: float = 0.0
-    """What an average costs beyond its messages (Horovod's cycle and negotiation): this ..."""
+    """The fixed cost of an all-reduce in addition to its messages (Horovod's cycle and negotiation)."""
     average_overhead_seconds_per_doubling: float = 0.0
-    """... and this times log2 of the number of ranks."""
+    """A further overhead of an all-reduce, which is multiplied by log2 of the number of ranks."""
     average_seconds_per_byte: float = 0.0
-    """Copies and sums of an average, beyond the time on the links."""
+    """The cost of an all-reduce's copies and sums, in addition to the time on the links."""
     put_overhead_seconds: float = 0.0
-    """Of a put, beyond its messages (calls, looks of the helper thread); taken as if it came before the bytes."""
+    """The fixed cost of a put (MPI calls and the helper thread's polling). It is charged before the transfer."""
     put_seconds_per_byte: float = 0.0
-    """Copies of a put, beyond the time on the links."""
+    """The cost of a put's copies, in addition to the time on the links."""
     in_host_latency_seconds: float = 0.0
-    """A barrier between the ranks of a host."""
+    """The time of a barrier between the ranks of a host."""
     in_host_seconds_per_byte: float = 0.0
-    """What is summed up or copied in memory that the ranks of a host share, per byte of a rank's buffer."""
+    """The cost of summing or copying in a host's shared memory, per byte of one rank's buffer."""
     averages_hosts_first: bool = True
-    """Averages over several hosts are taken inside each host first, then over one rank a host, as by MPICH (NCCL's
-    rings, too, use each host's link once). False: over all ranks at once."""
+    """Whether all-reduces are hierarchical: first within each host, and then between one rank per host.
+
+    MPICH works this way, and NCCL's rings also use each host's link only once. If it is False, all ranks take part at
+    once.
+    """
     step_jitter: float = 0.0
-    """Standard deviation of a step's time, relative to its mean; lognormal."""
+    """The standard deviation of the lognormal step time, relative to its mean."""
     rank_slowness: tuple[float, ...] | None = None
-    """Factors on the time of a step, one number a rank, as --emulated-rank-slowness; default: 1."""
+    """One factor per rank on the step time, like --emulated-rank-slowness. By default, all factors are 1."""
     relative_uncertainty: Uncertainty = field(default_factory=Uncertainty)
 
     def __post_init__(self) -> None:
@@ -114,34 +118,34 @@ class ClusterModel:
 
     @property
     def num_ranks(self) -> int:
-        """Of the whole cluster."""
+        """The number of ranks in the whole cluster."""
         return self.num_hosts * self.ranks_per_host
 
     def host_of(self, rank: int) -> int:
-        """Where a rank is."""
+        """Returns the index of the host that runs `rank`."""
         return rank // self.ranks_per_host
 
     def leaders(self) -> ClusterModel:
-        """The cluster as the leaders of its hosts see it: one rank a host."""
+        """Returns the cluster as the hosts' leaders see it, with one rank per host."""
         return replace(self, ranks_per_host=1, rank_slowness=None)
 
     def average_seconds(self, num_bytes: int, num_ranks: int, *, is_rounded: bool = False) -> float:
-        """Seconds of an average of `num_bytes` over the first `num_ranks` ranks, alone on the links.
+        """Returns the time of an all-reduce of `num_bytes` over the first `num_ranks` ranks, on otherwise idle links.
 
-        From the entry of the last rank to the end, by the algorithms that MPICH uses here (`mpi_settings.ring_table`),
-        segment after segment:
+        The time counts from the entry of the last rank. Each segment in turn uses the algorithm that MPICH would choose
+        (see `mpi_settings.ring_table`):
 
-        - from `ring_from_bytes` a ring, 2 (n - 1) messages of 1/n of the segment, one after the other;
-        - below, a reduce-scatter by recursive halving and an all-gather by recursive doubling: 2 log2 n messages, of
-          2 (n - 1)/n of the segment together;
-        - with fewer elements than ranks recursive doubling, log2 n messages of the whole.
+        - From `ring_from_bytes` on, a ring sends 2 (n - 1) consecutive messages, each of 1/n of the segment.
+        - Below that, a reduce-scatter by recursive halving and an all-gather by recursive doubling send 2 log2 n
+          messages, which total 2 (n - 1)/n of the segment.
+        - With fewer elements than ranks, recursive doubling sends log2 n messages of the whole segment.
 
-        The latter two take two more messages of the whole where n is no power of two. Of a ring, the ranks of a host
-        use its link one at a time; in the others all at once, but not for the messages within the host. With
-        `averages_hosts_first` n is the number of hosts, of one rank each, and the average inside a host comes on top.
+        The last two need two more whole-segment messages if n is not a power of two. In a ring, one rank per host uses
+        the link. In the other algorithms, all ranks of a host share it, except for messages within the host.
 
-        With `is_rounded` half of `num_bytes` is sent, in two stages (`Communicator.average_rounded_async`), each of
-        which is taken for half of an all-reduce.
+        With `averages_hosts_first`, n is the number of hosts, and the all-reduce within a host is added. With
+        `is_rounded`, half of `num_bytes` is sent in two stages (see `Communicator.average_rounded_async`), and each
+        stage counts as half an all-reduce.
         """
         if num_ranks == 1:
             return 0.0
@@ -150,13 +154,13 @@ class ClusterModel:
         return self.negotiation_seconds(num_ranks) + self.average_message_seconds(num_bytes, num_ranks)
 
     def negotiation_seconds(self, num_ranks: int) -> float:
-        """Seconds from when the last rank has posted an average, or several, to where Horovod begins with the first."""
+        """Returns the time from the last rank posting one or more all-reduces until Horovod starts the first."""
         return self.average_overhead_seconds + self.average_overhead_seconds_per_doubling * math.log2(
             num_ranks
         )
 
     def average_message_seconds(self, num_bytes: int, num_ranks: int) -> float:
-        """`average_seconds` without negotiation: of an average that Horovod negotiates together with another one."""
+        """Returns `average_seconds` without negotiation, as for an all-reduce that is negotiated with another one."""
         if num_ranks <= self.ranks_per_host:
             return self.in_host_average_seconds(num_bytes)
         if self.averages_hosts_first and self.ranks_per_host > 1:
@@ -175,50 +179,50 @@ class ClusterModel:
         if num_bytes >= self.ring_from_bytes:
             return 2 * (num_ranks - 1) * (latency + num_bytes / num_ranks * seconds_per_byte)
         num_doublings = num_ranks.bit_length() - 1
-        power = 1 << num_doublings  # the largest up to num_ranks; other ranks go through a partner
+        power = 1 << num_doublings  # Ranks beyond this power of two go through a partner.
         num_between_hosts = max(0, num_doublings - (self.ranks_per_host.bit_length() - 1))
         sharing = min(self.ranks_per_host, power) * seconds_per_byte
         seconds = 2 * (latency + num_bytes * sharing) if power < num_ranks else 0.0
         if num_bytes <= _BYTES_PER_ELEMENT * power:
             return seconds + num_between_hosts * (latency + num_bytes * sharing)
-        # Between hosts go the last, smallest parts of the halving and the first of the doubling.
+        # Only the smallest parts cross between hosts: the last of the halving and the first of the doubling.
         share = (2**num_between_hosts - 1) / power
         return seconds + 2 * (num_between_hosts * latency + num_bytes * share * sharing)
 
     def message_seconds(self, num_bytes: int) -> float:
-        """Seconds of a message between two hosts, one way, alone on the links."""
+        """Returns the one-way time of a message between two hosts, on otherwise idle links."""
         return self.latency_seconds + num_bytes * _BITS / self.link_bits_per_second
 
     def put_seconds(self, num_bytes: int) -> float:
-        """Seconds from the sending of a mailbox's message to where its receiver has it, alone on the links.
+        """Returns the time from sending a mailbox message until its receiver sees it, on otherwise idle links.
 
-        The message is followed by a counter, one latency more, which tells the receiver of it.
+        A counter follows the message to publish it, which adds one latency.
         """
         return self.hand_over_seconds(num_bytes) + self.message_seconds(num_bytes) + self.latency_seconds
 
     def hand_over_seconds(self, num_bytes: int) -> float:
-        """Seconds from the sending of a mailbox's message to where its first byte is on the link, if it takes one."""
+        """Returns the time from sending a mailbox message until its first byte is on the link, if it uses one."""
         return self.put_overhead_seconds + num_bytes * self.put_seconds_per_byte
 
     def in_host_average_seconds(self, num_bytes: int) -> float:
-        """Seconds of what ends in one barrier of a host's ranks, having summed up or copied `num_bytes`."""
+        """Returns the time for a host's ranks to sum or copy `num_bytes` and then pass one barrier."""
         if self.ranks_per_host == 1:
             return 0.0
         return self.in_host_latency_seconds + num_bytes * self.in_host_seconds_per_byte
 
     def host_sum_seconds(self, num_bytes: int) -> float:
-        """Seconds of a sum over the ranks of one host, in memory that they share: `HostGroup.sum_rows`."""
+        """Returns the time of `HostGroup.sum_rows`, which sums over a host's ranks in shared memory."""
         return self.in_host_average_seconds(0) + self.in_host_average_seconds(num_bytes)
 
     def host_step_seconds(self, num_bytes: int) -> float:
-        """Seconds that a step of a host as one worker takes beside computation, for `num_bytes` of parameters.
+        """Returns the overhead per step when a host is one worker with `num_bytes` of parameters.
 
-        The sum of its ranks' gradients, and as much again for the way of the leader's parameters to the others.
+        It is the time to sum the ranks' gradients, and the same again to copy the leader's parameters to the others.
         """
         return 2 * self.host_sum_seconds(num_bytes)
 
     def drawn(self, random: np.random.Generator) -> ClusterModel:
-        """A model whose numbers are drawn from within their uncertainty (lognormal, so that none is negative)."""
+        """Returns a model with parameters sampled from their uncertainty, lognormally so that none is negative."""
         return replace(
             self,
             **{
@@ -234,11 +238,11 @@ class ClusterModel:
 
 
 def load_cluster_model(path: Path) -> ClusterModel:
-    """The model in a YAML file.
+    """Reads a cluster model from a YAML file.
 
     Raises:
-        SettingsError: in one line; the file cannot be read, an unknown or missing name, a value of the wrong type or
-            out of range.
+        SettingsError: if the file cannot be read, a key is unknown or missing, or a value has the wrong type or is out
+            of range. The message is one line.
     """
     return load_dataclass(ClusterModel, path, kind="cluster file")
 

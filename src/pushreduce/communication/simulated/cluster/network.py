@@ -1,11 +1,11 @@
-"""The simulated cluster's network: transfers as flows that share the hosts' links fairly, in virtual time.
+"""The simulated network, in which transfers are flows that share the hosts' links fairly in virtual time.
 
-Owns when the last byte of a transfer arrives. Does not own the clock (`now` and `at` are given), who sends what, or
-what a message costs beside its bytes on the wire (`model.py`).
+This module computes when the last byte of a transfer arrives. The caller supplies the clock (`now` and `at`), and
+`model.py` has the costs of a message other than its time on the wire.
 
-The model is the fluid one of flow-level simulators (SimGrid's CM02): each transfer flows at a constant rate until
-another begins or ends, and the rates are max-min fair: no flow can be given more without taking from one that has no
-more than it. Packets, slow starts and losses are not modelled.
+It uses the fluid model of flow-level simulators (SimGrid's CM02). Each transfer has a constant rate until another one
+starts or ends. The rates are max-min fair, which means that no flow can get more without slowing a flow that is no
+faster than itself. Packets, slow start and losses are not modelled.
 """
 
 from __future__ import annotations
@@ -15,25 +15,26 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 _TOLERANCE = 1e-9
-"""Relative difference below which two rates count as equal."""
+"""The relative difference below which two rates count as equal."""
 _OPEN = -1.0
-"""In place of a rate that is yet to be found."""
+"""The placeholder for a rate that has not been computed yet."""
 
 
 class Network:
-    """Hosts on a non-blocking switch, each with one full-duplex link; concurrent transfers share links max-min fairly.
+    """Hosts on a non-blocking switch, each with one full-duplex link that concurrent transfers share max-min fairly.
 
-    A transfer arrives `latency_seconds` after its last byte has left: a lone one after latency + bytes / rate.
+    A transfer arrives `latency_seconds` after its last byte has left, so on idle links it takes latency + size / rate.
 
     Args:
-        num_hosts: hosts are numbered from 0.
-        bits_per_second: of every host's link in each direction, or one number a host.
-        latency_seconds: from any host to any other, one way.
-        now: the virtual time in seconds.
-        at: schedules an action for a virtual time, such as `EventQueue.at` and `Scheduler.at`.
+        num_hosts: the number of hosts, which are numbered from 0.
+        bits_per_second: the bandwidth of every link in each direction, or a sequence with one bandwidth per host.
+        latency_seconds: the one-way latency between any two hosts.
+        now: returns the virtual time in seconds.
+        at: schedules an action for a virtual time, like `EventQueue.at` and `Scheduler.at`.
 
     Raises:
-        ValueError: no host, a rate that is not positive, a latency that is negative, or not one rate a host.
+        ValueError: if there is no host, a rate is not positive, the latency is negative, or the number of rates differs
+            from the number of hosts.
     """
 
     def __init__(
@@ -62,9 +63,9 @@ class Network:
         self._down = [_Link(rate) for rate in rates]
 
     def transfer(self, source: int, target: int, num_bytes: float, on_arrival: Callable[[], None]) -> None:
-        """Starts to send `num_bytes` between two hosts, now; calls `on_arrival` when all of them have arrived.
+        """Starts sending `num_bytes` between two hosts, and calls `on_arrival` when all bytes have arrived.
 
-        Inside a host (`source == target`) it takes no link and no time. `on_arrival` is never called from here.
+        A transfer within a host uses no link and takes no time. `on_arrival` always runs in a later event.
         """
         assert 0 <= num_bytes < math.inf, f"cannot send {num_bytes} bytes"
         now = self._now()
@@ -80,7 +81,7 @@ class Network:
         alone = not up.flows and not down.flows
         up.flows[flow] = down.flows[flow] = None
         if alone:
-            # Nobody waits for its end, so one event at its arrival is enough.
+            # No other flow is affected by its end, so a single event at its arrival is enough.
             flow.set_rate(min(up.bits_per_second, down.bits_per_second), now)
             flow.event_seconds = flow.end_seconds + self.latency_seconds
             self._at(flow.event_seconds, partial(self._meet, flow))
@@ -89,10 +90,10 @@ class Network:
             self._share(touched, now)
 
     def _meet(self, flow: _Flow) -> None:
-        """What was scheduled for a flow: its end, its arrival, or what would have been its end at a former rate."""
+        """Handles a flow's event, which is its end, its arrival, or an end that was predicted at an earlier rate."""
         now = self._now()
         if flow.event_seconds != now:
-            return  # an earlier one has replaced it
+            return  # An earlier event has replaced this one.
         if flow.end_seconds > now:
             self._schedule_end(flow)
             return
@@ -113,8 +114,8 @@ class Network:
 
     @staticmethod
     def _release_ended(links: list[_Link], now: float) -> list[_Link]:
-        """Takes flows that have ended off their links; returns `links` and all others where that happened."""
-        for link in links:  # grows meanwhile
+        """Removes finished flows from their links, and returns `links` and all other links that were affected."""
+        for link in links:  # The list grows during the loop.
             for flow in [flow for flow in link.flows if flow.end_seconds <= now]:
                 for other in (flow.up, flow.down):
                     del other.flows[flow]
@@ -123,12 +124,12 @@ class Network:
         return links
 
     def _share(self, links: Iterable[_Link], now: float) -> None:
-        """Finds the rates after flows have come to or gone from `links`.
+        """Recomputes the rates after flows have joined or left `links`.
 
-        Only flows whose rates change, and their neighbours, are looked at: the flows of `links` first, all others
-        staying as they are, then those, too, that would no longer be treated fairly, until none is left. As an
-        allocation is max-min fair where every flow has a bottleneck (a full link on which none has more), and only
-        there, the result is that of computing all of them.
+        Only the flows whose rates change, and their neighbours, are visited. It starts with the flows on `links` while
+        all other rates stay fixed, and adds the flows that would then be treated unfairly until there are none. An
+        allocation is max-min fair if and only if every flow has a bottleneck (a full link on which no flow is faster),
+        so the result equals that of recomputing all rates.
         """
         rates: dict[_Flow, float] = dict.fromkeys((flow for link in links for flow in link.flows), _OPEN)
         while unfair := _fill(rates):
@@ -147,18 +148,18 @@ class _Link:
 
     def __init__(self, bits_per_second: float) -> None:
         self.bits_per_second = bits_per_second
-        self.flows: dict[_Flow, None] = {}  # a set that keeps its order, so that runs repeat
-        # Of use only while rates are found:
+        self.flows: dict[_Flow, None] = {}  # an ordered set, so that runs are reproducible
+        # The remaining attributes are used only while rates are being computed.
         self.num_open = 0
-        """Flows whose rates are yet to be found; 0 in between."""
+        """The number of flows that have no rate yet. It is 0 between computations."""
         self.free = 0.0
-        """Bits a second that are not yet given away."""
+        """The bandwidth that has not been allocated yet, in bits per second."""
         self.highest_kept = 0.0
-        """Of the flows that keep their rates."""
+        """The highest rate among the flows that keep their rates."""
 
 
 class _Flow:
-    """A transfer under way."""
+    """A transfer in flight."""
 
     __slots__ = (
         "bits_per_second",
@@ -177,9 +178,9 @@ class _Flow:
         self.up, self.down, self.on_arrival = up, down, on_arrival
         self.num_bits_left, self.since_seconds, self.bits_per_second = num_bits, now, 0.0
         self.end_seconds = math.inf
-        """When the last bit leaves, if the rate stays."""
+        """The time at which the last bit leaves, if the rate does not change."""
         self.event_seconds = math.inf
-        """When the network looks at it next; not after its end where others share its links."""
+        """The time of the flow's next event. If it shares a link, that event is no later than its end."""
 
     def set_rate(self, bits_per_second: float, now: float) -> None:
         self.num_bits_left -= self.bits_per_second * (now - self.since_seconds)
@@ -188,10 +189,10 @@ class _Flow:
 
 
 def _fill(rates: dict[_Flow, float]) -> list[_Flow]:
-    """Max-min fair rates of the flows in `rates`, all others keeping theirs: progressive filling.
+    """Computes max-min fair rates for the flows in `rates` by progressive filling, with all other rates fixed.
 
     Returns:
-        Flows not in `rates` whose rates cannot stay as they are; none where all rates are max-min fair.
+        The other flows whose rates must change too. The list is empty if all rates are max-min fair.
     """
     links: list[_Link] = []
     for flow in rates:
@@ -233,7 +234,7 @@ def _fill(rates: dict[_Flow, float]) -> list[_Flow]:
 
 
 def _has_bottleneck(kept: _Flow, rates: dict[_Flow, float]) -> bool:
-    """Whether one of its links is full, with no flow above it."""
+    """Returns whether one of the flow's links is full and carries no faster flow."""
     for link in (kept.up, kept.down):
         on_link = [rates.get(flow, flow.bits_per_second) for flow in link.flows]
         full = sum(on_link) >= link.bits_per_second * (1 - _TOLERANCE)

@@ -1,6 +1,6 @@
-"""When every worker finished each of its steps, and what follows from it: the result of the timing-only programs.
+"""The result of a cost model: the time at which each worker finishes each step, and statistics derived from it.
 
-Owns the summary of a time line. Does not own how it comes about (each algorithm's `cost_model.py`).
+Each algorithm's `cost_model.py` produces such a timeline.
 """
 
 from __future__ import annotations
@@ -18,40 +18,41 @@ from pushreduce.communication.simulated.cluster.model import ClusterModel
 Seconds = NDArray[np.float64]
 
 FORWARD_SHARE = 1 / 3
-"""Of the time of an emulated or simulated step, before the first gradient."""
+"""The fraction of an emulated or simulated step that passes before the first gradient is ready."""
 
 
 @dataclass(frozen=True)
 class Timeline:
-    """What a run of equal numbers of steps a worker takes; arrays are float64 [iterations, workers].
+    """The times of a run in which all workers take the same number of steps. Arrays are float64 [iterations, workers].
 
-    A worker's first step begins at 0, every other one where the one before has ended.
+    A worker's first step starts at time 0, and each later step starts when the previous one ends.
     """
 
     compute_seconds: Seconds
-    """Of a step, up to its first wait; as given."""
+    """The compute time of each step up to its first wait, as given to the cost model."""
     end_seconds: Seconds
-    """Since the start of the run, when the worker went on to its next step."""
+    """The time since the start of the run at which the worker moved on to its next step."""
     steps_per_average: Counter[int] | None = None
-    """Local steps that an average of what workers hold took -> how often, over all workers; None: one, of all."""
+    """A histogram of the local steps per average, over all workers. If it is None, all workers average in every step.
+    """
     staleness: Counter[int] = field(default_factory=Counter)
-    """Rounds that a message was late -> how often, over all workers, where messages may be late."""
+    """A histogram of the messages' staleness in rounds, over all workers, for algorithms that allow stale messages."""
 
     @property
     def step_seconds(self) -> Seconds:
-        """Of every step, waiting included."""
+        """The duration of each step, including waiting."""
         return np.diff(self.end_seconds, axis=0, prepend=0.0)
 
     @property
     def blocked_seconds(self) -> Seconds:
-        """The part of every step that is not computation: the exposed communication."""
+        """The part of each step that is not computation, which is the exposed communication."""
         return self.step_seconds - self.compute_seconds
 
     def iteration_seconds(self, num_warm_up: int) -> float:
-        """Mean time of an iteration, by the steps that all workers together take in a time in which all are at work.
+        """Returns the mean time per iteration, from the steps that all workers take while all of them are active.
 
-        The first `num_warm_up` steps of the slowest worker are left out. Of a step that is within that time in part,
-        this part counts: workers that end at nearly the same time would otherwise lose their last steps, all but one.
+        The window starts after the slowest worker's first `num_warm_up` steps. A step that is partly inside it counts
+        in part. Otherwise, of workers that finish at nearly the same time, all but one would lose their last step.
         """
         begin, end = self._window(num_warm_up)
         numbers = np.arange(len(self.end_seconds) + 1)
@@ -62,12 +63,12 @@ class Timeline:
         return (end - begin) * self.end_seconds.shape[1] / num_steps
 
     def mean_blocked_seconds(self, num_warm_up: int) -> float:
-        """Mean of `blocked_seconds` over the steps that `iteration_seconds` counts."""
+        """Returns the mean of `blocked_seconds` over the steps that `iteration_seconds` counts."""
         begin, end = self._window(num_warm_up)
         return float(self.blocked_seconds[(self.end_seconds > begin) & (self.end_seconds <= end)].mean())
 
     def local_steps(self) -> float:
-        """Mean number of a worker's steps between two averages; infinite: no average has ended yet."""
+        """Returns the mean number of a worker's steps between two averages, or infinity if no average has finished."""
         if self.steps_per_average is None:
             return 1.0
         num_averages = self.steps_per_average.total()
@@ -80,45 +81,52 @@ class Timeline:
         begin = self.end_seconds[num_warm_up - 1].max() if num_warm_up else 0.0
         end = self.end_seconds[-1].min()
         if begin >= end:
-            # The fastest was through before the slowest had warmed up: their pace is not bound together.
+            # The fastest worker finished before the slowest had warmed up, so their speeds are not coupled.
             begin = 0.0
         return float(begin), float(end)
 
 
 Program = Callable[[ClusterModel, Sequence[int], Seconds], Timeline]
-"""(cluster, bytes of each parameter in forward order, compute times [iterations, workers]) -> time line"""
+"""A cost model. It takes the cluster, each parameter's bytes in forward order, and compute times [iterations, workers].
+"""
 
 
 @dataclass(frozen=True)
 class Variant:
-    """An algorithm with settings, as `scripts/plan` compares them."""
+    """An algorithm with particular settings, as compared by `pushreduce plan`."""
 
     name: str
     options: str
-    """Of `src/train.py`; empty for what is shown for comparison only."""
+    """The options of `pushreduce train` that select it. It is empty for variants that are shown only for comparison."""
     program: Program
     demand: float
-    """Orders variants by what they ask of the training: the fewer and the fresher the models averaged, the less.
+    """Orders variants by their risk to convergence. The more models are averaged and the fresher they are, the lower it
+    is.
 
-    0: gradients of all, every step; 2: most of them, the rest later; 10: the mean of all models, a step late; 20: of
-    two or three, in the same step; 30: of two, in the same step; 40: of two, a step late; 50 and above: steps between
-    averages.
+    - 0: all gradients are averaged in every step.
+    - 2: most of each gradient is averaged at once, and the residual later.
+    - 10: all models are averaged, delayed by one step.
+    - 20: two or three models are averaged in the same step.
+    - 30: two models are averaged in the same step.
+    - 40: two models are averaged, delayed by one step.
+    - 50 and above: several local steps pass between averages.
     """
     among_hosts: bool = False
-    """Whether it is planned with whole hosts as workers, too."""
+    """Whether the planner also tries it with each host as one worker."""
     worker_is_host: bool = False
     min_workers: int = 2
-    """With fewer it is another variant."""
+    """The smallest number of workers. With fewer, it is the same as another variant."""
     never_waits: bool = False
-    """Workers go on alone for as long as an average takes, however many steps: no setting bounds them."""
+    """Whether workers keep taking local steps for as long as an average takes, with no setting to bound their number.
+    """
 
 
 def draw_compute_seconds(
     model: ClusterModel, num_iterations: int, num_ranks: int, random: np.random.Generator
 ) -> Seconds:
-    """Compute times [iterations, ranks] of a model: lognormal around each rank's mean.
+    """Samples compute times [iterations, ranks] from a lognormal distribution around each rank's mean.
 
-    `rank_slowness` is repeated in turn where there are more ranks than it has numbers.
+    `rank_slowness` is repeated cyclically if it has fewer entries than there are ranks.
     """
     sigma = math.sqrt(math.log1p(model.step_jitter**2))
     slowness = np.resize(model.rank_slowness or (1.0,), num_ranks)
@@ -127,15 +135,15 @@ def draw_compute_seconds(
 
 
 def factor_bytes(matrix_bytes: int, rank: int) -> int:
-    """Of one factor of that rank, of a matrix in float32 whose shape is not known: it is taken for square."""
+    """Returns the size of one low-rank factor of a float32 matrix, whose unknown shape is assumed to be square."""
     return 4 * rank * round(math.sqrt(matrix_bytes / 4))
 
 
 def host_compute_seconds(model: ClusterModel, compute_seconds: Seconds, num_model_bytes: int) -> Seconds:
-    """Compute times [iterations, hosts] of whole hosts as workers from those of their ranks, [iterations, ranks].
+    """Converts the ranks' compute times [iterations, ranks] to those of hosts as workers, [iterations, hosts].
 
-    A local step of a host is over when its last rank has computed, the gradients have been averaged inside the host,
-    and the parameters have been copied. (In truth, copied after the algorithm's own part of the step.)
+    A host's local step ends when its slowest rank has computed, the gradients have been averaged within the host, and
+    the parameters have been copied. In a real run, that copy comes after the algorithm's own part of the step.
     """
     num_iterations, num_ranks = compute_seconds.shape
     assert num_ranks % model.ranks_per_host == 0, "every host has all its ranks"

@@ -1,11 +1,10 @@
-"""A simulated run on a model of a cluster: the real algorithms, with real gradients, against a virtual wall clock.
+"""The transport that runs the real algorithms, with real gradients, on a cluster model in virtual time.
 
-Owns which of the model's costs each operation of a communicator has, and Horovod's queue. Does not own the costs
-(`model.py`) or how concurrent messages share links (`network.py`). Time spent computing is the ranks' own
-(`communicator.clock.sleep`).
+It maps each operation of a communicator to the costs in `model.py`, and it models Horovod's queue. `network.py` models
+how concurrent messages share links. The ranks account for their own compute time with `communicator.clock.sleep`.
 
-Horovod's averages, what goes past Horovod, and the messages of mailboxes do not wait for each other. Averages below
-`ring_from_bytes`, barriers and counters take nothing from others on the links.
+Horovod's operations, collectives that bypass Horovod, and mailbox messages do not queue behind each other. All-reduces
+smaller than `ring_from_bytes`, barriers and counters take no bandwidth from other transfers.
 """
 
 from __future__ import annotations
@@ -23,10 +22,10 @@ from pushreduce.communication.simulated.scheduler import Scheduler
 def simulated_cluster(
     model: ClusterModel, *, num_ranks: int | None = None, seed: int = 0
 ) -> SimulatedCluster:
-    """The first `num_ranks` ranks of a cluster (default: all) in virtual time.
+    """Returns a simulated cluster of the first `num_ranks` ranks of `model`, or of all its ranks by default.
 
     Args:
-        seed: decides the order of simultaneous events, and each rank's initial torch generator.
+        seed: determines the order of simultaneous events, and the initial state of each rank's torch generator.
     """
     num_ranks = model.num_ranks if num_ranks is None else num_ranks
     if not 1 <= num_ranks <= model.num_ranks:
@@ -40,7 +39,7 @@ def simulated_cluster(
 
 
 class ClusterTransport:
-    """`Transport` of one run on a cluster as `model` describes it."""
+    """The `Transport` of one run on the cluster that `model` describes."""
 
     def __init__(self, model: ClusterModel, scheduler: Scheduler) -> None:
         self._model, self._scheduler = model, scheduler
@@ -61,10 +60,10 @@ class ClusterTransport:
         horovod_kind: str | None,
         show_end: Callable[[int], None],
     ) -> None:
-        """Broadcasts cost like averages here, and what goes past Horovod like the messages of one."""
+        """Charges a broadcast like an all-reduce, and a call that bypasses Horovod like one without negotiation."""
         scheduler = self._scheduler
         show_all = partial(_show_end_to_all, scheduler, len(members), show_end)
-        if len(members) == 1:  # copies, and asks nobody
+        if len(members) == 1:  # A single rank only copies.
             scheduler.at(scheduler.now, show_all)
         elif horovod_kind is not None:
             self._horovod.add(_Operation(members, horovod_kind, num_bytes, [show_all]))
@@ -73,14 +72,14 @@ class ClusterTransport:
             scheduler.at(scheduler.now + costs.message_seconds, show_all)
 
     def put(self, source: int, target: int, num_bytes: int, on_arrival: Callable[[], None]) -> None:
-        """A transfer between the hosts, once the message is handed over; in a host it is that alone."""
+        """Charges the put's overhead, followed by a network transfer if the ranks are on different hosts."""
         model, scheduler = self._model, self._scheduler
         hosts = model.host_of(source), model.host_of(target)
         handed_over = scheduler.now + model.hand_over_seconds(num_bytes)
         scheduler.at(handed_over, partial(self._network.transfer, *hosts, num_bytes, on_arrival))
 
     def put_counter(self, source: int, target: int, on_arrival: Callable[[], None]) -> None:
-        """One latency between hosts."""
+        """Charges one latency if the ranks are on different hosts."""
         is_far = self._model.host_of(source) != self._model.host_of(target)
         latency = self._model.latency_seconds if is_far else 0.0
         self._scheduler.at(self._scheduler.now + latency, on_arrival)
@@ -88,7 +87,7 @@ class ClusterTransport:
 
 @dataclass
 class _Operation:
-    """What all of some ranks have posted to Horovod."""
+    """An operation that all of its members have posted to Horovod."""
 
     members: Sequence[int]
     kind: str
@@ -97,23 +96,26 @@ class _Operation:
 
 
 class _HorovodQueue:
-    """Horovod's thread: whenever it is idle it takes what all ranks have posted, agrees on all of it at once, fuses
-    what is alike, and does one after the other.
+    """A model of Horovod's background thread.
 
-    A ring is one flow from each host to the next, of all bytes that pass there, and then whatever an undisturbed ring
-    takes beyond that. So rings and messages slow each other; but where a ring is held up at one host after another, it
-    would in truth be later than the latest of its flows.
+    Whenever the thread is idle, it negotiates everything that all ranks have posted, fuses operations of the same kind,
+    and runs the results one after another.
+
+    A ring all-reduce is modelled as one flow from each host to the next, with all bytes that cross that link, followed
+    by the remaining time of a ring on idle links. Rings and messages therefore slow each other down. The model is
+    optimistic if a ring is delayed at several hosts in turn, because a real ring would then finish later than its
+    slowest flow.
     """
 
     def __init__(self, model: ClusterModel, network: Network, scheduler: Scheduler) -> None:
         self._model, self._network, self._scheduler = model, network, scheduler
         self._posted: list[_Operation] = []
-        self._agreed: list[_Operation] = []  # the first is under way
+        self._agreed: list[_Operation] = []  # The first one is running.
         self._num_flows = 0
 
     def add(self, operation: _Operation) -> None:
         self._posted.append(operation)
-        # In an event of its own, after all that this rank posts at the same moment.
+        # Negotiate in a separate event, so that it includes everything that this rank posts at the same instant.
         self._scheduler.at(self._scheduler.now, self._agree)
 
     def _agree(self) -> None:
@@ -159,24 +161,24 @@ class _HorovodQueue:
 
 
 def _show_end_to_all(scheduler: Scheduler, size: int, show_end: Callable[[int], None]) -> None:
-    for member in range(size):  # in random order
+    for member in range(size):  # The scheduler runs these in random order.
         scheduler.at(scheduler.now, partial(show_end, member))
 
 
 @dataclass(frozen=True)
 class _Costs:
-    """Of a collective operation between two ranks or more."""
+    """The costs of a collective operation between two or more ranks."""
 
     message_seconds: float
-    """Undisturbed; without negotiation where it is Horovod's."""
+    """The time on idle links, without Horovod's negotiation."""
     hosts: Sequence[int]
     link_bytes: float
-    """That go from each of `hosts` to the next, if it is a ring."""
+    """The bytes that each of `hosts` sends to the next, if the operation uses a ring."""
 
 
 def _costs(model: ClusterModel, members: Sequence[int], num_bytes: int) -> _Costs:
     size, hosts = len(members), sorted({model.host_of(rank) for rank in members})
-    if len(hosts) == size:  # their leaders, of which each has a link to itself
+    if len(hosts) == size:  # The members are host leaders, so each has a link to itself.
         model = model.leaders()
     ring_size = len(hosts) if model.averages_hosts_first else size
     num_full, rest = divmod(num_bytes, model.segment_bytes)

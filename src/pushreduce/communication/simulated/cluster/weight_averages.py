@@ -1,8 +1,8 @@
-"""What averaging all weights every few steps takes on a cluster: a time line without gradients, step after step of all.
+"""The cost model of averaging all weights every few steps, without gradients. It advances all workers step by step.
 
-Owns when a worker waits and for whom, as pages do it that send after a fixed number of steps
-(`algorithms/components/weight_averaging.py`); a test holds both against each other to 1e-9. Does not own what an average
-takes (`model.py`) or how compute times are distributed: they are given, [iterations, workers].
+Workers wait as they do in the algorithms that send after a fixed number of steps
+(`algorithms/components/weight_averaging.py`), and a test checks that both agree to 1e-9. `model.py` gives the time of
+an all-reduce, and the caller gives the compute times.
 """
 
 from __future__ import annotations
@@ -17,15 +17,17 @@ from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline
 
 CONTROL_COUNTER_BYTES = 20
-"""Behind every fragment, and behind gradients (`algorithms/components/control_counters.py`)."""
+"""The size of the counters appended to every fragment and to gradients (`algorithms/components/control_counters.py`).
+"""
 
 
 def weights_seconds(model: ClusterModel, num_bytes: int, num_workers: int, *, is_rounded: bool) -> float:
-    """Of an average of weights and their tally, which are so many bytes before the weights are rounded."""
+    """Returns the time to average weights and their control counters, which total `num_bytes` before rounding."""
     if not is_rounded:
         return model.average_seconds(num_bytes, num_workers)
     weights = model.average_seconds(num_bytes - CONTROL_COUNTER_BYTES, num_workers, is_rounded=True)
-    return weights + model.average_message_seconds(CONTROL_COUNTER_BYTES, num_workers)  # which goes by itself
+    # The counters are sent separately.
+    return weights + model.average_message_seconds(CONTROL_COUNTER_BYTES, num_workers)
 
 
 def weight_averages(
@@ -37,21 +39,24 @@ def weight_averages(
     *,
     is_rounded: bool = False,
 ) -> Timeline:
-    """A fragment's average begins when the last worker has sent it, and is waited for `delay_steps` later.
+    """Returns the timeline of workers that send each fragment periodically and wait for its average `delay_steps`
+    later.
+
+    An average starts when the last worker has sent the fragment.
 
     Args:
-        fragment_bytes: of the weights of each fragment.
-        compute_seconds: [iterations, workers].
-        period: every fragment is sent at one step of so many.
-        delay_steps: from there to the step that waits for it; 0: the same.
-        is_rounded: weights travel in bfloat16 or float16; of one fragment only.
+        fragment_bytes: the size of the weights of each fragment.
+        compute_seconds: the compute time of each step, with shape [iterations, workers].
+        period: each fragment is sent once in this many steps.
+        delay_steps: the number of steps between sending and waiting. With 0, a worker waits in the same step.
+        is_rounded: whether weights are sent in bfloat16 or float16. It requires a single fragment.
     """
     num_iterations, num_workers = compute_seconds.shape
     num_fragments = len(fragment_bytes)
     assert num_fragments == 1 or not is_rounded, "the stages of several would take turns"
 
     def average_seconds(num_bytes: int) -> float:
-        is_first = len(rounds) == 1  # and goes in full
+        is_first = len(rounds) == 1  # The first round is sent at full precision.
         return weights_seconds(model, num_bytes, num_workers, is_rounded=is_rounded and not is_first)
 
     rounds = AverageQueue(average_seconds)
@@ -60,7 +65,7 @@ def weight_averages(
     now = np.zeros(num_workers)
 
     def begins(number: int) -> int:
-        """After how many steps a round begins."""
+        """Returns the number of steps after which round `number` starts."""
         block, turn = divmod(number, num_fragments)
         return block * period + -(-(turn + 1) * period // num_fragments)
 
