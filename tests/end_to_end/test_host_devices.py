@@ -1,4 +1,4 @@
-"""Ranks that average inside their host as ranks with a GPU each do, in real programs; gloo stands for NCCL."""
+"""Real programs whose ranks average within their host as ranks with one GPU each do. Gloo stands in for NCCL."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ if communicator.rank == 0:
     ],
 )
 def test_programs_end_with_what_was_wrong(place, kind, exit_code, expected, tmp_path):
-    """On one rank of three, while the others wait for it."""
+    """The fault occurs on one of three ranks, while the others wait for that rank."""
     program = tmp_path / "own_loop.py"
     program.write_text(PROGRAM.replace("PLACE", repr(place)).replace("KIND", kind))
     command = launched(3, python(str(program)))

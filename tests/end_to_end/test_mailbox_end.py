@@ -1,4 +1,4 @@
-"""However a program with an open mailbox ends, all its ranks end."""
+"""All ranks of a program with an open mailbox exit, however the program ends."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_an_orderly_end(tmp_path, ending):
 )
 def test_the_end_of_one_rank_is_the_end_of_all(tmp_path, ending, said):
     waiting = "mailbox.wait(lambda: False, -1, print)"
-    # The ranks start cold, because it may be the launcher that has to end them.
+    # The ranks start cold, because the launcher may have to terminate them.
     finished = run(tmp_path, f"{ending}\n{waiting}\n", is_cold=True)
     assert finished.exit_code != 0
     assert said in finished.output

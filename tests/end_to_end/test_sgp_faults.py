@@ -1,4 +1,4 @@
-"""A rank of SGP that ends before its time, by whatever means, while messages are under way: nobody is left waiting."""
+"""If an SGP rank ends early in any way while messages are in flight, no other rank is left waiting."""
 
 from __future__ import annotations
 
@@ -69,7 +69,8 @@ while how != "ends-without-close" or step < 2 * FAULT_ROUND:
 
 @contextmanager
 def started(how: str, cwd: Path) -> Iterator[Job]:
-    """Cold where it is the launcher that ends the ranks which are left: a warm one's end with their clients."""
+    """Starts the job. It starts cold if the launcher must kill the other ranks, as warm ranks end with their clients.
+    """
     (cwd / "own_loop.py").write_text(OWN_LOOP)
     program = ["own_loop.py", how]
     is_cold = how in ("killed", "killed-in-a-put", "killed-in-a-slot", "raises")
@@ -82,7 +83,7 @@ def started(how: str, cwd: Path) -> Iterator[Job]:
 
 
 def living_ranks(cwd: Path) -> list[psutil.Process]:
-    """Of a job that has ended; none is to be left after a moment."""
+    """Returns the ranks of a finished job that are still alive after a grace period."""
     found = []
     for rank in range(NUM_RANKS):
         pid = int((cwd / f"pid.rank{rank}").read_text())

@@ -1,4 +1,4 @@
-"""What ends a job from outside: signals to the launcher, to all ranks or to one, and the sudden death of a rank."""
+"""Ending a job from outside: signals to the launcher, to all ranks or to one rank, and the sudden death of a rank."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ def signal_ranks(job: Job, number: int, ranks: list[int]) -> None:
 
 
 def resume_command(output: str) -> str:
-    """The line after the one that offers it."""
+    """Returns the resume command that a stopped run has printed."""
     lines = output.splitlines()
     (index,) = (i for i, line in enumerate(lines) if "To go on:" in line)
     return lines[index + 1].strip()
 
 
 def go_on(output: str, cwd: Path) -> Finished:
-    """Runs the command that is offered, as it stands, from a warm start."""
+    """Runs the printed resume command unchanged, with a warm start."""
     return run_command(["sh", "-c", resume_command(output)], cwd=cwd, env={"PATH": warm_path(cwd / "warm")})
 
 
 def assert_whole(run_dir: Path, num_ranks: int) -> None:
-    """The run is at its end, and no step is missing or twice."""
+    """Asserts that the run has finished, and that no step is missing or repeated."""
     for rank in range(num_ranks):
         numbers = [record["step"] for record in steps(run_dir, rank)]
         assert numbers == list(range(1, len(numbers) + 1))
@@ -84,7 +84,7 @@ def test_a_killed_rank_ends_all_and_the_run_goes_on_from_its_last_checkpoint(tmp
         maps = Path(f"/proc/{ranks[0].pid}/maps").read_text()
         ranks[1].kill()
         killed = job.finish(timeout_seconds=60)
-        ranks[0].wait(timeout=60)  # none is left behind
+        ranks[0].wait(timeout=60)  # No rank is left behind.
     assert killed.exit_code != 0
     assert "rank 1 on " in killed.output
     assert not [path for path in re.findall(r"/dev/shm/\S+$", maps, re.MULTILINE) if Path(path).exists()]
@@ -95,7 +95,7 @@ def test_a_killed_rank_ends_all_and_the_run_goes_on_from_its_last_checkpoint(tmp
 
 
 def test_a_signal_to_the_launcher_is_one_to_all_ranks(tmp_path):
-    """What a batch system does at the end of the time allotted. A traced run's command works as well."""
+    """A batch system does this when the allocated time is over. The resume command also works for a traced run."""
     run_dir = tmp_path / "run"
     with start(2, [*ARGUMENTS, "--trace"], log=tmp_path / "log", cwd=tmp_path) as job:
         job.wait_until(lambda: len(checkpoints(run_dir)) > 0)
@@ -108,7 +108,9 @@ def test_a_signal_to_the_launcher_is_one_to_all_ranks(tmp_path):
 
 
 def test_a_supervised_run_ends_although_a_rank_is_killed(tmp_path):
-    """At a random step; the ranks from a warm start. Longer, and with more kinds of faults: experiments/reliability."""
+    """The rank is killed at a random step, after a warm start. experiments/reliability has longer runs with more
+    faults.
+    """
     run_dir, num_checkpoints = tmp_path / "run", random.randint(1, 3)
     command = f"{sys.executable} {ROOT}/scripts/supervise -- mpirun -np 2 python {TRAIN}".split()
     env = {"PATH": warm_path(tmp_path / "warm")}

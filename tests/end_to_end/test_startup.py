@@ -1,4 +1,4 @@
-"""The beginning and the end of real processes: who refuses, who prints, and that nobody is left waiting."""
+"""Start-up and shutdown of real processes: which errors are reported, by which rank, and that no rank hangs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LAUNCHERS = re.compile(r"(OMPI|PMI|PMIX|PRTE|MPI_LOCAL|HYDI|SLURM)")
 
 @contextlib.contextmanager
 def started(tmp_path: Path, body: str, *launcher: str, **variables: str) -> Iterator[subprocess.Popen[str]]:
-    """A job of `body` under `launcher` (none: a plain process); its processes do not outlive the test."""
+    """Starts `body` under `launcher`, or as a plain process without one. Its processes do not outlive the test."""
     script = tmp_path / "job.py"
     script.write_text(PREAMBLE + body)
     environment = {name: value for name, value in os.environ.items() if not LAUNCHERS.match(name)}
@@ -48,7 +48,7 @@ def started(tmp_path: Path, body: str, *launcher: str, **variables: str) -> Iter
         text=True,
         env=environment | variables,
         start_new_session=True,
-        # A shell has what it starts in the background ignore SIGINT, and all of its children.
+        # A shell makes its background jobs and all their children ignore SIGINT, so restore the default.
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     )
     try:
@@ -63,7 +63,7 @@ def started(tmp_path: Path, body: str, *launcher: str, **variables: str) -> Iter
 
 
 def run(tmp_path: Path, body: str, *launcher: str, **variables: str) -> tuple[int, str]:
-    """Exit code and output; a job that hangs fails the test."""
+    """Returns the exit code and the output of a job. A job that hangs fails the test."""
     with started(tmp_path, body, *launcher, **variables) as job:
         output, _ = job.communicate(timeout=120)
         return job.returncode, output
@@ -217,7 +217,7 @@ runpy.run_path({str(Path(__file__).parents[2] / "src/train.py")!r}, run_name="__
 
 @pytest.mark.parametrize("wait", ["barrier()", "allgather(1)"])
 def test_a_rank_that_leaves_alone_ends_those_who_wait_for_it(tmp_path: Path, wait: str) -> None:
-    """By `sys.exit`, past the exception hook, where no operation of Horovod would fail."""
+    """The rank calls `sys.exit`, which bypasses the exception hook, while the others wait outside Horovod."""
     code, output = run(
         tmp_path,
         f"""
@@ -388,7 +388,7 @@ DIFFERENT = {
 
 
 def test_ranks_that_differ_are_refused_before_horovod_starts(tmp_path: Path) -> None:
-    """One after the other in one job: a refusal is all ranks', and leaves them as they were."""
+    """The cases run in turn in one job, because all ranks raise the error and their state stays unchanged."""
     body = f"""
 import importlib
 from pushreduce.communication.mpi.startup import host_facts
@@ -419,7 +419,7 @@ connection.connect()
     ("error", "code"), [("OSError('libcat.so: cannot open')", 2), ("KeyError('libcat')", 1)]
 )
 def test_a_failure_while_starting_on_one_rank_ends_all(tmp_path: Path, error: str, code: int) -> None:
-    """A library that is missing on one host, and an exception where nobody expects one."""
+    """The cases are a library that is missing on one host, and an unexpected exception."""
     exit_code, output = run(
         tmp_path,
         f"""

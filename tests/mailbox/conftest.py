@@ -1,8 +1,8 @@
-"""The mailbox over real windows; needs mpi4py and a launcher, neither torch nor Horovod.
+"""Tests of the mailbox over real MPI windows. They need mpi4py and a launcher, but neither torch nor Horovod.
 
     mpirun -np 4 python -m pytest tests/mailbox
 
-Every rank runs every test; what a test asserts, it asserts of its own rank. A failure on any rank ends all of them.
+Every rank runs every test and checks its own results. A failure on any rank ends all ranks.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    # The other ranks would wait for this one: a failure ends all of them.
+    # Abort on a failure, because the other ranks would wait for this one.
     if report.failed and _LAUNCHED:
         shutdown.abort(f"{report.nodeid} failed\n{report.longreprtext}", 1)
 
 
 def wait_until(predicate: Callable[[], bool], timeout_seconds: float) -> bool:
-    """As a communicator's, but what would hang fails."""
+    """Works like `Communicator.wait_until`, but fails instead of hanging."""
     start, pause = time.monotonic(), 20e-6
     while not predicate():
         waited = time.monotonic() - start
@@ -58,7 +58,7 @@ def wait_until(predicate: Callable[[], bool], timeout_seconds: float) -> bool:
 
 
 class Ranks:
-    """This rank's place, and how it meets the others."""
+    """This rank's position in the job, and helpers that communicate with the other ranks."""
 
     def __init__(self) -> None:
         from mpi4py import MPI
@@ -67,8 +67,8 @@ class Ranks:
         self.rank, self.size = self.world.rank, self.world.size
         self.num_ranks_here = self.world.Split_type(MPI.COMM_TYPE_SHARED).size
         self.in_place = True
-        """Whether the mailboxes to be opened write straight into slots where they can, on one host."""
-        self.allgather(None)  # the first one holds the interpreter's lock; no mailbox is open yet
+        """Whether new mailboxes write directly into the slots if all ranks are on one host."""
+        self.allgather(None)  # The first call holds the GIL, so make it before a mailbox is open.
 
     def allgather(self, value: Any) -> list[Any]:
         return self.world.allgather(value)
@@ -81,7 +81,7 @@ class Ranks:
         num_slot_rounds: int = 2,
         kind: type | None = None,
     ) -> Any:
-        """A `PushSumWindow`, or another `kind`, with its `LimitedWait` as `limited`."""
+        """Opens a `PushSumWindow`, or the class `kind`. Its attribute `limited` is its `LimitedWait`."""
         from mpi4py import MPI
 
         from pushreduce.communication.mpi.rma.push_sum_window import PushSumWindow
@@ -98,7 +98,7 @@ class Ranks:
             in_place=self.in_place,
         )
         mailbox.limited = limited
-        # Open MPI 4 makes no shared windows where UCX makes the others.
+        # Open MPI 4 cannot create shared windows when it uses UCX for the other windows.
         if mpi_settings.library_name(MPI.Get_library_version()) != "openmpi 4":
             assert mailbox.is_in_place == (self.in_place and self.num_ranks_here == self.size)
         return mailbox
@@ -112,7 +112,7 @@ def all_ranks() -> Iterator[Ranks]:
 
 @pytest.fixture(params=["in place", "by puts"])
 def ranks(request: pytest.FixtureRequest, all_ranks: Ranks) -> Ranks:
-    """Every test twice, since ranks of one host seldom take the way that messages have between hosts."""
+    """Runs each test in place and with puts, because ranks on one host would not use the path between hosts."""
     all_ranks.in_place = request.param == "in place"
     if all_ranks.in_place and all_ranks.num_ranks_here < all_ranks.size:
         pytest.skip("of ranks on one host")

@@ -1,4 +1,4 @@
-"""PushSum with whole numbers through real windows: nothing is lost, doubled, torn, or applied too early or too late."""
+"""PushSum with integers through real windows. No message is lost, duplicated, torn, or applied in the wrong round."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NUM_ROUNDS = 40
 
 
 class Worker:
-    """One rank of PushSum: int64 mass, which divides without rounding, and a float64 weight."""
+    """One PushSum rank, with an int64 mass that is split without rounding errors, and a float64 weight."""
 
     def __init__(self, mailbox, num_values, tau):
         self.mailbox, self.tau, self.round = mailbox, tau, -1
@@ -52,7 +52,7 @@ class Worker:
 
 
 def check_conserved(ranks, worker):
-    """All that was there at the beginning is there, message for message and unit for unit."""
+    """Asserts that the total mass, the total weight and the number of messages are conserved."""
     mailbox = worker.mailbox
     rounds = range(worker.round + 1)
     due = sum(len(mailbox.topology.in_neighbours(ranks.rank, k)) for k in rounds)
@@ -105,7 +105,7 @@ def test_two_peers_then_one(ranks):
 
 @pytest.mark.parametrize("tau", [0, 1])
 def test_large_messages(ranks, tau):
-    """20 MB, far beyond every eager limit: a counter must not come before its payload."""
+    """The messages have 20 MB, far above any eager limit. A counter must still not arrive before its payload."""
     num_values = 2_500_000
     mailbox = ranks.open("exponential", num_payload_bytes=8 * (num_values + 1), num_slot_rounds=tau + 2)
     worker = Worker(mailbox, num_values, tau)

@@ -1,4 +1,4 @@
-"""The check before a run passes on right windows, and catches wrong ones on all ranks, without hanging."""
+"""The mailbox's self-test passes on correct windows, and reports faulty ones on all ranks without hanging."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_right_windows_pass_and_can_be_used(ranks, graph, num_bytes):
 
 
 class Wrong(PushSumWindow):
-    """Does something wrong in the third round of rank 1 only; here nothing."""
+    """The base class of mailboxes with a fault in the third round of rank 1. This class itself has no fault."""
 
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
@@ -79,14 +79,14 @@ class Wrong(PushSumWindow):
 
 
 class Lost(Wrong):
-    """Neither the message nor its counter comes."""
+    """Neither the message nor its counter arrives."""
 
     def put_wrongly(self, buffer, round_number, slots):
         self._free_buffers.append(buffer)
 
 
 class OnlyCounted(Wrong):
-    """The counter comes, the message does not."""
+    """The counter arrives, but the message does not."""
 
     def begin_wrongly(self, put):
         put.parts = deque()
@@ -99,7 +99,7 @@ class OneByteWrong(Wrong):
 
 
 class Halved(Wrong):
-    """The rear of the message does not come."""
+    """The second half of the message does not arrive."""
 
     def begin_wrongly(self, put):
         parts = self._memory.parts
@@ -109,7 +109,7 @@ class Halved(Wrong):
 
 
 class Displaced(Wrong):
-    """The message comes into the next slot, its counter is right."""
+    """The message arrives in the next slot, but its counter is correct."""
 
     def begin_wrongly(self, put):
         slot = s, p = put.slot
@@ -140,7 +140,7 @@ ON_THE_WAY = [
     (Halved, "lost, torn or overwritten"),
     (Displaced, "lost, torn or overwritten"),
 ]
-"""Of messages that have one: in place there is none."""
+"""Faults during a transfer. They do not apply to messages that are written in place."""
 
 
 @pytest.mark.parametrize("num_bytes", [1000, 10_000_007])
@@ -150,8 +150,8 @@ ON_THE_WAY = [
     indirect=["ranks"],
 )
 def test_wrong_windows_are_caught_on_all_ranks(ranks, kind, message, num_bytes):
-    # What is displaced comes into a slot that is not written yet: over a message that is just being read, it could be
-    # found as wrong bytes of that one, too.
+    # Displace the message into an unused slot. If it overwrote a message that is being read, the self-test could
+    # instead report wrong bytes in that message.
     slots = 4 if kind is Displaced else 2
     mailbox = ranks.open("exponential", num_payload_bytes=num_bytes, num_slot_rounds=slots, kind=kind)
     problems = ranks.allgather(rehearse(ranks, mailbox, 1.0))

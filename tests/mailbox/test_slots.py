@@ -1,4 +1,4 @@
-"""What a slot brings, when it is free again, and what is refused, on a ring: every rank sends to the next one."""
+"""What slots deliver, when they are free again, and which uses are rejected. Each rank sends to the next in a ring."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pushreduce.communication.mpi import helper_thread
 from pushreduce.communication.mpi.rma import publisher, push_sum_window, windows
 
 by_puts = pytest.mark.parametrize("ranks", ["by puts"], indirect=True)
-"""Of what only messages between hosts have: buffers, and a helper thread that publishes."""
+"""Marks tests of the send buffers and the helper thread, which only messages between hosts use."""
 
 
 def send(mailbox, round_number, payload):
@@ -26,7 +26,7 @@ def send(mailbox, round_number, payload):
 
 
 def take(mailbox, round_number):
-    """The messages that complete `round`, as (round, source, weight, payload)."""
+    """Waits for a round to complete, and returns the received messages as (round, source, weight, payload)."""
     found = []
 
     def apply(message):
@@ -49,7 +49,7 @@ def test_every_byte_arrives(ranks, num_bytes):
 
 
 def test_too_little_shared_memory_is_an_error_on_all_ranks(ranks, monkeypatch):
-    """Else a bus error. What is left may differ by host."""
+    """Without the check there would be a bus error. The free space may differ between hosts."""
     if ranks.num_ranks_here == 1:
         pytest.skip("of ranks that share a host")
     left = 0 if ranks.rank == ranks.size - 1 else 1 << 40
@@ -93,7 +93,7 @@ def test_a_sender_without_patience_keeps_its_mass(ranks):
     to = (ranks.rank + 1) % ranks.size
     for round_number in range(2):
         send(mailbox, round_number, round_number)
-    ranks.allgather(None)  # nobody has received yet
+    ranks.allgather(None)  # No rank has received anything yet.
     for round_number in range(2, 5):
         assert not mailbox.reserve(round_number, to, patience_seconds=0.0)
         mailbox.skip(round_number, to)
@@ -108,10 +108,10 @@ def test_a_sender_without_patience_keeps_its_mass(ranks):
 def test_buffers_are_lent_until_the_message_has_left(ranks):
     mailbox = ranks.open(num_payload_bytes=4_000_000, num_slot_rounds=4)
     for round_number in range(16):
-        send(mailbox, round_number, round_number)  # which writes into a buffer at once
+        send(mailbox, round_number, round_number)  # This writes to a buffer immediately.
         if round_number % 4 == 3:
             found = take(mailbox, round_number)
-            numbers = sorted(number for number, *_ in found)  # nothing orders two messages
+            numbers = sorted(number for number, *_ in found)  # Messages may arrive in any order.
             assert numbers == list(range(round_number - 3, round_number + 1))
             assert all((payload == number).all() for number, _, _, payload in found)
     assert mailbox._num_buffers <= 4
@@ -119,7 +119,7 @@ def test_buffers_are_lent_until_the_message_has_left(ranks):
 
 
 class Held(publisher.Publisher):
-    """The puts of `held_rounds` are done when the test says so."""
+    """A publisher whose puts in `held_rounds` complete only when the test releases them."""
 
     def __init__(self, *args, **kwargs):
         self.held: dict[int, MPI.Grequest] = {}
@@ -141,7 +141,7 @@ class Held(publisher.Publisher):
 
 
 def open_held(ranks, monkeypatch, *args, **kwargs):
-    """A mailbox and its `Held`."""
+    """Opens a mailbox, and returns it with its `Held` publisher."""
     monkeypatch.setattr(push_sum_window, "Publisher", Held)
     mailbox = ranks.open(*args, **kwargs)
     return mailbox, mailbox._publisher
@@ -175,7 +175,7 @@ def test_a_message_waits_for_an_earlier_one_to_the_same_receiver_and_for_nothing
         return mailbox._read_arrived()[number, 0] == number + 1
 
     assert mailbox._wait_until(lambda: all(map(has_come, others)), 60.0)
-    assert behind  # the last one at least
+    assert behind  # At least the last round has the same receiver as round 0.
     assert sorted(helper.begun) == [0, *others]
     assert not any(map(has_come, [0, *behind]))
     ranks.allgather(None)
@@ -186,7 +186,7 @@ def test_a_message_waits_for_an_earlier_one_to_the_same_receiver_and_for_nothing
 
 @by_puts
 def test_a_grant_waits_for_a_put_to_the_same_rank_and_for_nothing_else(ranks, monkeypatch):
-    """Rank 0's two puts to rank 1 are held, the second of which waits for the first."""
+    """Rank 0's two puts to rank 1 are held, and the second one waits for the first."""
     mailbox, helper = open_held(ranks, monkeypatch, num_payload_bytes=1000, num_slot_rounds=3)
     to, is_last = (ranks.rank + 1) % ranks.size, ranks.rank == ranks.size - 1
     if ranks.rank == 0:
@@ -194,7 +194,7 @@ def test_a_grant_waits_for_a_put_to_the_same_rank_and_for_nothing_else(ranks, mo
     send(mailbox, 0, 0)
     send(mailbox, 1, 1)
     if ranks.rank == 0:
-        take(mailbox, 0)  # the last rank's: it may send again, if it is told
+        take(mailbox, 0)  # This is the last rank's message. That rank may send again once it gets the grant.
         wait_for_looks(mailbox)
     ranks.allgather(None)
     if is_last and ranks.size == 2:
@@ -205,7 +205,7 @@ def test_a_grant_waits_for_a_put_to_the_same_rank_and_for_nothing_else(ranks, mo
     if ranks.rank == 0:
         helper.held[0].Complete()
     if is_last:
-        assert mailbox.reserve(3, to)  # between the two puts
+        assert mailbox.reserve(3, to)  # The grant arrives between the two puts.
     ranks.allgather(None)
     if ranks.rank == 0:
         assert mailbox._wait_until(lambda: 1 in helper.held, 60.0)
@@ -216,7 +216,7 @@ def test_a_grant_waits_for_a_put_to_the_same_rank_and_for_nothing_else(ranks, mo
 
 @by_puts
 def test_the_helper_thread_looks_again_when_it_is_slower_than_its_pauses(ranks, monkeypatch):
-    """On a crowded machine it gets no processor for longer than it wanted to sleep."""
+    """On an overloaded machine, the thread may be scheduled only after its timeout has passed."""
     monkeypatch.setattr(helper_thread, "_SHORTEST_PAUSE_SECONDS", 1e-9)
     monkeypatch.setattr(helper_thread, "_LONGEST_PAUSE_SECONDS", 1e-9)
     mailbox, helper = open_held(ranks, monkeypatch, num_payload_bytes=1000, num_slot_rounds=3)
@@ -227,7 +227,8 @@ def test_the_helper_thread_looks_again_when_it_is_slower_than_its_pauses(ranks, 
         helper.held[round_number].Complete()
         ((number, *_),) = take(mailbox, round_number)
         assert number == round_number
-        assert mailbox._wait_until(lambda: not helper.has_puts(), 60.0)  # else the next is not begun at once
+        # Otherwise the next put would not start immediately.
+        assert mailbox._wait_until(lambda: not helper.has_puts(), 60.0)
     mailbox.free()
 
 
@@ -262,7 +263,7 @@ def test_it_begins_anew_after_a_restart(ranks):
 
 @pytest.mark.parametrize("place", [0, 8, 16, -8])
 def test_a_damaged_message_is_refused(ranks, place):
-    """A byte of the mark, the round, the source, the end mark."""
+    """The cases corrupt one byte of the marker, the round, the source and the end marker."""
     mailbox = ranks.open()
     send(mailbox, 0, 1)
     mailbox.wait(lambda: mailbox._read_arrived().any(), -1, lambda message: None)
@@ -290,7 +291,7 @@ def test_it_can_be_freed_twice_and_then_not_be_used(ranks):
 
 
 def test_it_can_be_freed_with_messages_unread_and_owed(ranks):
-    """A program may end early."""
+    """This happens when a program ends early."""
     mailbox = ranks.open(num_payload_bytes=1_000_000, num_slot_rounds=2)
     for round_number in range(2):
         send(mailbox, round_number, 1)
@@ -312,5 +313,5 @@ def test_what_fails_in_the_helper_thread_fails_here(ranks, monkeypatch):
         take(mailbox, 0)
     assert isinstance(raised.value.__cause__, ZeroDivisionError)
     mailbox._publisher._helper.failure = None
-    mailbox._publisher._puts.clear()  # done: only then it fails
+    mailbox._publisher._puts.clear()  # The put is complete, because only publishing it failed.
     mailbox.free()

@@ -1,4 +1,4 @@
-"""Locked vectors over real windows: whatever ranks do at once, changes happen one after the other, and none is lost."""
+"""Locked vectors over real windows. Concurrent changes run one at a time, and none is lost."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def wait_for(change):
 
 @pytest.mark.parametrize("num_elements", [1, 1000, 300_001])
 def test_no_change_is_lost_under_random_delays(all_ranks, num_elements):
-    """Every rank adds amounts of its own to the vectors of random ranks, several at a time, and waits in between."""
+    """Each rank adds random amounts to the vectors of random ranks, several at a time, with pauses in between."""
     rank, size = all_ranks.rank, all_ranks.size
     random = np.random.default_rng([num_elements, rank])
     vectors = open_vectors(all_ranks, num_elements)
@@ -45,7 +45,7 @@ def test_no_change_is_lost_under_random_delays(all_ranks, num_elements):
 
         return function
 
-    random_delays = np.random.default_rng([num_elements, rank, 1])  # of the helper thread
+    random_delays = np.random.default_rng([num_elements, rank, 1])  # for the helper thread
     for _ in range(NUM_CHANGES // 4):
         in_flight = []
         for owner in random.integers(size, size=4).tolist():
@@ -68,7 +68,7 @@ def test_no_change_is_lost_under_random_delays(all_ranks, num_elements):
 
 
 def test_who_computes_holds_nobody_up(all_ranks, tmp_path):
-    """Rank 0 computes until the others have changed its vector; only a thread enters MPI there, as Horovod's does."""
+    """Rank 0 computes until the others have changed its vector. Only a thread like Horovod's calls MPI on that rank."""
     rank, size = all_ranks.rank, all_ranks.size
     folder = all_ranks.allgather(tmp_path)[0]
     vectors = open_vectors(all_ranks, 1000)
@@ -98,11 +98,11 @@ def test_who_computes_holds_nobody_up(all_ranks, tmp_path):
     vectors.free()
 
 
-# -- the rehearsal ---------------------------------------------------------------------------------------------------
+# -- the self-test --
 
 
 class Lossy(VectorWindows):
-    """What rank 1 puts does not come."""
+    """Vectors that lose the puts of rank 1."""
 
     def _transfer(self, begin, buffer, owner):
         if self.rank != 1 or begin.__name__ != "Rput":
@@ -110,7 +110,7 @@ class Lossy(VectorWindows):
 
 
 class Stuck(VectorWindows):
-    """Changes of rank 1 wait until `is_released`, and others' behind them."""
+    """Vectors on which the changes of rank 1, and those queued behind them, wait for `is_released`."""
 
     is_released = False
 

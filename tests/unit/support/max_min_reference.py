@@ -1,7 +1,7 @@
-"""Max-min fair sharing in exact fractions, all flows anew at every event: what `simulation.network` is held against.
+"""A slow, exact reference for `simulated/cluster/network.py`, which recomputes all max-min fair rates at every event.
 
-Written from the definition (progressive filling: all rates grow alike until a link is full, which stops its flows), not
-from the program, and slow.
+It uses fractions, and it follows the definition instead of the implementation. In progressive filling, all rates grow
+equally until a link is full, which fixes the rates of that link's flows.
 """
 
 from collections import Counter
@@ -17,7 +17,7 @@ class Transfer(NamedTuple):
 
 
 def fair_rates(flows: list[tuple[int, int]], link_rates: list[Fraction]) -> list[Fraction]:
-    """Bits per second of each flow (source, target) by progressive filling."""
+    """Returns the rate of each flow (source, target) in bits per second, by progressive filling."""
     rates, growing = [Fraction(0)] * len(flows), set(range(len(flows)))
     while growing:
         used: Counter[tuple[str, int]] = Counter()
@@ -39,7 +39,7 @@ def fair_rates(flows: list[tuple[int, int]], link_rates: list[Fraction]) -> list
 def arrivals(
     transfers: list[Transfer], link_rates: list[Fraction], latency_seconds: Fraction
 ) -> list[Fraction]:
-    """When each transfer (between different hosts) has arrived."""
+    """Returns the arrival time of each transfer. All transfers must be between different hosts."""
     left = {i: transfer.num_bits for i, transfer in enumerate(transfers)}
     ends: dict[int, Fraction] = {}
     now = Fraction(0)

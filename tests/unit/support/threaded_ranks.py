@@ -1,4 +1,4 @@
-"""Ranks as threads, for code that needs no more of a communicator than `allgather` and `barrier`."""
+"""Runs ranks as threads, for code that uses only a communicator's `allgather` and `barrier`."""
 
 from __future__ import annotations
 
@@ -56,10 +56,10 @@ class ThreadedRank(Communicator):
 
 
 def outcomes_of(size: int, function: Callable[[Communicator], Any]) -> list[Any]:
-    """What `function` returned or raised on each of `size` ranks (threads named rank0, rank1, ...).
+    """Runs `function` on `size` threads named rank0, rank1, ..., and returns each one's result or exception.
 
-    A rank that raises breaks the collectives of the others, as the death of a process does. Not so by
-    ValueError, which all raise together: others may still be on their way out of the last collective.
+    An exception on one rank breaks the collectives of the others, as the death of a process would. A ValueError does
+    not, because all ranks raise it together and some may still be leaving the last collective.
     """
     barrier, slots, outcomes = threading.Barrier(size), [None] * size, [None] * size
 
@@ -83,7 +83,7 @@ def outcomes_of(size: int, function: Callable[[Communicator], Any]) -> list[Any]
 
 
 def results_of(size: int, function: Callable[[Communicator], Any]) -> list[Any]:
-    """`outcomes_of`, where no rank may raise."""
+    """Returns each rank's result, and re-raises the first exception of any rank."""
     outcomes = outcomes_of(size, function)
     for outcome in outcomes:
         if isinstance(outcome, BaseException):
@@ -92,7 +92,7 @@ def results_of(size: int, function: Callable[[Communicator], Any]) -> list[Any]:
 
 
 def error_of(size: int, function: Callable[[Communicator], Any]) -> ValueError:
-    """The one-line ValueError that `function` must raise on every rank, the same on all."""
+    """Asserts that `function` raises the same one-line ValueError on every rank, and returns that error."""
     outcomes = outcomes_of(size, function)
     assert all(isinstance(outcome, ValueError) for outcome in outcomes), outcomes
     assert len({(type(outcome), str(outcome)) for outcome in outcomes}) == 1, outcomes

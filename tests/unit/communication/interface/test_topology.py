@@ -1,4 +1,4 @@
-"""Topologies: what must hold of every graph among any number of ranks."""
+"""Properties that every topology must have for any number of ranks."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ every_variant = pytest.mark.parametrize("variant", VARIANTS.values(), ids=VARIAN
 
 
 def test_the_settings_name_these_graphs():
-    """They stand twice, since settings must not import NumPy. D-PSGD calls its undirected ring a ring."""
+    """The names are listed twice because settings must not import NumPy. D-PSGD calls its undirected ring "ring"."""
     assert (*get_args(get_type_hints(SGPSettings)["graph"]), "undirected-ring") == GRAPHS
 
 
 def rounds_of(topology: Topology) -> range:
-    """The rounds in which all that a topology does is seen; of the random one, a few."""
+    """Returns rounds that cover all graphs of a topology, or a few rounds of the random one."""
     return range(topology.num_initial_rounds + (topology.period or 6))
 
 
 def reachable(neighbours: dict[int, set[int]]) -> set[int]:
-    """The ranks that can be reached from rank 0."""
+    """Returns the ranks that can be reached from rank 0."""
     seen, new = {0}, [0]
     while new:
         fresh = neighbours[new.pop()] - seen
@@ -63,7 +63,7 @@ def product(topology: Topology, first_round: int, num_rounds: int) -> np.ndarray
 def test_neighbours_agree_and_the_union_is_connected(variant: dict) -> None:
     for size in SIZES:
         if variant["graph"] == "complete" and size > 200:
-            continue  # a million edges; what it does with them is tested on the matrices
+            continue  # It has a million edges, which the tests of the matrices cover.
         topology = build_topology(size=size, **variant)
         outs: dict[int, set[int]] = {rank: set() for rank in range(size)}
         ins: dict[int, set[int]] = {rank: set() for rank in range(size)}
@@ -155,7 +155,7 @@ def test_powers_of_two_agree_exactly_after_log2_rounds(graph: str, exact_from_an
 
 @pytest.mark.parametrize("offset", [-1, 0, 1])
 def test_hops_are_those_of_integer_logarithms(offset: int) -> None:
-    for k in range(2, 70):  # float logarithms go wrong from about 2^48 on
+    for k in range(2, 70):  # Floating-point logarithms fail from about 2^48 on.
         size = 2**k + offset
         hops = [2**exponent for exponent in range(80) if 2**exponent <= size - 1]
         assert exponential_hops(size, 1) == [(hop,) for hop in hops]
@@ -228,7 +228,8 @@ def test_random_permutations_differ_by_seed_and_round_and_outlive_the_cache() ->
 
 
 def test_random_permutations_are_what_they_always_were() -> None:
-    topology = build_topology("random", 8, seed=3)  # resumed runs and ranks with another NumPy rely on it
+    # Resumed runs and ranks with another NumPy version rely on this.
+    topology = build_topology("random", 8, seed=3)
     assert [topology.out_neighbours(rank, 5)[0] for rank in range(8)] == [3, 6, 1, 4, 0, 7, 2, 5]
 
 
@@ -240,10 +241,10 @@ def test_random_permutations_are_uniform_among_those_without_fixed_points() -> N
     expected = num_rounds / 9
     assert len(counts) == 9
     chi_squared = sum((count - expected) ** 2 / expected for count in counts.values())
-    assert chi_squared < 26.1  # of 8 degrees of freedom: 1 in 1000 is larger
+    assert chi_squared < 26.1  # This is the 99.9 % quantile for 8 degrees of freedom.
 
 
-# -- mistakes
+# -- invalid arguments
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Which GPU a rank takes, on machines that are made up: what each of its processes sees of the GPUs there are."""
+"""The choice of each rank's GPU, on mock machines that define which GPUs each process can see."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 
 def choose(monkeypatch, wanted: str, visible: list[list[str]], ranks_per_host: int) -> list[str]:
-    """The device of every rank, or what is wrong; `visible` has the GPUs that each rank sees."""
+    """Returns each rank's device or error message. `visible` lists the GPUs that each rank sees."""
     seen: dict[greenlet.greenlet, list[str]] = {}
     chosen: dict[greenlet.greenlet, int] = {}
 

@@ -1,4 +1,4 @@
-"""A host's watchdog over processes that stand in for ranks, and the address at which hosts meet."""
+"""A host's watchdog, with processes that stand in for ranks, and the choice of the address that hosts connect to."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PYTHON = [sys.executable, "-I", "-S"]
 
 @contextmanager
 def watched_host() -> Iterator[tuple[subprocess.Popen, list[subprocess.Popen], socket.socket]]:
-    """A watchdog, the processes of its ranks 3 and 4, and the other end of its connection to a host with 0, 1 and 2."""
+    """Yields a watchdog, its ranks 3 and 4, and the far end of its connection to a host with ranks 0, 1 and 2."""
     with ExitStack() as stack:
         watched: dict[socket.socket, Watched] = {}
         ranks = []
@@ -79,7 +79,7 @@ def test_what_another_host_has_told_is_not_told_again(message) -> None:
 
 
 def test_a_late_watchdog_tells_who_was_lost_first() -> None:
-    """By then others have ended for want of that rank, or told an error that comes of it."""
+    """By that time, other ranks have exited or reported errors because of the lost rank."""
     with ExitStack() as stack:
         ends = {rank: tuple(map(stack.enter_context, socket.socketpair())) for rank in range(4)}
         dog = Watchdog({own: Watched("here", [rank], None) for rank, (own, _) in ends.items()}, 20, [])
@@ -146,4 +146,5 @@ def test_hosts_meet_in_the_network_that_all_are_in() -> None:
         [IPv4Interface(f"192.168.{host}.1/24"), IPv4Interface(f"10.0.0.{host}/16")] for host in (1, 2, 3)
     )
     assert heartbeat.common_address([first, second, third]) == "10.0.0.1"
-    assert heartbeat.common_address([first, second[:1]]) == "192.168.1.1"  # by a router
+    # The hosts are connected through a router.
+    assert heartbeat.common_address([first, second[:1]]) == "192.168.1.1"

@@ -1,4 +1,4 @@
-"""Hostfiles: both forms, comments, and errors that name the line."""
+"""Hostfiles: both syntaxes, comments, and errors that name the line."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_the_examples_say_what_they_are_for() -> None:
     directory = Path(__file__).parents[4] / "hostfiles"
     examples = sorted(
         path for path in directory.iterdir() if path.suffix != ".yaml"
-    )  # those are for scripts/plan
+    )  # YAML files are for `pushreduce plan`.
     slots = []
     for path in examples:
         text = path.read_text()

@@ -1,4 +1,4 @@
-"""What is set before MPI starts: the user's own settings win, and each MPI gets its own."""
+"""The variables that are set before MPI starts. The user's values take precedence, and each MPI gets its own."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_the_launch_is_read_from_each_launcher() -> None:
 
 @pytest.mark.parametrize("on_terminal", [False, True])
 def test_a_shell_that_srun_started_is_no_launcher(on_terminal: bool) -> None:
-    """`srun --ntasks=8 --pty bash`: one worker there is alone, and an mpirun there counts, not the step around it."""
+    """In `srun --ntasks=8 --pty bash`, a plain process is a single rank, and mpirun's variables override Slurm's."""
     shell = {**SRUN, "SLURM_PROCID": "0", "SLURM_PTY_PORT": "34889"}
     assert read_launch(shell, on_terminal=True) == Launch(1, 1, 0, None)
     mpirun = {"PMI_SIZE": "2", "PMI_RANK": "1", "MPI_LOCALNRANKS": "2"}

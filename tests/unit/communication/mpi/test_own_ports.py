@@ -1,4 +1,4 @@
-"""What is opened beside MPI's own ports is for this machine only."""
+"""Ports that are opened in addition to MPI's accept connections only from the same machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pushreduce.communication.mpi.collectives import host_devices
 
 
 def listening_addresses(port: int) -> set[str]:
-    """Of this process."""
+    """Returns the addresses on which this process listens at `port`."""
     connections = psutil.Process().net_connections("inet")
     return {
         each.laddr.ip for each in connections if each.status == psutil.CONN_LISTEN and each.laddr.port == port

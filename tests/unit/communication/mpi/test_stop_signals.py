@@ -1,4 +1,4 @@
-"""What asks a rank for a stop; signals to whole jobs are tried in tests/end_to_end."""
+"""Events that ask a single rank to stop. Signals to whole jobs are tested in tests/end_to_end."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[4]
 
 
 def test_the_end_of_the_launcher_is_a_signal() -> None:
-    """A process in its place starts a rank, and ends when that is ready."""
+    """A stand-in for the launcher starts a rank, and exits once that rank is ready."""
     program = """
 import os, time
 from pushreduce.communication.mpi.health.stop_signals import install_signal_flag

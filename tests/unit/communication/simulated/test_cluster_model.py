@@ -1,4 +1,4 @@
-"""The cluster model: its file, its ranges, and the closed form of an average against messages counted one by one."""
+"""The cluster model's file format and ranges, and its closed-form all-reduce time against counted messages."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from pushreduce.settings.file import dataclass_from_yaml, to_yaml
 from pushreduce.settings.section import SettingsError
 
 MODEL = ClusterModel(num_hosts=8, link_bits_per_second=8e6, latency_seconds=1e-3, step_seconds=0.3)
-"""A byte takes a microsecond."""
+"""In this model, a byte takes a microsecond."""
 
 positive = st.floats(1e-9, 1e9)
 
@@ -91,7 +91,7 @@ def test_a_missing_number_is_named() -> None:
 
 
 def by_messages(model: ClusterModel, num_bytes: float, num_ranks: int) -> float:
-    """Recursive halving and doubling, message by message; a power of two of ranks, and of ranks a host."""
+    """Sums the messages of recursive halving and doubling. The ranks and the ranks per host must be powers of two."""
     part, seconds, distance = num_bytes, 0.0, 1
     while distance < num_ranks:
         part /= 2

@@ -1,4 +1,4 @@
-"""The simulated communicator on a model of a cluster: each cost where it belongs, and the real pages against it."""
+"""The simulated communicator on a cluster model: the cost of each operation, and the times of the real algorithms."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
-RATE = 8e6  # a byte a microsecond
+RATE = 8e6  # one byte per microsecond
 LATENCY = 1e-3
 MODEL = ClusterModel(
     num_hosts=4,
@@ -116,7 +116,7 @@ def test_half_precision_is_sent_and_summed_in_float32_as_by_horovod(dtype):
 
     for end, mean in simulated_cluster(MODEL).run(body):
         assert end == pytest.approx(MODEL.average_seconds(4 * 10_000, 4), rel=1e-9)
-        # Sums of three or four need more bits than bfloat16 has above 2.
+        # Sums of three or four values need more bits than bfloat16 has above 2.
         assert torch.equal(mean, torch.full((10_000,), 1.0 + 1.5 / 64).to(dtype))
 
 
@@ -133,7 +133,8 @@ def test_barriers_go_past_horovod():
 
 
 def push(topology, num_payload_bytes, delay=lambda rank: 0.0, average_bytes=0):
-    """Every rank sends once to all its receivers; when each has all its messages, and the bytes of one."""
+    """Returns a body that sends once to all receivers. It returns the receive time, the average's time and the bytes.
+    """
 
     def body(communicator):
         mailbox = communicator.open_mailbox(topology, num_payload_bytes=num_payload_bytes, num_slot_rounds=2)
@@ -158,7 +159,9 @@ def push(topology, num_payload_bytes, delay=lambda rank: 0.0, average_bytes=0):
 
 
 def put_seconds(num_bytes, share=1.0):
-    """Hand-over, the bytes at a share of the link, their latency, and the counter's."""
+    """Returns the time of a put: its overhead, its bytes at `share` of the link, and the latencies of it and its
+    counter.
+    """
     hand_over = MODEL.put_overhead_seconds + num_bytes * MODEL.put_seconds_per_byte
     return hand_over + 8 * num_bytes / (RATE * share) + 2 * LATENCY
 
@@ -171,7 +174,7 @@ def test_messages_of_one_sender_share_its_link(num_peers):
 
 
 def test_ranks_of_a_host_share_its_link_and_take_none_among_themselves():
-    """Of the ring 0 1 | 2 3 every host sends and receives one message; of hops by 2, two at once."""
+    """In the ring 0 1 | 2 3, each host sends and receives one message. In the complete graph, it sends four at once."""
     model = replace(MODEL, num_hosts=2, ranks_per_host=2)
     results = simulated_cluster(model).run(push(build_topology("ring", 4), 100_000))
     num_bytes = results[0][2]
@@ -186,7 +189,8 @@ def test_ranks_of_a_host_share_its_link_and_take_none_among_themselves():
 
 
 def test_a_ring_and_messages_slow_each_other():
-    """Two hosts exchange messages while an average flows between them: each has half of the links."""
+    """Two hosts exchange messages during an all-reduce, so the messages and the all-reduce each get half of the links.
+    """
     model = replace(MODEL, num_hosts=2, average_overhead_seconds=0.0)
     model = replace(model, average_overhead_seconds_per_doubling=0.0, average_seconds_per_byte=0.0)
     model = replace(model, put_overhead_seconds=0.0, put_seconds_per_byte=0.0)
@@ -195,7 +199,7 @@ def test_a_ring_and_messages_slow_each_other():
         push(topology, 100_000, average_bytes=average_bytes)
     ):
         assert received == pytest.approx(2 * 8 * num_bytes / RATE + 2 * LATENCY, rel=1e-9)
-        # All bytes of both have to pass; a ring of two has two latencies.
+        # The bytes of both must cross the link, and a ring of two ranks has two latencies.
         expected = 8 * (num_bytes + average_bytes) / RATE + 2 * LATENCY
         assert averaged == pytest.approx(expected, rel=1e-9)
 
@@ -226,7 +230,7 @@ NUM_WEIGHTS = 50_000
 
 
 def step_ends(make_algorithm, cluster, compute=lambda rank, step: COMPUTE):
-    """When each rank ends each of its steps, counted from when it is set up."""
+    """Returns the end time of each step on each rank, counted from the end of the set-up."""
 
     def body(communicator):
         model = nn.Linear(NUM_WEIGHTS, 1, bias=False)
@@ -252,7 +256,7 @@ def iteration_seconds(ends):
 def test_synchronous_sgd_takes_compute_and_average():
     for ends in step_ends(AllReduceSGD, simulated_cluster(MODEL)):
         average = MODEL.average_seconds(4 * NUM_WEIGHTS, 4)
-        # Equal batches still have their samples counted, in a small average that costs only messages.
+        # Samples are counted even for equal batches, in a small all-reduce that costs only its messages.
         assert COMPUTE + average <= iteration_seconds(ends) <= COMPUTE + average + 10 * LATENCY
 
 
@@ -266,7 +270,7 @@ def test_lasgd_hides_an_average_that_is_shorter_than_its_step():
         assert iteration_seconds(ends) == pytest.approx(COMPUTE, rel=1e-9)
     slow = replace(MODEL, link_bits_per_second=RATE / 4)
     for ends in step_ends(make, simulated_cluster(slow)):
-        # The payload has a tail of counters behind the weights.
+        # The payload has control counters after the weights.
         expected = slow.average_seconds(4 * NUM_WEIGHTS, 4)
         assert expected <= iteration_seconds(ends) <= 1.01 * expected
 
@@ -285,7 +289,7 @@ def test_sgp_takes_compute_and_messages_and_osgp_hides_them(num_peers):
     for ends in step_ends(make(1), simulated_cluster(MODEL)):
         assert iteration_seconds(ends) == pytest.approx(
             COMPUTE, rel=1e-4
-        )  # asking done() passes microseconds
+        )  # Polling done() takes some microseconds.
 
 
 def test_a_straggler_delays_in_one_round_only_those_that_it_sends_to():

@@ -13,12 +13,12 @@ from pushreduce.communication.simulated.cluster.event_queue import EventQueue
 from pushreduce.communication.simulated.cluster.network import Network
 
 MAX_HOSTS = 6
-ALMOST = 1e-6  # relative: rates are compared after many additions
+ALMOST = 1e-6  # a relative tolerance, because rates are compared after many additions
 
 
 @st.composite
 def traffic(draw, max_transfers=25):
-    """Link rates by host, latency, and transfers whose starts often coincide."""
+    """Draws each host's link rate, a latency, and transfers that often start at the same time."""
     num_hosts = draw(st.integers(2, MAX_HOSTS))
     link_rates = draw(
         st.lists(st.sampled_from([1, 2, 3, 10]).map(Fraction), min_size=num_hosts, max_size=num_hosts)
@@ -41,7 +41,8 @@ def traffic(draw, max_transfers=25):
 
 
 class Observed:
-    """A network with its clock; `watch` sees the flows (source, target, rate, end) of every stretch of time."""
+    """A network with its clock. `watch` receives the flows (source, target, rate, end) of each interval between events.
+    """
 
     def __init__(self, link_rates, latency_seconds):
         self.queue = EventQueue()
@@ -53,7 +54,7 @@ class Observed:
             now=self.queue.now,
             at=self._at,
         )
-        self.moved_bits = Counter()  # (source, target) -> bits so far, by the rates seen
+        self.moved_bits = Counter()  # (source, target) -> bits so far, from the observed rates
         self.arrival_seconds = {}
         self._seen_seconds, self._seen_flows = 0.0, []
         self.watch = lambda flows: None
@@ -70,12 +71,12 @@ class Observed:
         if self.queue.now() > self._seen_seconds:
             self.watch(self._seen_flows)
         for source, target, rate, end_seconds in self._seen_flows:
-            until = min(self.queue.now(), end_seconds)  # a lone flow's end is no event
+            until = min(self.queue.now(), end_seconds)  # The end of a lone flow is not an event.
             self.moved_bits[source, target] += rate * max(0.0, until - self._seen_seconds)
         self._seen_seconds = self.queue.now()
 
     def flows(self):
-        """(source, target, rate, end) of every flow that has bits to send."""
+        """Returns (source, target, rate, end) for every flow that has bits left to send."""
         hosts = range(len(self.rates))
         return [
             (source, target, flow.bits_per_second, flow.end_seconds)
@@ -86,7 +87,7 @@ class Observed:
         ]
 
     def run(self, transfers):
-        """Arrival times, in the order of `transfers`."""
+        """Returns the arrival times, in the order of `transfers`."""
         for i, transfer in enumerate(transfers):
             self._at(float(transfer.start_seconds), lambda i=i: self._start(i, transfers[i]))
         self.queue.run()
@@ -184,7 +185,7 @@ def test_nothing_but_latency_for_no_bytes():
 
 
 def test_a_long_chain_of_hosts_stays_fair_while_flows_come_and_go():
-    """One host sends on while what it receives is shared: a change may travel along the chain."""
+    """Each host both sends and receives over shared links, so a change of rate can propagate along the chain."""
     choice, num_hosts = random.Random(1), 80
     transfers = [
         Transfer(

@@ -1,4 +1,4 @@
-"""The simulated cluster: collectives, determinism, adversarial interleavings, and what ends a run."""
+"""The simulated cluster: collectives, determinism, adversarial interleavings, and the ways in which a run ends."""
 
 import pytest
 import torch
@@ -19,7 +19,7 @@ clusters = st.builds(
 
 
 def busy_body(communicator):
-    """Three rounds of two averages, compute of random length, and a log of what was seen when."""
+    """Runs three rounds of two averages with random compute times, and returns the times that it observed."""
     log = []
     for _ in range(3):
         values = torch.full((4,), float(communicator.rank), dtype=torch.float64)
@@ -197,7 +197,7 @@ def test_wait_until_ends_when_its_time_is_over(timeout_seconds):
         assert communicator.wait_until(lambda: bool(flag))
         assert communicator.clock.now() == 2.0
         assert communicator.wait_until(lambda: True, 0.0)
-        assert not communicator.wait_until(lambda: False, 3.0)  # with no other event to come
+        assert not communicator.wait_until(lambda: False, 3.0)  # No other event is pending.
         assert communicator.clock.now() == 5.0
         return None
 
@@ -218,7 +218,7 @@ def test_an_error_in_a_predicate_is_its_ranks_own():
     SimulatedCluster(2).run(body)
 
 
-# -- what ends a run
+# -- ways in which a run ends
 
 
 def test_a_deadlock_names_who_waits_for_what():
@@ -264,7 +264,7 @@ def test_an_exception_ends_the_run_and_names_its_rank():
         finally:
             ended.append(communicator.rank)
             if communicator.rank == 2:
-                communicator.barrier()  # a careless clean-up must not hang or hide the error
+                communicator.barrier()  # A careless clean-up must not hang or hide the error.
 
     with pytest.raises(KeyError, match="mine") as caught:
         SimulatedCluster(3).run(body)
@@ -337,7 +337,7 @@ def test_integers_are_not_averaged():
         SimulatedCluster(1).run(lambda c: c.average(torch.zeros(1, dtype=torch.int64), "x"))
 
 
-# -- what torch keeps process-wide
+# -- torch's process-wide state
 
 
 @settings(max_examples=20)

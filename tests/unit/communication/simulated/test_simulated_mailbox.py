@@ -1,7 +1,7 @@
-"""The mailbox's protocol, under a simulated network that reorders all that MPI may reorder: bare PushSum on vectors.
+"""The mailbox protocol, tested with plain PushSum on a simulated network that reorders everything that MPI may.
 
-What a rank does in a round is what SGP does without its gradients: reserve, send or keep, receive, and wait at the
-round's end for all messages that are more than tau rounds old.
+In each round, a rank does what SGP does without its gradients. It reserves slots, sends or keeps its mass, receives,
+and then waits for all messages that are more than tau rounds old.
 """
 
 import random
@@ -23,7 +23,7 @@ WAIT = float("inf")
 
 
 class RandomGraphs(Topology):
-    """Any graph in any round, places in any order: in- and out-degrees 0 to all, which no real topology has."""
+    """Arbitrary graphs with places in any order. Unlike in real topologies, degrees range from 0 to all other ranks."""
 
     def __init__(self, size: int, seed: int, num_graphs: int, density: float) -> None:
         self.size = size
@@ -50,24 +50,24 @@ class RandomGraphs(Topology):
 
 @dataclass
 class Run:
-    """What PushSum runs on, and the book that its messages are kept in."""
+    """The configuration of a PushSum run, and the record of its messages."""
 
     topology: Topology
     tau: int
     patience_seconds: float
     num_rounds_per_rank: tuple[int, ...]
-    """Rounds that take time; after them a rank takes idle rounds up to the largest number of any."""
+    """The rounds that take time on each rank. It then takes idle rounds until it has as many as any rank."""
     seed: int
     jitter: float = 1.0
     first_round: int = 0
     wait_for_old: bool = True
     in_flight: dict[tuple[int, int, int], tuple[bytes, float]] = field(default_factory=dict)
-    """(source, receiver, round) -> (payload, weight): sent, not applied."""
+    """The messages that are sent but not applied, as (source, receiver, round) -> (payload, weight)."""
     num_applied: int = 0
     delays: set[int] = field(default_factory=set)
 
     def push_sum(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """x [ranks, numbers] at the beginning, and x and w [ranks] at the end, drained."""
+        """Returns the initial x [ranks, numbers], and the final x and w [ranks] after all messages have arrived."""
         start = np.random.default_rng(self.seed).normal(size=(self.topology.size, NUM_NUMBERS))
         cluster = SimulatedCluster(
             self.topology.size,
@@ -93,7 +93,7 @@ class Run:
             nonlocal w
             sent = self.in_flight.pop(
                 (message.source, rank, message.round_number)
-            )  # KeyError: twice, or never sent
+            )  # A KeyError means that it arrived twice or was never sent.
             assert sent == (message.payload.tobytes(), message.weight)
             self.delays.add(own_round - message.round_number)
             self.num_applied += 1
@@ -168,7 +168,7 @@ def test_mass_is_conserved_and_no_message_is_late(run):
     assert abs(w.sum() - run.topology.size) <= 1e-12 * run.topology.size
     assert np.all(w > 0)
     assert run.delays <= set(range(run.tau + 1))
-    # z is a mean of the starts, with non-negative weights.
+    # z is a convex combination of the initial values.
     z = x / w[:, None]
     assert np.all(z <= start.max(axis=0) + 1e-9)
     assert np.all(z >= start.min(axis=0) - 1e-9)
@@ -181,7 +181,7 @@ def test_mass_is_conserved_and_no_message_is_late(run):
 @settings(max_examples=10)
 @given(st.integers(2, 8), st.integers(0, 3), st.integers(0, 2**32), st.booleans())
 def test_consensus(size, tau, seed, one_idle_rank):
-    # With patience there is no such bound: all mass can gather at the fastest rank, whose receivers are always late.
+    # A finite patience has no such bound, as all mass can gather at the fastest rank, whose receivers are always late.
     num_rounds = (20 if one_idle_rank else 150, *[150] * (size - 1))
     start, x, w = Run(build_topology("exponential", size), tau, WAIT, num_rounds, seed).push_sum()
     assert np.abs(x / w[:, None] - start.mean(axis=0)).max() < 1e-6
@@ -190,7 +190,7 @@ def test_consensus(size, tau, seed, one_idle_rank):
 @settings(max_examples=30)
 @given(runs(any_topology))
 def test_without_delays_a_round_is_its_mixing_matrix(run):
-    """Above all: what a round brings is in nothing that the same round sends, however early it is there."""
+    """In particular, a message of a round never affects what is sent in that round, however early it arrives."""
     run.tau, run.patience_seconds = 0, WAIT
     start, x, w = run.push_sum()
     expected = np.column_stack([start, np.ones(run.topology.size)])
@@ -208,10 +208,10 @@ def test_patience_decides_whether_mass_is_kept():
     assert 0 < num_applied[0] < num_applied[1] == 4 * 30
 
 
-# -- that these tests can fail: each defect that the protocol's rules are made against
+# -- these tests detect each defect that the protocol's rules prevent
 
 
-# A slot's sender is another one in every turn, and there are two places, of which one is empty at times.
+# A slot has a different sender in every cycle, and one of the two places is sometimes empty.
 MOVING = {
     "topology": Circulant(6, [(1, 2), (2,), (3, 5), (4, 1)]),
     "tau": 1,
@@ -221,7 +221,7 @@ MOVING = {
 
 
 def any_seed_fails(error, match, **changes):
-    """Runs under several seeds; some interleaving must meet the defect, and none may end in anything else."""
+    """Runs with several seeds. At least one must raise the expected error, and none may raise another one."""
     caught = 0
     for seed in range(10):
         try:

@@ -1,4 +1,4 @@
-"""The simulated mailbox as its user meets it: times, beginning, end, and the misuse that it notices."""
+"""The simulated mailbox from its user's side: timing, set-up, teardown, and the misuse that it detects."""
 
 import numpy as np
 import pytest
@@ -63,7 +63,7 @@ def test_a_message_from_the_future_waits_for_its_receivers_round():
 
 
 def test_a_skip_goes_out_once_the_slot_is_granted_and_is_no_message():
-    """Rank 2 does not receive for ten seconds: rank 1 gives up round 2, at once or after its patience, and goes on."""
+    """Rank 2 does not receive for ten seconds. Rank 1 times out on round 2, with or without patience, and skips it."""
 
     def body(communicator):
         mailbox = opened(communicator)
@@ -95,7 +95,7 @@ def test_a_skip_goes_out_once_the_slot_is_granted_and_is_no_message():
 
 
 def test_outgoing_waits_for_a_buffer_that_has_left():
-    """With one slot round there is one buffer; the next receiver grants its slot whether it has left or not."""
+    """One slot round means one send buffer. The next receiver may grant its slot before that buffer is free."""
 
     def body(communicator):
         graph = build_topology("exponential", 4)
@@ -143,7 +143,7 @@ def test_a_rank_may_send_before_its_receiver_has_begun():
     SimulatedCluster(3, jitter=1.0).run(body)
 
 
-# -- end
+# -- teardown
 
 
 def test_free_is_collective_idempotent_and_the_end():

@@ -1,4 +1,4 @@
-"""What is read off a time line, and the compute times that it begins with."""
+"""The statistics of a timeline, and the compute times that cost models start from."""
 
 from __future__ import annotations
 
@@ -30,13 +30,14 @@ def test_iterations_of_equal_workers_are_their_steps() -> None:
 
 
 def test_workers_of_unequal_pace_count_by_their_steps() -> None:
-    """One takes a step a second, the other one in three: together 4/3 steps a second, or 1.5 s each for two workers."""
+    """Steps take 1 s on one worker and 3 s on the other. That is 4/3 steps per second, or 1.5 s per iteration of both.
+    """
     compute = np.array([1.0, 3.0])[None, :].repeat(300, axis=0)
     line = Timeline(compute, np.cumsum(compute, axis=0))
     assert line.iteration_seconds(10) == pytest.approx(1.5, rel=0.01)
     assert line.iteration_seconds(200) == pytest.approx(
         1.5, rel=0.01
-    )  # no common time after so long a warm-up
+    )  # After such a long warm-up, the workers have no common window.
     assert line.mean_blocked_seconds(10) == pytest.approx(0.0, abs=1e-12)
 
 
@@ -61,7 +62,7 @@ def test_compute_times_have_the_given_mean_spread_and_slowness() -> None:
     assert draws.shape == (4000, 8)
     assert np.all(draws > 0)
     means = draws.mean(axis=0)
-    np.testing.assert_allclose(means, [0.5, 0.5, 0.5, 1.0] * 2, rtol=0.02)  # repeated in turn
+    np.testing.assert_allclose(means, [0.5, 0.5, 0.5, 1.0] * 2, rtol=0.02)  # The factors repeat cyclically.
     np.testing.assert_allclose(draws.std(axis=0) / means, 0.2, rtol=0.06)
     again = draw_compute_seconds(model, 4000, 8, np.random.default_rng(0))
     np.testing.assert_array_equal(draws, again)
@@ -72,5 +73,5 @@ def test_compute_times_have_the_given_mean_spread_and_slowness() -> None:
 def test_a_host_is_as_slow_as_its_slowest_rank_and_sums_and_copies_then() -> None:
     model = replace(MODEL, ranks_per_host=2, in_host_latency_seconds=0.01, in_host_seconds_per_byte=1e-6)
     ranks = np.array([[1.0, 2.0, 4.0, 3.0]])
-    in_host = 4 * 0.01 + 2 * 1000e-6  # four barriers; a sum and a copy
+    in_host = 4 * 0.01 + 2 * 1000e-6  # four barriers, a sum and a copy
     np.testing.assert_allclose(host_compute_seconds(model, ranks, 1000), [[2 + in_host, 4 + in_host]])
