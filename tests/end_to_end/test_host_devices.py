@@ -69,12 +69,12 @@ if communicator.rank == 0:
     [
         ("nowhere", "RuntimeError", 0, "weight "),
         ("allocate", "MemoryError", 1, "AgreedError: there is not enough memory"),
-        ("connect", "RuntimeError", 2, "cannot average (first line the last line): NCCL_DEBUG"),
-        ("sum", "RuntimeError", 2, "cannot average (3 ones make 1.0 to 1.0)"),
+        ("connect", "RuntimeError", 2, "cannot average (first line the last line): set NCCL_DEBUG"),
+        ("sum", "RuntimeError", 2, "cannot average (a sum of 3 ones gave 1.0 to 1.0)"),
         ("step", "KeyError", 1, "the last line"),
     ],
 )
-def test_programs_end_with_what_was_wrong(place, kind, exit_code, expected, tmp_path):
+def test_programs_exit_with_the_cause_of_a_fault(place, kind, exit_code, expected, tmp_path):
     """The fault occurs on one of three ranks, while the others wait for that rank."""
     program = tmp_path / "own_loop.py"
     program.write_text(PROGRAM.replace("PLACE", repr(place)).replace("KIND", kind))

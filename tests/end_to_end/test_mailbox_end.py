@@ -36,7 +36,7 @@ def test_an_orderly_end(tmp_path, ending):
 
 
 @pytest.mark.parametrize(
-    ("ending", "said"),
+    ("ending", "expected"),
     [
         ("if last: raise ZeroDivisionError", "ZeroDivisionError"),
         (
@@ -48,9 +48,9 @@ def test_an_orderly_end(tmp_path, ending):
     ],
     ids=["exception", "exception in the helper thread", "killed", "exits"],
 )
-def test_the_end_of_one_rank_is_the_end_of_all(tmp_path, ending, said):
+def test_all_ranks_exit_when_one_fails(tmp_path, ending, expected):
     waiting = "mailbox.wait(lambda: False, -1, print)"
     # The ranks start cold, because the launcher may have to terminate them.
     finished = run(tmp_path, f"{ending}\n{waiting}\n", is_cold=True)
     assert finished.exit_code != 0
-    assert said in finished.output
+    assert expected in finished.output

@@ -48,7 +48,7 @@ def fail_in_a_slot(self, buffer, round_number, slots):
     if round_number == FAULT_ROUND:
         fault()
     put(self, buffer, round_number, slots)
-if how.endswith("in-a-put"):  # on one host there is none of itself
+if how.endswith("in-a-put"):  # ranks on one host would not use puts
     PushSumWindow.__init__.__kwdefaults__["in_place"] = False
 if is_faulty and how.endswith("in-a-put"):
     Publisher._publish = fail_before_publishing
@@ -69,8 +69,7 @@ while how != "ends-without-close" or step < 2 * FAULT_ROUND:
 
 @contextmanager
 def started(how: str, cwd: Path) -> Iterator[Job]:
-    """Starts the job. It starts cold if the launcher must kill the other ranks, as warm ranks end with their clients.
-    """
+    """Starts the job, cold if the launcher must kill the other ranks, as warm ranks end with their clients."""
     (cwd / "own_loop.py").write_text(OWN_LOOP)
     program = ["own_loop.py", how]
     is_cold = how in ("killed", "killed-in-a-put", "killed-in-a-slot", "raises")
@@ -104,7 +103,7 @@ def living_ranks(cwd: Path) -> list[psutil.Process]:
         "exits",
     ],
 )
-def test_all_end_soon_after_one_has(how, tmp_path):
+def test_all_ranks_exit_soon_after_one_fails(how, tmp_path):
     with started(how, tmp_path) as job:
         job.wait_until((tmp_path / "fault").exists)
         finished = job.finish(ENDS_WITHIN_SECONDS)
@@ -115,7 +114,7 @@ def test_all_end_soon_after_one_has(how, tmp_path):
     if how.startswith("killed"):
         assert f"rank {NUM_RANKS - 1} on {socket.gethostname()} is gone (killed" in finished.output
     else:
-        assert " is gone (" not in finished.output, "it has told itself why"
+        assert " is gone (" not in finished.output, "the rank has reported the cause itself"
     if how.startswith("raises"):
         assert f"[rank {NUM_RANKS - 1} on" in finished.output
         assert 'KeyError: "the user\'s own mistake"' in finished.output

@@ -33,12 +33,12 @@ def resume_command(output: str) -> str:
     return lines[index + 1].strip()
 
 
-def go_on(output: str, cwd: Path) -> Finished:
+def run_resume_command(output: str, cwd: Path) -> Finished:
     """Runs the printed resume command unchanged, with a warm start."""
     return run_command(["sh", "-c", resume_command(output)], cwd=cwd, env={"PATH": warm_path(cwd / "warm")})
 
 
-def assert_whole(run_dir: Path, num_ranks: int) -> None:
+def assert_complete(run_dir: Path, num_ranks: int) -> None:
     """Asserts that the run has finished, and that no step is missing or repeated."""
     for rank in range(num_ranks):
         numbers = [record["step"] for record in steps(run_dir, rank)]
@@ -58,7 +58,7 @@ def assert_whole(run_dir: Path, num_ranks: int) -> None:
     ],
     ids=["interrupted-alone", "interrupted", "one-pre-empted", "sgp-one-terminated"],
 )
-def test_a_signal_saves_a_checkpoint_and_says_how_to_go_on(num_ranks, algorithm, number, ranks, tmp_path):
+def test_a_signal_saves_a_checkpoint_and_prints_how_to_resume(num_ranks, algorithm, number, ranks, tmp_path):
     run_dir = tmp_path / "run"
     arguments = [*ARGUMENTS, "--algorithm", *algorithm.split()]
     with start(num_ranks, arguments, log=tmp_path / "log", cwd=tmp_path) as job:
@@ -70,13 +70,13 @@ def test_a_signal_saves_a_checkpoint_and_says_how_to_go_on(num_ranks, algorithm,
     assert not (run_dir / "model.pt").exists()
     newest = checkpoints(run_dir)[-1]
     assert newest.name.endswith(f"-step-{len(steps(run_dir))}"), "saved where it stopped, not before"
-    finished = go_on(stopped.output, tmp_path)
+    finished = run_resume_command(stopped.output, tmp_path)
     assert finished.exit_code == 0, finished.output
     assert "resumed at" in finished.output
-    assert_whole(run_dir, num_ranks)
+    assert_complete(run_dir, num_ranks)
 
 
-def test_a_killed_rank_ends_all_and_the_run_goes_on_from_its_last_checkpoint(tmp_path):
+def test_a_killed_rank_ends_the_job_which_resumes_from_its_last_checkpoint(tmp_path):
     run_dir = tmp_path / "run"
     with start(2, ARGUMENTS, log=tmp_path / "log", cwd=tmp_path) as job:
         job.wait_until(lambda: len(checkpoints(run_dir)) > 0)
@@ -91,10 +91,10 @@ def test_a_killed_rank_ends_all_and_the_run_goes_on_from_its_last_checkpoint(tmp
     assert not (run_dir / "model.pt").exists()
     finished = run(2, ["--run-dir", "run", "--resume"], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
-    assert_whole(run_dir, 2)
+    assert_complete(run_dir, 2)
 
 
-def test_a_signal_to_the_launcher_is_one_to_all_ranks(tmp_path):
+def test_a_signal_to_the_launcher_reaches_all_ranks(tmp_path):
     """A batch system does this when the allocated time is over. The resume command also works for a traced run."""
     run_dir = tmp_path / "run"
     with start(2, [*ARGUMENTS, "--trace"], log=tmp_path / "log", cwd=tmp_path) as job:
@@ -102,12 +102,12 @@ def test_a_signal_to_the_launcher_is_one_to_all_ranks(tmp_path):
         job.terminate_launcher()
         stopped = job.finish()
     assert stopped.exit_code != 0
-    finished = go_on(stopped.output, tmp_path)
+    finished = run_resume_command(stopped.output, tmp_path)
     assert finished.exit_code == 0, finished.output
-    assert_whole(run_dir, 2)
+    assert_complete(run_dir, 2)
 
 
-def test_a_supervised_run_ends_although_a_rank_is_killed(tmp_path):
+def test_a_supervised_run_finishes_although_a_rank_is_killed(tmp_path):
     """The rank is killed at a random step, after a warm start. experiments/reliability has longer runs with more
     faults.
     """
@@ -121,5 +121,5 @@ def test_a_supervised_run_ends_although_a_rank_is_killed(tmp_path):
     assert finished.exit_code == 0, finished.output
     assert "restart 1 of 10; newest checkpoint: 0" in finished.output
     assert "restart 2" not in finished.output
-    assert_whole(run_dir, 2)
+    assert_complete(run_dir, 2)
     assert model(run_dir)

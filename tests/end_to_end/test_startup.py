@@ -118,7 +118,9 @@ def test_without_a_launcher_there_is_one_worker(tmp_path: Path) -> None:
 def test_bad_input_is_one_line_and_code_2_on_every_rank_count(
     tmp_path: Path, first: str, launcher: tuple[str, ...]
 ) -> None:
-    code, output = run(tmp_path, first + "\nending.exit_with_bad_input('there is no such model')", *launcher)
+    code, output = run(
+        tmp_path, first + "\nshutdown.exit_with_bad_input('there is no such model')", *launcher
+    )
     assert code == 2, output
     assert output.count("error: there is no such model") == 1
 
@@ -141,12 +143,12 @@ MPI.COMM_WORLD.Barrier()
 ON_RANK_1 = 'os.environ.get("PMI_RANK", os.environ.get("OMPI_COMM_WORLD_RANK")) == "1"'
 
 
-def test_a_rank_without_mpi_does_not_leave_the_others_in_their_start(tmp_path: Path) -> None:
+def test_a_rank_without_mpi_does_not_hang_the_others_at_startup(tmp_path: Path) -> None:
     code, output = run(
         tmp_path,
         f"""
 if {ON_RANK_1}:
-    sys.modules["mpi4py.MPI"] = None  # as on a host where its library is missing
+    sys.modules["mpi4py.MPI"] = None  # as if the MPI library were missing on this host
 connection.connect()
 """,
         *ranks(3),
@@ -179,7 +181,7 @@ communicator.barrier()
 if communicator.rank == 1:
     from mpi4py import MPI
     MPI.COMM_WORLD.isend("its own", 0)
-    while not shutdown.has_lost_a_rank(): time.sleep(0.01)  # the others take it for lost
+    while not shutdown.has_lost_a_rank(): time.sleep(0.01)  # until the others are at the exit barrier
     say("late")
 if communicator.rank == 0:
     from mpi4py import MPI
@@ -216,7 +218,7 @@ runpy.run_path({str(Path(__file__).parents[2] / "src/train.py")!r}, run_name="__
 
 
 @pytest.mark.parametrize("wait", ["barrier()", "allgather(1)"])
-def test_a_rank_that_leaves_alone_ends_those_who_wait_for_it(tmp_path: Path, wait: str) -> None:
+def test_a_rank_that_exits_alone_ends_the_ranks_that_wait_for_it(tmp_path: Path, wait: str) -> None:
     """The rank calls `sys.exit`, which bypasses the exception hook, while the others wait outside Horovod."""
     code, output = run(
         tmp_path,
@@ -335,7 +337,7 @@ def test_a_launcher_of_another_mpi_or_of_none_is_refused(
     for rank in ("0", "1"):
         code, output = run(tmp_path, CATCHING, **{size_variable: "2", rank_variable: rank})
         assert code == 2, output
-        refusal = f"error: the launcher started 2 ranks ({size_variable}), but each believes to be alone"
+        refusal = f"error: the launcher started 2 ranks ({size_variable}), but MPI sees only one"
         assert output.count(refusal) == (rank == "0"), output
         assert output.count(remedy) == (rank == "0"), output
         assert "started\n" not in output
@@ -344,7 +346,7 @@ def test_a_launcher_of_another_mpi_or_of_none_is_refused(
 def test_two_processes_with_one_rank_are_refused(tmp_path: Path) -> None:
     code, output = run(tmp_path, CATCHING, *ranks(2), "env", "PMI_RANK=0", "OMPI_COMM_WORLD_RANK=0")
     assert code == 2, output
-    assert "error: this is called rank 0, and is process 1 of its host" in output
+    assert "error: process 1 of this host (counted from 0) has rank 0" in output
 
 
 def test_too_low_a_thread_level_is_refused(tmp_path: Path) -> None:
@@ -379,7 +381,7 @@ DIFFERENT = {
     ),
     "a file": (
         "host_facts.code = lambda: {'pushreduce/a.py': str(rank)}",
-        "pushreduce/a.py is another file on rank 1",
+        "pushreduce/a.py differs on rank 1",
     ),
     "a variable": ("os.environ['HOROVOD_FUSION_THRESHOLD'] = '7'", "HOROVOD_FUSION_THRESHOLD is 7 on rank 1"),
     "a setting": ("settings['--seed'] = '7'", "--seed is 7 on rank 1"),

@@ -51,7 +51,7 @@ def wait_until(predicate: Callable[[], bool], timeout_seconds: float) -> bool:
         waited = time.monotonic() - start
         if waited >= timeout_seconds:
             return False
-        assert waited < HANGS_AFTER_SECONDS, "waited in vain"
+        assert waited < HANGS_AFTER_SECONDS, "the wait hangs"
         time.sleep(pause)
         pause = min(2 * pause, 1e-3)
     return True
@@ -115,5 +115,5 @@ def ranks(request: pytest.FixtureRequest, all_ranks: Ranks) -> Ranks:
     """Runs each test in place and with puts, because ranks on one host would not use the path between hosts."""
     all_ranks.in_place = request.param == "in place"
     if all_ranks.in_place and all_ranks.num_ranks_here < all_ranks.size:
-        pytest.skip("of ranks on one host")
+        pytest.skip("needs all ranks on one host")
     return all_ranks

@@ -67,7 +67,7 @@ def check_conserved(ranks, worker):
 @pytest.mark.parametrize("patience_seconds", [np.inf, 0.0, 1e-3])
 @pytest.mark.parametrize("tau", [0, 1, 3])
 @pytest.mark.parametrize("graph", ["exponential", "bipartite-exponential", "ring", "complete", "random"])
-def test_mass_is_conserved_whatever_the_ranks_do_meanwhile(ranks, graph, tau, patience_seconds):
+def test_mass_is_conserved_under_random_delays(ranks, graph, tau, patience_seconds):
     random = np.random.default_rng([ranks.rank, tau])
     mailbox = ranks.open(graph, num_payload_bytes=8 * 101, num_slot_rounds=tau + 2)
     worker = Worker(mailbox, 100, tau)
@@ -80,7 +80,7 @@ def test_mass_is_conserved_whatever_the_ranks_do_meanwhile(ranks, graph, tau, pa
 
 
 @pytest.mark.parametrize("slow_rank", [0, 1])
-def test_a_slow_rank_holds_up_nobody_by_more_than_tau(ranks, slow_rank):
+def test_staleness_stays_within_tau_with_a_slow_rank(ranks, slow_rank):
     tau = 3
     mailbox = ranks.open("exponential", num_payload_bytes=8 * 101, num_slot_rounds=tau + 2)
     worker = Worker(mailbox, 100, tau)

@@ -20,7 +20,7 @@ by_puts = pytest.mark.parametrize("ranks", ["by puts"], indirect=True)
 GRAPHS = ["exponential", "bipartite-exponential", "ring", "complete", "random"]
 
 
-def rehearse(ranks, mailbox, limit_seconds):
+def self_test(ranks, mailbox, limit_seconds):
     mailbox.limited.limit_seconds = limit_seconds
     mailbox.send_ends_only(num_end_bytes(mailbox))
     return find_problem(mailbox, ranks.allgather)
@@ -28,9 +28,9 @@ def rehearse(ranks, mailbox, limit_seconds):
 
 @pytest.mark.parametrize("num_bytes", [1, 1000, 10_000_007])
 @pytest.mark.parametrize("graph", GRAPHS)
-def test_right_windows_pass_and_can_be_used(ranks, graph, num_bytes):
+def test_correct_windows_pass_and_can_be_used(ranks, graph, num_bytes):
     mailbox = ranks.open(graph, num_payload_bytes=num_bytes, num_slot_rounds=3)
-    assert rehearse(ranks, mailbox, 30.0) == ""
+    assert self_test(ranks, mailbox, 30.0) == ""
     mailbox.restart()
     for round_number in range(5):
         receivers = mailbox.topology.out_neighbours(ranks.rank, round_number)
@@ -54,74 +54,74 @@ class Wrong(PushSumWindow):
 
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
-        self.begin_rightly, self._publisher._begin = self._publisher._begin, self.begin
+        self.begin_correctly, self._publisher._begin = self._publisher._begin, self.begin
 
     def is_wrong(self, round_number):
         return (self.rank, round_number) == (1, 2)
 
     def _put(self, buffer, round_number, slots):
         if self.is_wrong(round_number):
-            self.put_wrongly(buffer, round_number, slots)
+            self.put_faulty(buffer, round_number, slots)
         else:
             super()._put(buffer, round_number, slots)
 
-    def put_wrongly(self, buffer, round_number, slots):
+    def put_faulty(self, buffer, round_number, slots):
         super()._put(buffer, round_number, slots)
 
     def begin(self, put):
         if self.is_wrong(put.round_number):
-            self.begin_wrongly(put)
+            self.begin_faulty(put)
         else:
-            self.begin_rightly(put)
+            self.begin_correctly(put)
 
-    def begin_wrongly(self, put):
-        self.begin_rightly(put)
+    def begin_faulty(self, put):
+        self.begin_correctly(put)
 
 
 class Lost(Wrong):
     """Neither the message nor its counter arrives."""
 
-    def put_wrongly(self, buffer, round_number, slots):
+    def put_faulty(self, buffer, round_number, slots):
         self._free_buffers.append(buffer)
 
 
 class OnlyCounted(Wrong):
     """The counter arrives, but the message does not."""
 
-    def begin_wrongly(self, put):
+    def begin_faulty(self, put):
         put.parts = deque()
 
 
 class OneByteWrong(Wrong):
-    def put_wrongly(self, buffer, round_number, slots):
+    def put_faulty(self, buffer, round_number, slots):
         self._payload_of(buffer)[-1] ^= 1
-        super().put_wrongly(buffer, round_number, slots)
+        super().put_faulty(buffer, round_number, slots)
 
 
 class Halved(Wrong):
     """The second half of the message does not arrive."""
 
-    def begin_wrongly(self, put):
+    def begin_faulty(self, put):
         parts = self._memory.parts
         self._memory.parts = [slice(0, self.num_message_bytes // 128 * 64)]
-        self.begin_rightly(put)
+        self.begin_correctly(put)
         self._memory.parts = parts
 
 
 class Displaced(Wrong):
     """The message arrives in the next slot, but its counter is correct."""
 
-    def begin_wrongly(self, put):
+    def begin_faulty(self, put):
         slot = s, p = put.slot
         put.slot = ((s + 1) % self.num_slot_rounds, p)
-        self.begin_rightly(put)
+        self.begin_correctly(put)
         put.slot = slot
 
 
 class WeightChanged(Wrong):
-    def put_wrongly(self, buffer, round_number, slots):
+    def put_faulty(self, buffer, round_number, slots):
         self._header_of(buffer)["weight"] *= 1 + 1e-6
-        super().put_wrongly(buffer, round_number, slots)
+        super().put_faulty(buffer, round_number, slots)
 
 
 class NoGrants(Wrong):
@@ -130,12 +130,12 @@ class NoGrants(Wrong):
 
 
 ANYWHERE = [
-    (Lost, "nothing came for 1 s"),
+    (Lost, "timed out after 1 s"),
     (OneByteWrong, "1 of .* bytes of the message of round 2 from rank 1 are wrong"),
     (WeightChanged, "the weights of .* ranks sum to"),
-    (NoGrants, "nothing came for 1 s"),
+    (NoGrants, "timed out after 1 s"),
 ]
-ON_THE_WAY = [
+IN_TRANSFER = [
     (OnlyCounted, "lost, torn or overwritten"),
     (Halved, "lost, torn or overwritten"),
     (Displaced, "lost, torn or overwritten"),
@@ -146,15 +146,15 @@ ON_THE_WAY = [
 @pytest.mark.parametrize("num_bytes", [1000, 10_000_007])
 @pytest.mark.parametrize(
     ("ranks", "kind", "message"),
-    [("in place", *wrong) for wrong in ANYWHERE] + [("by puts", *wrong) for wrong in ANYWHERE + ON_THE_WAY],
+    [("in place", *wrong) for wrong in ANYWHERE] + [("by puts", *wrong) for wrong in ANYWHERE + IN_TRANSFER],
     indirect=["ranks"],
 )
-def test_wrong_windows_are_caught_on_all_ranks(ranks, kind, message, num_bytes):
+def test_faulty_windows_are_reported_on_all_ranks(ranks, kind, message, num_bytes):
     # Displace the message into an unused slot. If it overwrote a message that is being read, the self-test could
     # instead report wrong bytes in that message.
     slots = 4 if kind is Displaced else 2
     mailbox = ranks.open("exponential", num_payload_bytes=num_bytes, num_slot_rounds=slots, kind=kind)
-    problems = ranks.allgather(rehearse(ranks, mailbox, 1.0))
+    problems = ranks.allgather(self_test(ranks, mailbox, 1.0))
     assert len(set(problems)) == 1
     mailbox.free()
     assert re.search(message, problems[0])
@@ -162,20 +162,20 @@ def test_wrong_windows_are_caught_on_all_ranks(ranks, kind, message, num_bytes):
 
 @by_puts
 @pytest.mark.parametrize("num_bytes", [1000, 10_000_007])
-def test_what_an_earlier_message_left_is_not_taken_for_one_that_was_lost(ranks, num_bytes):
+def test_stale_slot_contents_do_not_hide_a_lost_message(ranks, num_bytes):
     mailbox = ranks.open("exponential", num_payload_bytes=num_bytes, num_slot_rounds=4, kind=OnlyCounted)
     mailbox.is_wrong = lambda round_number: False
-    assert rehearse(ranks, mailbox, 30.0) == ""
+    assert self_test(ranks, mailbox, 30.0) == ""
     mailbox.restart()
     del mailbox.is_wrong
-    problems = ranks.allgather(rehearse(ranks, mailbox, 1.0))
+    problems = ranks.allgather(self_test(ranks, mailbox, 1.0))
     assert len(set(problems)) == 1
     mailbox.free()
     assert "(0, 0, 0, 0): a message was lost, torn or overwritten" in problems[0]
 
 
 @by_puts
-def test_a_call_of_mpi_that_never_returns(ranks, monkeypatch):
+def test_an_mpi_call_that_never_returns_times_out(ranks, monkeypatch):
     released = threading.Event()
 
     class Stuck(Publisher):
@@ -186,14 +186,14 @@ def test_a_call_of_mpi_that_never_returns(ranks, monkeypatch):
 
     monkeypatch.setattr(push_sum_window, "Publisher", Stuck)
     mailbox = ranks.open("exponential", num_payload_bytes=1000, num_slot_rounds=2)
-    problems = ranks.allgather(rehearse(ranks, mailbox, 1.0))
+    problems = ranks.allgather(self_test(ranks, mailbox, 1.0))
     assert len(set(problems)) == 1
-    assert "nothing came for 1 s" in problems[0]
+    assert "timed out after 1 s" in problems[0]
     if ranks.rank != 1:
         mailbox.limited.limit_seconds = 60.0
         mailbox.free()
         return
-    with pytest.raises(MailboxError, match="nothing came"):
+    with pytest.raises(MailboxError, match="timed out"):
         mailbox.free()
     released.set()
     mailbox.limited.limit_seconds = 60.0

@@ -51,18 +51,18 @@ def test_every_byte_arrives(ranks, num_bytes):
 def test_too_little_shared_memory_is_an_error_on_all_ranks(ranks, monkeypatch):
     """Without the check there would be a bus error. The free space may differ between hosts."""
     if ranks.num_ranks_here == 1:
-        pytest.skip("of ranks that share a host")
+        pytest.skip("needs ranks that share a host")
     left = 0 if ranks.rank == ranks.size - 1 else 1 << 40
     monkeypatch.setattr(windows, "free_bytes", lambda directory: left)
-    with pytest.raises(windows.OutOfWindowMemoryError, match="0 MiB are left: enlarge it"):
+    with pytest.raises(windows.OutOfWindowMemoryError, match=r"0 MiB are free\): enlarge it"):
         ranks.open()
 
 
-def test_shared_memory_that_others_have_been_promised_is_an_error_on_all_ranks(ranks, monkeypatch):
+def test_overcommitted_shared_memory_is_an_error_on_all_ranks(ranks, monkeypatch):
     if ranks.num_ranks_here == 1:
-        pytest.skip("of ranks that share a host")
-    monkeypatch.setattr(windows, "_take_memory", lambda window: ranks.rank != ranks.size - 1)
-    with pytest.raises(windows.OutOfWindowMemoryError, match="some of it being promised to others"):
+        pytest.skip("needs ranks that share a host")
+    monkeypatch.setattr(windows, "_commit_pages", lambda window: ranks.rank != ranks.size - 1)
+    with pytest.raises(windows.OutOfWindowMemoryError, match="already promised to other processes"):
         ranks.open()
 
 
@@ -105,7 +105,7 @@ def test_a_sender_without_patience_keeps_its_mass(ranks):
 
 
 @by_puts
-def test_buffers_are_lent_until_the_message_has_left(ranks):
+def test_a_buffer_is_not_reused_until_its_message_is_sent(ranks):
     mailbox = ranks.open(num_payload_bytes=4_000_000, num_slot_rounds=4)
     for round_number in range(16):
         send(mailbox, round_number, round_number)  # This writes to a buffer immediately.
@@ -125,7 +125,7 @@ class Held(publisher.Publisher):
         self.held: dict[int, MPI.Grequest] = {}
         self.held_rounds: set[int] = set()
         self.begun: list[int] = []
-        self.num_looks = 0
+        self.num_polls = 0
         super().__init__(*args, **kwargs)
 
     def _begin(self, put):
@@ -135,9 +135,9 @@ class Held(publisher.Publisher):
             self.held[put.round_number] = MPI.Grequest.Start()
             put.requests.append(self.held[put.round_number])
 
-    def _tend_puts(self):
-        self.num_looks += 1
-        return super()._tend_puts()
+    def _progress_puts(self):
+        self.num_polls += 1
+        return super()._progress_puts()
 
 
 def open_held(ranks, monkeypatch, *args, **kwargs):
@@ -147,10 +147,10 @@ def open_held(ranks, monkeypatch, *args, **kwargs):
     return mailbox, mailbox._publisher
 
 
-def wait_for_looks(mailbox):
+def wait_for_polls(mailbox):
     held = mailbox._publisher
-    begin = held.num_looks
-    assert mailbox._wait_until(lambda: held.num_looks >= begin + 3, 60.0), "the helper thread sleeps"
+    begin = held.num_polls
+    assert mailbox._wait_until(lambda: held.num_polls >= begin + 3, 60.0), "the helper thread sleeps"
 
 
 @by_puts
@@ -171,13 +171,13 @@ def test_a_message_waits_for_an_earlier_one_to_the_same_receiver_and_for_nothing
     behind = rounds_by_receiver[topology.out_neighbours(ranks.rank, 0)[0]][1:]
     others = [number for number in range(1, num_rounds) if number not in behind]
 
-    def has_come(number: int) -> bool:
+    def has_arrived(number: int) -> bool:
         return mailbox._read_arrived()[number, 0] == number + 1
 
-    assert mailbox._wait_until(lambda: all(map(has_come, others)), 60.0)
+    assert mailbox._wait_until(lambda: all(map(has_arrived, others)), 60.0)
     assert behind  # At least the last round has the same receiver as round 0.
     assert sorted(helper.begun) == [0, *others]
-    assert not any(map(has_come, [0, *behind]))
+    assert not any(map(has_arrived, [0, *behind]))
     ranks.allgather(None)
     helper.held[0].Complete()
     assert sorted(number for number, *_ in take(mailbox, num_rounds - 1)) == list(range(num_rounds))
@@ -195,7 +195,7 @@ def test_a_grant_waits_for_a_put_to_the_same_rank_and_for_nothing_else(ranks, mo
     send(mailbox, 1, 1)
     if ranks.rank == 0:
         take(mailbox, 0)  # This is the last rank's message. That rank may send again once it gets the grant.
-        wait_for_looks(mailbox)
+        wait_for_polls(mailbox)
     ranks.allgather(None)
     if is_last and ranks.size == 2:
         assert not mailbox.is_granted(3, to)
@@ -215,7 +215,7 @@ def test_a_grant_waits_for_a_put_to_the_same_rank_and_for_nothing_else(ranks, mo
 
 
 @by_puts
-def test_the_helper_thread_looks_again_when_it_is_slower_than_its_pauses(ranks, monkeypatch):
+def test_the_helper_thread_keeps_polling_when_it_wakes_late(ranks, monkeypatch):
     """On an overloaded machine, the thread may be scheduled only after its timeout has passed."""
     monkeypatch.setattr(helper_thread, "_SHORTEST_PAUSE_SECONDS", 1e-9)
     monkeypatch.setattr(helper_thread, "_LONGEST_PAUSE_SECONDS", 1e-9)
@@ -223,7 +223,7 @@ def test_the_helper_thread_looks_again_when_it_is_slower_than_its_pauses(ranks, 
     for round_number in range(300):
         helper.held_rounds = {round_number}
         send(mailbox, round_number, 1)
-        wait_for_looks(mailbox)
+        wait_for_polls(mailbox)
         helper.held[round_number].Complete()
         ((number, *_),) = take(mailbox, round_number)
         assert number == round_number
@@ -232,7 +232,7 @@ def test_the_helper_thread_looks_again_when_it_is_slower_than_its_pauses(ranks, 
     mailbox.free()
 
 
-def test_what_is_sent_to_nobody_gives_its_buffer_back(ranks):
+def test_a_message_without_receivers_releases_its_buffer(ranks):
     mailbox = ranks.open(num_slot_rounds=2)
     for round_number in range(4):
         mailbox.outgoing(round_number, [])
@@ -240,7 +240,7 @@ def test_what_is_sent_to_nobody_gives_its_buffer_back(ranks):
     mailbox.free()
 
 
-def test_it_may_begin_at_any_round(ranks):
+def test_a_mailbox_can_start_at_any_round(ranks):
     mailbox = ranks.open(num_slot_rounds=3)
     mailbox.begin_at(1_000_007)
     for round_number in range(1_000_007, 1_000_017):
@@ -250,7 +250,7 @@ def test_it_may_begin_at_any_round(ranks):
     mailbox.free()
 
 
-def test_it_begins_anew_after_a_restart(ranks):
+def test_restart_resets_the_mailbox(ranks):
     mailbox = ranks.open(num_slot_rounds=2)
     for _ in range(3):
         for round_number in range(5):
@@ -273,7 +273,7 @@ def test_a_damaged_message_is_refused(ranks, place):
     mailbox.free()
 
 
-def test_it_can_be_freed_twice_and_then_not_be_used(ranks):
+def test_free_is_idempotent_and_later_use_raises(ranks):
     mailbox = ranks.open()
     to = (ranks.rank + 1) % ranks.size
     mailbox.free()
@@ -290,7 +290,7 @@ def test_it_can_be_freed_twice_and_then_not_be_used(ranks):
             use()
 
 
-def test_it_can_be_freed_with_messages_unread_and_owed(ranks):
+def test_free_works_with_unread_and_pending_messages(ranks):
     """This happens when a program ends early."""
     mailbox = ranks.open(num_payload_bytes=1_000_000, num_slot_rounds=2)
     for round_number in range(2):
@@ -301,7 +301,7 @@ def test_it_can_be_freed_with_messages_unread_and_owed(ranks):
 
 @by_puts
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_what_fails_in_the_helper_thread_fails_here(ranks, monkeypatch):
+def test_a_helper_thread_error_is_raised_in_the_main_thread(ranks, monkeypatch):
     class Broken(publisher.Publisher):
         def _publish(self, put):
             raise ZeroDivisionError

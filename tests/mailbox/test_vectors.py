@@ -67,7 +67,7 @@ def test_no_change_is_lost_under_random_delays(all_ranks, num_elements):
     vectors.free()
 
 
-def test_who_computes_holds_nobody_up(all_ranks, tmp_path):
+def test_a_computing_owner_does_not_block_other_ranks(all_ranks, tmp_path):
     """Rank 0 computes until the others have changed its vector. Only a thread like Horovod's calls MPI on that rank."""
     rank, size = all_ranks.rank, all_ranks.size
     folder = all_ranks.allgather(tmp_path)[0]
@@ -114,21 +114,21 @@ class Stuck(VectorWindows):
 
     is_released = False
 
-    def _carry_out(self, change):
+    def _run_change(self, change):
         while self.rank == 1 and not self.is_released:
             yield False
-        yield from super()._carry_out(change)
+        yield from super()._run_change(change)
 
 
 @pytest.mark.parametrize(
     ("kind", "limit_seconds", "message"),
     [
         (VectorWindows, 30.0, "^$"),
-        (Lossy, 30.0, r"what ranks add to a vector of rank \d is .*, not"),
-        (Stuck, 1.0, r"rank \d: nothing came for 1 s"),
+        (Lossy, 30.0, r"additions to the vector of rank \d were lost or torn"),
+        (Stuck, 1.0, r"rank \d: a wait timed out after 1 s"),
     ],
 )
-def test_the_rehearsal_finds_lost_changes_and_those_that_never_end(all_ranks, kind, limit_seconds, message):
+def test_the_self_test_finds_lost_and_stuck_changes(all_ranks, kind, limit_seconds, message):
     vectors = open_vectors(all_ranks, 1000, kind)
     wait = LimitedWait(wait_until)
     wait.limit_seconds = limit_seconds

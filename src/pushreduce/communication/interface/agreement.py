@@ -59,8 +59,7 @@ def agree_with_root(communicator: Communicator, action: Callable[[], T]) -> T:
 
 
 def build_on_all(communicator: Communicator, build: Callable[[], T]) -> T:
-    """Returns this rank's result of `build()`, which need not be picklable. It is collective and raises like `agree`.
-    """
+    """Returns this rank's result of `build()`, which need not be picklable. It is collective, like `agree`."""
     built: list[T] = []
     agree(communicator, lambda: built.append(build()))
     return built[0]

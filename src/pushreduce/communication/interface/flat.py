@@ -42,13 +42,11 @@ class FlatParameters:
             )
         self.device = devices.pop()
         if self.device.type == "meta":
-            raise ValueError(
-                "the parameters have no memory yet (device meta): give them some, and values, first"
-            )
+            raise ValueError("the parameters are on the meta device: materialise and initialise them first")
         addresses = [p.data_ptr() for p in self.parameters if p.numel() > 0]
         if len(set(addresses)) < len(addresses):
             raise ValueError(
-                "two parameters lie in the same memory, and would come apart: tie them as one (b.weight = a.weight)"
+                "two parameters share the same memory and would be separated: tie them as one (b.weight = a.weight)"
             )
         dtypes = list(dict.fromkeys(p.dtype for p in self.parameters))
         if not all(dtype.is_floating_point for dtype in dtypes):
@@ -56,9 +54,9 @@ class FlatParameters:
         self.payload_dtype = torch.float64 if torch.float64 in dtypes else torch.float32
         self._buffers = [_alias([p for p in self.parameters if p.dtype == dtype]) for dtype in dtypes]
         self.num_elements = sum(buffer.numel() for buffer in self._buffers)
-        self._note_places()
+        self._record_addresses()
 
-    def _note_places(self) -> None:
+    def _record_addresses(self) -> None:
         self._views = [p.data for p in self.parameters]
         self.addresses = [p.data_ptr() for p in self.parameters]
         """The address of each parameter. It differs from `data_ptr()` once the parameter's `.data` is replaced."""
@@ -102,7 +100,7 @@ class FlatParameters:
                     parameter.data = _view(theirs, offset, parameter)
                     offset += parameter.numel()
         self._buffers = list(buffers)
-        self._note_places()
+        self._record_addresses()
 
     @contextmanager
     def redirected_to(self, payload: torch.Tensor) -> Iterator[None]:
@@ -132,7 +130,7 @@ class FlatParameters:
         """
         if num_fragments > self.num_elements:
             raise ValueError(
-                f"{self.num_elements} weights cannot be {num_fragments} fragments: ask for fewer"
+                f"{self.num_elements} weights cannot be split into {num_fragments} fragments: ask for fewer"
             )
         if num_fragments > len(self.parameters):
             return [self.num_elements * number // num_fragments for number in range(num_fragments + 1)]

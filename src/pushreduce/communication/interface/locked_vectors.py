@@ -69,4 +69,4 @@ class LockedVectors(ABC):
 
 def failed(rank: int) -> RuntimeError:
     """Returns the error that `Change.done` raises from the original failure."""
-    return RuntimeError(f"a change of the locked vectors of rank {rank} has failed")
+    return RuntimeError(f"an update of a locked vector has failed on rank {rank}")

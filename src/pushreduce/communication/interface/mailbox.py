@@ -85,7 +85,7 @@ class Mailbox(ABC):
         num_slot_rounds: int,
         wait_until: WaitUntil,
     ) -> None:
-        assert topology.size > 1, "one rank alone has nobody to write to"
+        assert topology.size > 1, "a mailbox needs at least two ranks"
         assert num_slot_rounds >= 1
         assert num_payload_bytes > 0
         self.rank, self.topology = rank, topology
@@ -123,14 +123,16 @@ class Mailbox(ABC):
         if self._outgoing is None:
             self._outgoing = self._take_buffer(self._slots_of(round_number, to))
             self._outgoing_to = round_number, tuple(to)
-        assert self._outgoing_to == (round_number, tuple(to)), "send first what was written before"
+        assert self._outgoing_to == (round_number, tuple(to)), "send the previous outgoing() buffer first"
         return self._payload_of(self._outgoing)
 
     def send(self, round_number: int, to: Sequence[int], weight: float) -> None:
         """Starts sending the `outgoing` buffer to ranks whose slots are reserved. It does not block."""
         self._check_open()
         assert self._outgoing is not None, "write to outgoing() first"
-        assert self._outgoing_to == (round_number, tuple(to)), "what was written is for others"
+        assert self._outgoing_to == (round_number, tuple(to)), (
+            "the outgoing() buffer is for another round or other ranks"
+        )
         buffer, self._outgoing = self._outgoing, None
         self._header_of(buffer)[0] = (_MAGIC, round_number, self.rank, weight)
         self._trailer_of(buffer)[0] = _MAGIC ^ round_number
@@ -148,7 +150,9 @@ class Mailbox(ABC):
 
     def _is_granted(self, round_number: int, to: int) -> bool:
         """Works like `is_granted`, but also during `free()`, when pending empty messages may still have to be sent."""
-        assert self.rank in self.topology.in_neighbours(to, round_number), f"{to} expects nothing"
+        assert self.rank in self.topology.in_neighbours(to, round_number), (
+            f"rank {to} expects nothing from this rank in this round"
+        )
         if round_number < self._first_round + self.num_slot_rounds:
             return True  # The slot has never been used.
         return self._read_granted(to, round_number % self.num_slot_rounds) >= round_number + 1
@@ -162,7 +166,7 @@ class Mailbox(ABC):
             MailboxError: if a slot does not hold the expected message.
         """
         self._check_open()
-        assert own_round >= self._own_round, "a rank's own round never falls"
+        assert own_round >= self._own_round, "a rank's own round must not decrease"
         self._own_round = own_round
         arrived = self._read_arrived()
         for s, p in np.ndindex(*self._expected.shape):
@@ -193,7 +197,7 @@ class Mailbox(ABC):
         """The number of rounds, from round 0, in which every message to this rank has been applied or skipped."""
         return int(self._expected.min())
 
-    # -- beginning and end -----------------------------------------------------------------------------------------
+    # -- set-up and teardown ---------------------------------------------------------------------------------------
 
     def begin_at(self, round_number: int) -> None:
         """Sets the first round of an unused mailbox. All ranks must pass the same round."""
@@ -230,7 +234,7 @@ class Mailbox(ABC):
         # One counter per receiver and slot round is enough, because its grants never overtake each other. The
         # algorithm's blocking rule keeps the places of one slot round less than a full cycle apart.
         assert self._expected[s].min() >= round_number - self.num_slot_rounds + 1, (
-            "receive every round's messages"
+            "receive() must be called for every round's messages"
         )
         self._expected[s, p] = later = round_number + self.num_slot_rounds
         senders = self.topology.in_neighbours(self.rank, later)
@@ -242,8 +246,8 @@ class Mailbox(ABC):
         found = (int(header["magic"]), int(header["round"]), int(header["source"]), trailer)
         if found != (_MAGIC, round_number, source, _MAGIC ^ round_number):
             raise MailboxError(
-                f"rank {self.rank} expected the message of round {round_number} from rank {source}; its slot holds "
-                f"(mark, round, source, end mark) {found}: a message was lost, torn or overwritten"
+                f"rank {self.rank} expected the message of round {round_number} from rank {source}, but its slot holds "
+                f"(marker, round, source, end marker) {found}: a message was lost, torn or overwritten"
             )
         return Message(round_number, source, float(header["weight"]), self._payload_of(memory))
 
@@ -258,7 +262,7 @@ class Mailbox(ABC):
     def _trailer_of(message: Bytes) -> NDArray[np.int64]:
         return message[-8:].view(np.int64)
 
-    # -- what a subclass does --------------------------------------------------------------------------------------
+    # -- methods that a subclass implements ------------------------------------------------------------------------
 
     @abstractmethod
     def _slot_memory(self, s: int, p: int) -> Bytes:

@@ -86,19 +86,19 @@ def build_topology(
     if graph not in GRAPHS:
         raise ValueError(f"unknown graph {graph!r}: choose one of {', '.join(GRAPHS)}")
     if size < 1:
-        raise ValueError(f"a graph over {size} ranks: there must be at least 1")
+        raise ValueError(f"a graph cannot have {size} ranks: there must be at least 1")
     if num_peers not in (1, 2):
-        raise ValueError(f"num_peers {num_peers}: choose 1 or 2")
+        raise ValueError(f"num_peers {num_peers} is not supported: choose 1 or 2")
     if num_peers == 2 and graph != "exponential":
         raise ValueError(f"num_peers 2 needs graph exponential; {graph} fixes its own number of peers")
     if two_peer_rounds < 0:
-        raise ValueError(f"two_peer_rounds {two_peer_rounds}: give 0 or more")
+        raise ValueError(f"two_peer_rounds {two_peer_rounds} is negative: give 0 or more")
     if two_peer_rounds and graph != "exponential":
         raise ValueError(f"two_peer_rounds needs graph exponential; {graph} fixes its own number of peers")
     if two_peer_rounds and num_peers == 2:
         raise ValueError("two_peer_rounds needs num_peers 1; with num_peers 2 every round has two already")
     if seed < 0:
-        raise ValueError(f"seed {seed}: give 0 or more")
+        raise ValueError(f"seed {seed} is negative: give 0 or more")
 
     if size == 1:
         return Circulant(1, [()])

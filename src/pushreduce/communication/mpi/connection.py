@@ -32,7 +32,8 @@ from pushreduce.communication.mpi.startup.mpi_start import (
 if TYPE_CHECKING:  # This import needs torch, and reporting bad settings should not have to load torch.
     from pushreduce.communication.interface.communicator import Communicator
 
-_OTHER_MPI = "use an MPI that has it (scripts/setup.sh --mpi mpich)"
+_REBUILD = "`pushreduce install-horovod --replace`"
+_OTHER_MPI = "use an MPI that has it (`pushreduce install-horovod --mpi mpich --replace`)"
 
 
 @dataclass(frozen=True)
@@ -84,36 +85,36 @@ def start(
         if launch.variable == mpi_settings.SIZE_OF_GLOO:
             remedy = "leave --gloo out of horovodrun"
         raise StartupError(
-            f"the launcher started {launch.num_ranks} ranks ({launch.variable}), but each believes to be "
-            f"alone: the launcher is not that of {mpi_library()}; {remedy}"
+            f"the launcher started {launch.num_ranks} ranks ({launch.variable}), but MPI sees only one, so the "
+            f"launcher does not belong to {mpi_library()}: {remedy}"
         )
-    _agree(world, problem)
-    _refuse_differences(world, settings or {})
+    _raise_first_problem(world, problem)
+    _check_consistency(world, settings or {})
     forget_shared_memory()
     shutdown.meet_at_end(world)
-    unwatched = heartbeat.start(world)
-    if unwatched and world.rank == 0:
-        shutdown.say(f"warning: {unwatched}")
+    heartbeat_problem = heartbeat.start(world)
+    if heartbeat_problem and world.rank == 0:
+        shutdown.say(f"warning: {heartbeat_problem}")
     try:
-        _refuse_other_torch()
+        _check_horovod_torch_version()
         import horovod.torch as hvd
     except (ImportError, OSError) as error:  # OSError means that a shared library is missing.
         problem = f"Horovod cannot be loaded ({one_line(error)}); run {SET_UP}"
     else:
-        problem = _unfit_before_horovod(mpi)
-    _agree(world, problem)
+        problem = _find_mpi_problem(mpi)
+    _raise_first_problem(world, problem)
     host = world.Split_type(mpi.COMM_TYPE_SHARED, key=world.rank)
     host_leaders.init_horovod(hvd, world.allgather((host.rank, worker)))
     shutdown.end_before_horovod()
     problem = ""
     if (hvd.rank(), hvd.size()) != (world.rank, world.size):
         problem = (
-            f"MPI calls this rank {world.rank} of {world.size}, Horovod {hvd.rank()} of {hvd.size()}: it "
-            f"does not run on this MPI; unset HOROVOD_CONTROLLER, or build Horovod again with {SET_UP}"
+            f"this process is rank {world.rank} of {world.size} in MPI but rank {hvd.rank()} of {hvd.size()} in "
+            f"Horovod, so Horovod is not using this MPI: unset HOROVOD_CONTROLLER, or run {_REBUILD}"
         )
     elif not hvd.mpi_threads_supported():
-        problem = f"Horovod says that {mpi_library()} has no MPI_THREAD_MULTIPLE; {_OTHER_MPI}"
-    _agree(world, problem)
+        problem = f"Horovod reports that {mpi_library()} has no MPI_THREAD_MULTIPLE; {_OTHER_MPI}"
+    _raise_first_problem(world, problem)
     import torch
 
     if one_thread:
@@ -123,7 +124,7 @@ def start(
     crowded = [size for size in world.allgather(process.local_size - num_cores()) if size > 0]
     if crowded and process.rank == 0 and not quiet:
         shutdown.say(
-            f"warning: a host has {max(crowded)} more ranks than cores: times are not those of a real cluster"
+            f"warning: a host has {max(crowded)} more ranks than cores, so timings will not match a real cluster"
         )
     return process
 
@@ -147,7 +148,7 @@ def connect(
     return HorovodMPI()
 
 
-def _refuse_differences(world: Any, settings: Mapping[str, str]) -> None:
+def _check_consistency(world: Any, settings: Mapping[str, str]) -> None:
     """Raises StartupError if the ranks differ. If they do not, the check costs one small collective.
 
     The ranks have just synchronised, so their clocks can be compared.
@@ -157,8 +158,8 @@ def _refuse_differences(world: Any, settings: Mapping[str, str]) -> None:
     now = time.time()
     own = consistency.own_facts(settings)
     fingerprints, clocks = zip(*world.allgather((consistency.fingerprint(own), now)), strict=True)
-    are_apart = max(clocks) - min(clocks) > consistency.MAX_CLOCK_DIFFERENCE_SECONDS
-    if len(set(fingerprints)) == 1 and not are_apart:
+    clocks_differ = max(clocks) - min(clocks) > consistency.MAX_CLOCK_DIFFERENCE_SECONDS
+    if len(set(fingerprints)) == 1 and not clocks_differ:
         return
     hosts, facts = zip(*world.allgather((socket.gethostname(), own)), strict=True)
     found = consistency.differences(facts, hosts)
@@ -168,26 +169,26 @@ def _refuse_differences(world: Any, settings: Mapping[str, str]) -> None:
         raise StartupError(found[0].text)
 
 
-def _refuse_other_torch() -> None:
+def _check_horovod_torch_version() -> None:
     """Raises ImportError if Horovod was built for another torch, with which it may load and then misread memory."""
     built_for, found = host_facts.torch_of_horovod(), host_facts.release("torch")
     if built_for not in (found, host_facts.MISSING):
         raise ImportError(f"it was built for torch {built_for}, and {found} is installed")
 
 
-def _unfit_before_horovod(mpi: Any) -> str:
+def _find_mpi_problem(mpi: Any) -> str:
     libraries = mpi_settings.mpi_libraries(Path("/proc/self/maps").read_text())
     if len(libraries) > 1:
         return (
-            f"two MPI libraries in one process ({', '.join(libraries)}): Horovod and mpi4py were built for "
-            f"different MPIs; run {SET_UP}, and use mpirun or horovodrun of that environment"
+            f"two MPI libraries in one process ({', '.join(libraries)}) mean that Horovod and mpi4py were built for "
+            f"different MPIs: run {_REBUILD}, and use this environment's mpirun or horovodrun"
         )
     if mpi.Query_thread() != mpi.THREAD_MULTIPLE:
         return f"{mpi_library()} has no MPI_THREAD_MULTIPLE; {_OTHER_MPI}"
     return ""
 
 
-def _agree(world: Any, problem: str) -> None:
+def _raise_first_problem(world: Any, problem: str) -> None:
     """Raises the lowest rank's problem on all ranks, so that no rank continues alone."""
     problems = world.allgather(problem)
     for rank, other in enumerate(problems):

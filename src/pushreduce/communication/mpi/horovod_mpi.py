@@ -48,9 +48,9 @@ _SHORTEST_PAUSE_SECONDS = 20e-6
 _LONGEST_PAUSE_SECONDS = 1e-3  # This is Horovod's cycle time, so faster polling finds nothing new.
 _PAUSE_SHARE = 1 / 8
 """The pause between polls as a fraction of the time waited so far. It bounds how late a completion is noticed."""
-_SECONDS_UNTIL_RANKS_ARE_LOOKED_FOR = 1.0  # Most waits are shorter and never pay for this check.
+_FIRST_EXIT_CHECK_SECONDS = 1.0  # Most waits are shorter and never pay for this check.
 
-_STANDSTILL_SECONDS = 1.0  # A longer pause between polls means that the process could not run.
+_STALL_SECONDS = 1.0  # A longer pause between polls means that the process could not run.
 
 
 class WallClock:
@@ -121,8 +121,8 @@ class HorovodMPI(Communicator):
         if buffer.numel() == 0 or self.size == 1:
             return
         self._claim(name)
-        has_holes = not torch.ops.aten.is_non_overlapping_and_dense(buffer)
-        work = buffer.clone() if has_holes else buffer
+        has_gaps = not torch.ops.aten.is_non_overlapping_and_dense(buffer)
+        work = buffer.clone() if has_gaps else buffer
         as_bytes = _linear(work).view(torch.uint8)  # This copies any dtype bit for bit.
         root = self._process_set.ranks[0]
         handles = [  # Segments also keep the size below MPI's limit of 2^31 elements.
@@ -159,7 +159,7 @@ class HorovodMPI(Communicator):
         leaders = sorted(set(leader_of_rank))
         if 1 < len(leaders) < self.size and host_leaders.process_set is None:
             raise ValueError(
-                'hosts are to be workers: say so at the start, init(worker="host") or connect(worker="host")'
+                'the job was not started with hosts as workers: call init(worker="host") or connect(worker="host")'
             )
         # Register it on every rank, even one without a mailbox to free. Otherwise the leaders would wait at exit.
         shutdown.before_shut_down(in_host.Free)
@@ -182,7 +182,7 @@ class HorovodMPI(Communicator):
 
     def _claim(self, name: str) -> None:
         if name in self._outstanding:
-            raise RuntimeError(f"'{name}' is already under way: wait for it before you post it again")
+            raise RuntimeError(f"'{name}' is already in flight: wait for it before you start it again")
         self._outstanding.add(name)
 
     def _in_flight(
@@ -243,8 +243,8 @@ class HorovodHandle:
 
 def _other_rank_ended(name: str, rank: int, error: HorovodInternalError) -> RankEndedError:
     return RankEndedError(
-        f"'{name}' failed on rank {rank}, since another rank ended or failed, or waited longer than "
-        f"{TIME_LIMIT_VARIABLE} allows: look for the first error among the other ranks' output ({error})"
+        f"'{name}' failed on rank {rank}, since another rank ended, failed, or waited longer than "
+        f"{TIME_LIMIT_VARIABLE} allows: look for the first error in the other ranks' output ({error})"
     )
 
 
@@ -263,27 +263,27 @@ class MeanOfOne:
 
 def _wait_until(predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
     start = time.perf_counter()
-    deadline, next_look_for_ranks = start + timeout_seconds, start + _SECONDS_UNTIL_RANKS_ARE_LOOKED_FOR
-    has_lost_a_rank = has_called = False
+    deadline, next_exit_check = start + timeout_seconds, start + _FIRST_EXIT_CHECK_SECONDS
+    has_lost_a_rank = has_reported = False
     while not (is_true := predicate()):
         now = time.perf_counter()
         if now >= deadline:
             break
-        if now >= next_look_for_ranks:
+        if now >= next_exit_check:
             if has_lost_a_rank:  # Its last messages have had time to arrive.
-                has_called = shutdown.call_lost_ranks()
-                if not has_called:
+                has_reported = shutdown.call_lost_ranks()
+                if not has_reported:
                     raise RankEndedError(
-                        "another rank has ended, and is waited for: look for the first error among the other ranks' "
-                        "output"
+                        "another rank has ended while this one waits for it: look for the first error in the other "
+                        "ranks' output"
                     )
             has_lost_a_rank = shutdown.has_lost_a_rank()
-            next_look_for_ranks = now + shutdown.seconds_to_come()
+            next_exit_check = now + shutdown.seconds_to_come()
         pause = _PAUSE_SHARE * (now - start)
         time.sleep(min(max(pause, _SHORTEST_PAUSE_SECONDS), _LONGEST_PAUSE_SECONDS))
-        if (paused := time.perf_counter() - now) > _STANDSTILL_SECONDS:
+        if (paused := time.perf_counter() - now) > _STALL_SECONDS:
             HorovodMPI.stood_still_seconds += paused
-    if has_called:
+    if has_reported:
         shutdown.call_off()
     return is_true
 
@@ -315,5 +315,7 @@ def _linear(tensor: torch.Tensor) -> torch.Tensor:
     if tensor.is_contiguous():
         return tensor.view(-1)
     # The tensor is dense in another order, such as channels_last. All ranks have the same strides, so this is safe.
-    assert torch.ops.aten.is_non_overlapping_and_dense(tensor), "cannot send a tensor with holes"
+    assert torch.ops.aten.is_non_overlapping_and_dense(tensor), (
+        "cannot send a tensor that is not dense in memory"
+    )
     return tensor.as_strided((tensor.numel(),), (1,), tensor.storage_offset())

@@ -21,7 +21,7 @@ class AverageHandle:
 
     Args:
         name: the name of the average, for error messages.
-        collective: the operation that `rank` has entered with a copy of `buffer`.
+        meeting: the operation that `rank` has entered with a copy of `buffer`.
         out: see `Communicator.average_async`.
         release: is called once, when this rank has seen the operation complete.
     """
@@ -70,13 +70,13 @@ class AverageHandle:
 
     def _receive(self) -> None:
         if not torch.equal(_bits(self._buffer), _bits(self._meeting.values[self._rank])):
-            self._refuse_changed()
+            self._raise_buffer_changed()
         if self._out is None:
             self._out = self._meeting.mean().clone()
         else:
             self._out.detach().copy_(self._meeting.mean())
 
-    def _refuse_changed(self) -> None:
+    def _raise_buffer_changed(self) -> None:
         raise RuntimeError(
             f"rank {self._rank} changed the buffer of average {self._name!r} before it was done"
         )
@@ -107,12 +107,12 @@ class RoundedHandle(AverageHandle):
         self._num_bytes = parts.nbytes // 2
         meeting = exchange.meet(rank, (name, use), kind, parts, self._num_bytes, horovod_kind=kind)
         super().__init__(exchange, rank, name, meeting, rest, None, release)
-        self._kept = rest.clone()
+        self._residual = rest.clone()
         rest.fill_(torch.nan)
 
     def _receive(self) -> None:
         parts = self._meeting.values
-        rest = part_of(self._kept, self._rank, len(parts))
+        rest = part_of(self._residual, self._rank, len(parts))
         mean = rounded_mean([parts[rank][self._rank] for rank in range(len(parts))], rest)
         self._meeting = self._exchange.meet(
             self._rank,
@@ -126,8 +126,8 @@ class RoundedHandle(AverageHandle):
 
     def _gather(self) -> None:
         if not self._buffer.isnan().all():
-            self._refuse_changed()
-        self._buffer.copy_(self._kept)
+            self._raise_buffer_changed()
+        self._buffer.copy_(self._residual)
         means = self._meeting.values
         self._out = torch.cat([means[rank] for rank in range(len(means))])[: self._buffer.numel()]
 

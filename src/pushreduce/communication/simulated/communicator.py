@@ -138,7 +138,7 @@ class SimulatedCommunicator(Communicator):
         """
         if not buffer.is_floating_point():
             raise ValueError(
-                f"rank {self.rank}: average {name!r} of {buffer.dtype}; convert it to a float type"
+                f"rank {self.rank}: average {name!r} has dtype {buffer.dtype}; convert it to a floating-point type"
             )
         if out is not None and (out.shape, out.dtype) != (buffer.shape, buffer.dtype):
             raise ValueError(f"rank {self.rank}: average {name!r}: `out` needs the buffer's shape and dtype")

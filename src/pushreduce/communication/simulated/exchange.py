@@ -44,7 +44,7 @@ class Meeting:
 
     def describe(self) -> str:
         missing = [rank for rank in range(self.size) if rank not in self.values]
-        return f"{self.kind}: " + (f"not entered by ranks {missing}" if missing else "under way")
+        return f"{self.kind}: " + (f"not entered by ranks {missing}" if missing else "in flight")
 
 
 class Exchange:
@@ -55,7 +55,7 @@ class Exchange:
         self._transport = transport
         self._meetings: dict[tuple[str, int], Meeting] = {}
         self._parts: dict[Hashable, Exchange] = {}
-        self._num_ends_to_come = 0
+        self._num_pending_completions = 0
         self._num_idle_polls = 0
 
     def part(self, key: Hashable, ranks: Sequence[int]) -> Exchange:
@@ -87,7 +87,7 @@ class Exchange:
         meeting.values[rank] = value
         if len(meeting.values) == size:
             del self._meetings[key]
-            self._num_ends_to_come += size
+            self._num_pending_completions += size
             show_end = partial(self._show_end, meeting)
             self._transport.collective(self.members, num_bytes, horovod_kind=horovod_kind, show_end=show_end)
         return meeting
@@ -108,13 +108,13 @@ class Exchange:
     def poll(self, rank: int, seconds: float) -> None:
         """Lets the other ranks run before a call of `done()` returns."""
         self._num_idle_polls += 1
-        if self._num_idle_polls > _MAX_IDLE_POLLS and self._num_ends_to_come == 0:
-            others = self.scheduler.describe_waiting() or "all others have ended or poll, too"
-            raise Deadlock(f"rank {rank} polls done() of an average that cannot end; {others}")
+        if self._num_idle_polls > _MAX_IDLE_POLLS and self._num_pending_completions == 0:
+            others = self.scheduler.describe_waiting() or "all other ranks have ended or are polling too"
+            raise Deadlock(f"rank {rank} polls done() of an average that cannot complete; {others}")
         self.scheduler.sleep(seconds)
 
     def _show_end(self, meeting: Meeting, rank: int) -> None:
-        self._num_ends_to_come -= 1
+        self._num_pending_completions -= 1
         self._num_idle_polls = 0
         meeting.seen_by.add(rank)
         if (receive := meeting.on_seen.pop(rank, None)) is not None:

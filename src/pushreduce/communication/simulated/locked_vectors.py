@@ -54,7 +54,7 @@ class SimulatedVectors(LockedVectors):
         self._all: Mapping[int, SimulatedVectors] = {}
         self._queue: deque[_Change] = deque()  # for this rank's vector; the first holds the lock
         # This rank's lock requests that are in flight, by owner.
-        self._asked: defaultdict[int, deque[_Change]] = defaultdict(deque)
+        self._requested: defaultdict[int, deque[_Change]] = defaultdict(deque)
         self._num_changed = 0
         self._num_granted = 0  # locks granted on this rank's vector
         self._num_in_flight = 0  # unfinished changes that this rank has started
@@ -67,18 +67,18 @@ class SimulatedVectors(LockedVectors):
 
     def change(self, owner: int, function: Function) -> _Change:
         if not self._open:
-            raise RuntimeError("the vectors have been freed: open others")
+            raise RuntimeError("the vectors have been freed: open new ones")
         change, vectors = _Change(self, function), self._all[owner]
         self._num_in_flight += 1
 
-        def ask() -> None:
+        def enqueue() -> None:
             # Keep the requests in order, although the transport may reorder messages.
-            vectors._queue.append(self._asked[owner].popleft())
+            vectors._queue.append(self._requested[owner].popleft())
             if len(vectors._queue) == 1:
                 vectors._grant()
 
-        self._asked[owner].append(change)
-        self._put_counter(self.rank, owner, ask)
+        self._requested[owner].append(change)
+        self._put_counter(self.rank, owner, enqueue)
         return change
 
     def _grant(self) -> None:
@@ -118,5 +118,5 @@ class SimulatedVectors(LockedVectors):
     def free(self) -> None:
         if self._open:
             self._open = False
-            assert not self._num_in_flight, f"rank {self.rank} frees its vectors with a change under way"
+            assert not self._num_in_flight, f"rank {self.rank} frees its vectors with a change in flight"
             self._barrier()

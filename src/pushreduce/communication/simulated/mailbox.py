@@ -84,14 +84,14 @@ class SimulatedMailbox(Mailbox):
         return self._buffers.pop()
 
     def _put(self, buffer: Bytes, round_number: int, slots: list[tuple[int, tuple[int, int]]]) -> None:
-        lent = buffer.copy()
+        snapshot = buffer.copy()
         in_flight = {to for to, _ in slots}
         for to, slot in slots:
             self._claim(round_number, to, slot)
             memory = self._mailboxes[to]._slot_memory(*slot)
             seen_early = self._scheduler.random.randrange(self.num_message_bytes + 1)
             memory[:seen_early], memory[seen_early:] = buffer[:seen_early], _GARBAGE
-            land = partial(self._land, buffer, lent, in_flight, round_number, to, slot)
+            land = partial(self._land, buffer, snapshot, in_flight, round_number, to, slot)
             self._transport_put(self.rank, to, self.num_message_bytes, land)
         if not slots:
             self._buffers.append(buffer)
@@ -99,15 +99,15 @@ class SimulatedMailbox(Mailbox):
     def _land(
         self,
         buffer: Bytes,
-        lent: Bytes,
+        snapshot: Bytes,
         in_flight: set[int],
         round_number: int,
         to: int,
         slot: tuple[int, int],
     ) -> None:
-        if not np.array_equal(buffer, lent):
+        if not np.array_equal(buffer, snapshot):
             raise AssertionError(
-                f"rank {self.rank} changed its message of round {round_number} to {to} under way"
+                f"rank {self.rank} changed its message of round {round_number} to rank {to} while it was in flight"
             )
         self._mailboxes[to]._slot_memory(*slot)[:] = buffer
         self._publish(round_number + 1, to, slot)
@@ -192,14 +192,14 @@ class SimulatedMailbox(Mailbox):
         claimed = int(self._claimed[slot])
         return claimed if claimed >= self._expected[slot] else None
 
-    # -- end -------------------------------------------------------------------------------------------------------
+    # -- teardown --------------------------------------------------------------------------------------------------
 
     def _free(self) -> None:
         # A rank that has received everything may still have skips that await a grant. They are sent during the barrier.
         self._barrier()
         if self._skips:
             raise AssertionError(
-                f"rank {self.rank} frees its mailbox with {self._skips[0]} (round, to, slot) to skip"
+                f"rank {self.rank} frees its mailbox with a pending skip (round, to, slot) {self._skips[0]}"
             )
         for s, p in np.ndindex(self.num_slot_rounds, self.num_places):
             if (unread := self._unread((s, p))) is not None:

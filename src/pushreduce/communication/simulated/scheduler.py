@@ -109,7 +109,7 @@ class Scheduler:
 
         The predicate is evaluated in the scheduler's greenlet after every event.
         """
-        assert timeout_seconds >= 0, f"a wait of {timeout_seconds} s would turn the time back"
+        assert timeout_seconds >= 0, f"the timeout of {timeout_seconds} s is negative"
         rank, deadline = self.running_rank(), self.now + timeout_seconds
         if timeout_seconds < math.inf:
             self.at(deadline, lambda: None)  # This event makes the scheduler evaluate the predicates.
@@ -141,7 +141,9 @@ class Scheduler:
         return self.running
 
     def describe_waiting(self) -> str:
-        return "; ".join(f"rank {rank} waits for {what()}" for rank, what in sorted(self._waiting.items()))
+        return "; ".join(
+            f"rank {rank} waits for {describe()}" for rank, describe in sorted(self._waiting.items())
+        )
 
     def at_end(self, left_undone: Callable[[], str]) -> None:
         """Implements `Communicator.at_end`. Ranks only."""
@@ -149,9 +151,9 @@ class Scheduler:
 
     def _describe_deadlock(self) -> str:
         ended = [
-            f"rank {rank} {said}"
-            for rank, what in self._left_undone
-            if rank not in self._waiting and (said := what())
+            f"rank {rank} {unfinished}"
+            for rank, describe in self._left_undone
+            if rank not in self._waiting and (unfinished := describe())
         ]
         return "; ".join([self.describe_waiting(), *ended[:1]])
 
@@ -195,7 +197,7 @@ class Scheduler:
                 try:
                     rank_greenlet.throw(GreenletExit)
                 except Exception as error:  # This is only a side effect of the error that is being raised.
-                    print(f"rank {rank}, while being ended: {error!r}", file=sys.stderr)
+                    print(f"rank {rank} raised {error!r} while it was being terminated", file=sys.stderr)
 
 
 class _TorchState:

@@ -118,7 +118,7 @@ def test_a_mixing_matrix_has_the_neighbours_and_equal_shares(variant: dict) -> N
 
 
 @every_variant
-def test_a_period_comes_again(variant: dict) -> None:
+def test_the_graphs_repeat_with_their_period(variant: dict) -> None:
     for size in (1, 2, 3, 7, 8, 12):
         topology = build_topology(size=size, **variant)
         if topology.period is None:
@@ -188,7 +188,7 @@ def test_two_peers_then_one() -> None:
     assert (switched.num_initial_rounds, switched.period) == (5, 4)
 
 
-def test_exchanges_pair_even_with_odd_ranks_and_one_of_an_odd_number_rests() -> None:
+def test_bipartite_graphs_pair_even_with_odd_ranks_and_rotate_the_unpaired_one() -> None:
     for size in range(2, 65):
         topology = build_topology("bipartite-exponential", size)
         resting = []
@@ -227,7 +227,7 @@ def test_random_permutations_differ_by_seed_and_round_and_outlive_the_cache() ->
     assert [permutation(topologies[0], k) for k in range(200)] == drawn[0]
 
 
-def test_random_permutations_are_what_they_always_were() -> None:
+def test_random_permutations_are_stable_across_releases() -> None:
     # Resumed runs and ranks with another NumPy version rely on this.
     topology = build_topology("random", 8, seed=3)
     assert [topology.out_neighbours(rank, 5)[0] for rank in range(8)] == [3, 6, 1, 4, 0, 7, 2, 5]

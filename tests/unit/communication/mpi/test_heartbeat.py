@@ -51,24 +51,25 @@ def watched_host() -> Iterator[tuple[subprocess.Popen, list[subprocess.Popen], s
 
 
 @pytest.mark.parametrize(
-    ("lost", "told"), [("rank", "rank 3 on here is gone"), ("host", "ranks 0, 1, 2 on there are gone")]
+    ("lost", "expected_text"),
+    [("rank", "rank 3 on here is gone"), ("host", "ranks 0, 1, 2 on there are gone")],
 )
-def test_what_is_lost_is_named_once_and_all_others_end(lost, told) -> None:
+def test_a_loss_is_reported_once_and_ends_all_other_ranks(lost, expected_text) -> None:
     with watched_host() as (dog, ranks, there):
         if lost == "rank":
             ranks[0].kill()
         else:
             there.close()
-        said = dog.communicate(timeout=60)[1].decode()
-        assert said.startswith(f"error: {told} (")
-        assert said.count("\n") == 1
+        output = dog.communicate(timeout=60)[1].decode()
+        assert output.startswith(f"error: {expected_text} (")
+        assert output.count("\n") == 1
         assert [rank.wait(60) for rank in ranks] == [-signal.SIGKILL] * 2
         if lost == "rank":
             assert there.recv(9) == LOST
 
 
 @pytest.mark.parametrize("message", [OVER, LOST])
-def test_what_another_host_has_told_is_not_told_again(message) -> None:
+def test_a_report_from_another_host_is_not_repeated(message) -> None:
     with watched_host() as (dog, ranks, there):
         there.send(message)
         assert dog.communicate(timeout=60)[1] == b""
@@ -78,7 +79,7 @@ def test_what_another_host_has_told_is_not_told_again(message) -> None:
             assert [rank.wait(60) for rank in ranks] == [-signal.SIGKILL] * 2
 
 
-def test_a_late_watchdog_tells_who_was_lost_first() -> None:
+def test_a_late_watchdog_reports_the_first_lost_rank() -> None:
     """By that time, other ranks have exited or reported errors because of the lost rank."""
     with ExitStack() as stack:
         ends = {rank: tuple(map(stack.enter_context, socket.socketpair())) for rank in range(4)}
@@ -93,8 +94,8 @@ def test_a_late_watchdog_tells_who_was_lost_first() -> None:
 @pytest.mark.parametrize(
     ("ended_by", "of_rank_0", "lost"),
     [
-        pytest.param({1: signal.SIGKILL}, "nothing", 1, id="before anybody fails for want of it"),
-        pytest.param({1: signal.SIGKILL}, "farewell", 1, id="rank 0 tells an error that comes of it"),
+        pytest.param({1: signal.SIGKILL}, "nothing", 1, id="before another rank fails"),
+        pytest.param({1: signal.SIGKILL}, "exit message", 1, id="rank 0 reports a resulting error"),
         pytest.param({0: signal.SIGTERM, 1: signal.SIGKILL}, "end", 0, id="the launcher cleans up"),
     ],
 )
@@ -111,13 +112,13 @@ def test_a_killed_rank_is_known_before_its_connection_closes(ended_by, of_rank_0
             os.waitid(os.P_PID, ranks[rank].pid, os.WEXITED | os.WNOWAIT)
         if of_rank_0 == "end":
             ends[0][1].close()
-        elif of_rank_0 == "farewell":
+        elif of_rank_0 == "exit message":
             ends[0][1].send(OVER)
         message, named, _ = dog.wait()
         assert (message, named.ranks) == (b"", [lost])
 
 
-def test_a_process_that_has_got_the_id_of_an_ended_one_is_left_alone() -> None:
+def test_a_process_with_a_reused_pid_is_not_signalled() -> None:
     with subprocess.Popen([*PYTHON, "-c", "import signal; signal.pause()"]) as process:
         started = watchdog._started(process.pid)
         assert not watchdog._signal({process.pid: str(int(started) - 1)}, signal.SIGKILL)
@@ -136,12 +137,12 @@ def test_a_launcher_is_ended_with_its_ssh_and_no_other_child(tmp_path) -> None:
         until grep -qx ssh /proc/$!/comm; do :; done
         echo $$ $!; {rank}; kill $! $other
     """
-    said = subprocess.check_output(["./mpirun", "-c", script], cwd=tmp_path, text=True, timeout=60)
-    expected, found = said.splitlines()
+    output = subprocess.check_output(["./mpirun", "-c", script], cwd=tmp_path, text=True, timeout=60)
+    expected, found = output.splitlines()
     assert found == expected
 
 
-def test_hosts_meet_in_the_network_that_all_are_in() -> None:
+def test_hosts_connect_through_a_network_that_all_share() -> None:
     first, second, third = (
         [IPv4Interface(f"192.168.{host}.1/24"), IPv4Interface(f"10.0.0.{host}/16")] for host in (1, 2, 3)
     )

@@ -28,7 +28,7 @@ LAUNCHES = st.builds(Launch, st.integers(1, 64), st.integers(1, 64), st.just(0),
     st.sets(st.sampled_from(["lo", "eth0", "docker0", "br-1"])),
     st.data(),
 )
-def test_what_the_user_set_is_never_touched(
+def test_variables_of_the_user_are_never_overridden(
     library: str, launch: Launch, num_cores: int, interfaces: set[str], data: st.DataObject
 ) -> None:
     wanted = before_mpi(library, launch, num_cores, interfaces, False, {})
@@ -37,7 +37,7 @@ def test_what_the_user_set_is_never_touched(
     assert rest == {name: value for name, value in wanted.items() if name not in of_user}
 
 
-def test_each_mpi_gets_its_own() -> None:
+def test_each_mpi_gets_its_own_variables() -> None:
     alone, crowded = Launch(1, 1, 0, None), Launch(8, 8, 0, "PMI_SIZE")
     assert before_mpi(OPENMPI_4, alone, 2, [], False, {})["OMPI_MCA_osc"] == "ucx"
     assert before_mpi(OPENMPI_5, alone, 2, [], False, {})["OMPI_MCA_osc"] == "^ucx"
@@ -48,7 +48,7 @@ def test_each_mpi_gets_its_own() -> None:
     assert "HOROVOD_CYCLE_TIME" not in before_mpi(MPICH, crowded, 8, [], False, {})
 
 
-def test_where_time_is_stretched_horovods_cycle_is_too():
+def test_time_stretch_lengthens_the_horovod_cycle():
     launch = Launch(4, 4, 0, "PMI_SIZE")
 
     def cycle(num_cores: int, time_stretch: float, **environment: str) -> str | None:
@@ -157,7 +157,7 @@ def test_the_ring_is_for_several_hosts_only(tmp_path: Path, monkeypatch: pytest.
     )
 
 
-def test_two_libraries_are_told_from_one_with_two_names(tmp_path: Path) -> None:
+def test_a_library_with_two_names_counts_once(tmp_path: Path) -> None:
     (tmp_path / "libmpich.so.12").touch()
     (tmp_path / "libmpi.so.12").symlink_to("libmpich.so.12")
     (tmp_path / "libmpi.so.40").touch()

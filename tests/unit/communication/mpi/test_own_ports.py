@@ -19,17 +19,17 @@ def listening_addresses(port: int) -> set[str]:
     }
 
 
-def test_gpus_of_a_host_meet_where_no_other_host_comes_in() -> None:
+def test_the_store_of_a_device_group_listens_only_on_loopback() -> None:
     host = SimpleNamespace(
         rank=0, size=1, shared=lambda size, dtype: torch.zeros(size, dtype=dtype), barrier=lambda: None
     )
-    store = host_devices._meet(host)  # type: ignore[arg-type]
+    store = host_devices._open_store(host)  # type: ignore[arg-type]
     store.set("key", "value")
     assert store.get("key") == b"value"
     assert listening_addresses(store.port) == {"127.0.0.1"}
 
 
-def test_tensorboard_as_the_program_has_it_started_answers_this_machine_only() -> None:
+def test_tensorboard_listens_only_on_loopback_by_default() -> None:
     board = program.TensorBoard()
     board.configure(argv=["tensorboard", "--logdir", "runs", "--port", "0"])
     server = program.WerkzeugServer(lambda *_: [], board.flags)

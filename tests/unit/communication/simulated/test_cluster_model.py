@@ -39,7 +39,7 @@ positive = st.floats(1e-9, 1e9)
         relative_uncertainty=st.builds(Uncertainty, step_seconds=st.floats(0, 9)),
     )
 )
-def test_a_file_gives_back_exactly_what_was_saved(model: ClusterModel) -> None:
+def test_a_model_survives_a_yaml_round_trip(model: ClusterModel) -> None:
     assert dataclass_from_yaml(ClusterModel, to_yaml(model), source="FILE") == model
     slow = replace(model, rank_slowness=(1.5,) * model.num_ranks)
     assert dataclass_from_yaml(ClusterModel, to_yaml(slow), source="FILE") == slow
@@ -62,7 +62,7 @@ def test_saving_and_loading(tmp_path: Path) -> None:
         ("step_seconds: .nan", "step_seconds is nan: it must be at least 0"),
         ("step_seconds: .inf", "step_seconds is inf: it must be at least 0 and finite"),
         ("latency_second: 1", "unknown setting latency_second: did you mean latency_seconds?"),
-        ("rank_slowness: [1, 2]", "rank_slowness has 2 numbers and there are 8 ranks: give one a rank"),
+        ("rank_slowness: [1, 2]", "rank_slowness has 2 numbers and there are 8 ranks: give one per rank"),
         (
             "relative_uncertainty: {step_seconds: -1}",
             "relative_uncertainty.step_seconds is -1.0: give a number",
@@ -128,7 +128,7 @@ def test_rings_of_segments(num_bytes: int, num_ranks: int) -> None:
     assert MODEL.average_seconds(num_bytes, num_ranks) == pytest.approx(expected)
 
 
-def test_overheads_come_on_top_once() -> None:
+def test_overheads_are_added_once() -> None:
     costly = replace(
         MODEL,
         average_overhead_seconds=0.1,
@@ -163,7 +163,7 @@ def test_draws_lie_in_their_intervals_nineteen_times_of_twenty() -> None:
 
 
 @given(st.integers(2, 40), st.integers(1, 4), st.integers(1, 100_000_000))
-def test_hosts_first_is_an_average_inside_and_one_of_leaders(
+def test_a_hierarchical_average_costs_one_within_hosts_and_one_between_leaders(
     num_hosts: int, ranks_per_host: int, num_bytes: int
 ) -> None:
     model = replace(

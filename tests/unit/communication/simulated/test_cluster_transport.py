@@ -92,7 +92,7 @@ def test_a_small_average_waits_behind_a_long_one():
     assert simulated_cluster(MODEL).run(body) == pytest.approx([expected] * 4, rel=1e-9)
 
 
-def test_averages_posted_together_are_agreed_on_together_and_fused_by_dtype():
+def test_averages_posted_together_are_negotiated_together_and_fused_by_dtype():
     def body(communicator):
         handles = [communicator.average_async(floats(3000 * k), f"gradient.{k}") for k in (1, 2, 3)]
         counters = communicator.average_async(torch.zeros(2, dtype=torch.float64), "tally")
@@ -120,7 +120,7 @@ def test_half_precision_is_sent_and_summed_in_float32_as_by_horovod(dtype):
         assert torch.equal(mean, torch.full((10_000,), 1.0 + 1.5 / 64).to(dtype))
 
 
-def test_barriers_go_past_horovod():
+def test_barriers_bypass_horovod():
     def body(communicator):
         handle = communicator.average_async(floats(1_000_000), "weights")
         communicator.barrier()
@@ -133,8 +133,7 @@ def test_barriers_go_past_horovod():
 
 
 def push(topology, num_payload_bytes, delay=lambda rank: 0.0, average_bytes=0):
-    """Returns a body that sends once to all receivers. It returns the receive time, the average's time and the bytes.
-    """
+    """Returns a body that sends once to all receivers. It gives the receive time, the average's time and the size."""
 
     def body(communicator):
         mailbox = communicator.open_mailbox(topology, num_payload_bytes=num_payload_bytes, num_slot_rounds=2)
@@ -173,7 +172,7 @@ def test_messages_of_one_sender_share_its_link(num_peers):
         assert received == pytest.approx(put_seconds(num_bytes, 1 / num_peers), rel=1e-9)
 
 
-def test_ranks_of_a_host_share_its_link_and_take_none_among_themselves():
+def test_ranks_of_a_host_share_its_link_only_for_remote_messages():
     """In the ring 0 1 | 2 3, each host sends and receives one message. In the complete graph, it sends four at once."""
     model = replace(MODEL, num_hosts=2, ranks_per_host=2)
     results = simulated_cluster(model).run(push(build_topology("ring", 4), 100_000))
@@ -189,8 +188,7 @@ def test_ranks_of_a_host_share_its_link_and_take_none_among_themselves():
 
 
 def test_a_ring_and_messages_slow_each_other():
-    """Two hosts exchange messages during an all-reduce, so the messages and the all-reduce each get half of the links.
-    """
+    """Two hosts exchange messages during an all-reduce, so each kind of traffic gets half of the links."""
     model = replace(MODEL, num_hosts=2, average_overhead_seconds=0.0)
     model = replace(model, average_overhead_seconds_per_doubling=0.0, average_seconds_per_byte=0.0)
     model = replace(model, put_overhead_seconds=0.0, put_seconds_per_byte=0.0)
@@ -307,5 +305,5 @@ def test_a_straggler_delays_in_one_round_only_those_that_it_sends_to():
 def test_a_transport_replaces_given_times():
     with pytest.raises(ValueError, match="decides all times"):
         SimulatedCluster(2, jitter=1.0, transport=lambda scheduler: None)
-    with pytest.raises(ValueError, match="take 1 to 4"):
+    with pytest.raises(ValueError, match="choose 1 to 4"):
         simulated_cluster(MODEL, num_ranks=5)

@@ -41,8 +41,7 @@ def traffic(draw, max_transfers=25):
 
 
 class Observed:
-    """A network with its clock. `watch` receives the flows (source, target, rate, end) of each interval between events.
-    """
+    """A network with its clock. `watch` receives the flows (source, target, rate, end) of each time interval."""
 
     def __init__(self, link_rates, latency_seconds):
         self.queue = EventQueue()
@@ -136,7 +135,7 @@ def test_no_link_above_its_rate_and_every_flow_has_a_bottleneck_at_every_moment(
 
 @settings(max_examples=40)
 @given(traffic())
-def test_what_flows_is_what_was_sent(case):
+def test_the_transferred_bits_equal_the_sent_bits(case):
     link_rates, latency, transfers = case
     observed = Observed(link_rates, latency)
     observed.run(transfers)
@@ -180,7 +179,7 @@ def test_a_transfer_inside_a_host_takes_no_link_and_no_time():
     assert Observed([10.0, 10.0], 2.0).run(transfers) == pytest.approx([12.0, 1.0, 1.0], rel=1e-9)
 
 
-def test_nothing_but_latency_for_no_bytes():
+def test_an_empty_transfer_takes_only_the_latency():
     assert Observed([10.0, 10.0], 2.0).run([Transfer(1.0, 0, 1, 0.0)]) == [3.0]
 
 

@@ -204,7 +204,7 @@ def test_wait_until_ends_when_its_time_is_over(timeout_seconds):
     SimulatedCluster(2).run(body)
 
 
-def test_an_error_in_a_predicate_is_its_ranks_own():
+def test_an_error_in_a_predicate_is_raised_on_its_rank():
     flag = []
 
     def body(communicator):
@@ -221,7 +221,7 @@ def test_an_error_in_a_predicate_is_its_ranks_own():
 # -- ways in which a run ends
 
 
-def test_a_deadlock_names_who_waits_for_what():
+def test_a_deadlock_says_what_each_rank_waits_for():
     def body(communicator):
         if communicator.rank == 0:
             communicator.average(torch.zeros(1), "weights")
@@ -327,7 +327,7 @@ def test_a_buffer_changed_before_it_is_done(in_place):
         SimulatedCluster(2).run(body)
 
 
-def test_nan_travels():
+def test_nan_propagates_to_the_mean():
     (mean, _) = SimulatedCluster(2).run(lambda c: c.average(torch.tensor([float("nan"), 1.0]), "x"))
     assert mean.isnan().tolist() == [True, False]
 
@@ -404,7 +404,7 @@ def test_waiting_inside_backward_is_refused():
         SimulatedCluster(2).run(body)
 
 
-def test_posting_inside_backward_is_what_hooks_may_do():
+def test_hooks_may_start_averages_inside_backward():
     def body(communicator):
         handles = []
         weight = torch.ones(2, requires_grad=True)

@@ -11,7 +11,7 @@ RING = build_topology("ring", 3)
 
 
 def nothing(message):
-    raise AssertionError(f"nothing was to arrive, but {message} did")
+    raise AssertionError(f"no message was expected, but {message} arrived")
 
 
 def opened(communicator, topology=RING):
@@ -31,7 +31,7 @@ def receive(mailbox, own_round):
     return messages
 
 
-def test_a_put_takes_its_time_and_its_counter_another():
+def test_a_message_takes_the_time_of_its_put_and_its_counter():
     def body(communicator):
         mailbox = opened(communicator)
         start = communicator.clock.now()
@@ -94,7 +94,7 @@ def test_a_skip_goes_out_once_the_slot_is_granted_and_is_no_message():
     SimulatedCluster(3, jitter=1.0).run(body)
 
 
-def test_outgoing_waits_for_a_buffer_that_has_left():
+def test_outgoing_waits_for_a_free_buffer():
     """One slot round means one send buffer. The next receiver may grant its slot before that buffer is free."""
 
     def body(communicator):
@@ -116,7 +116,7 @@ def test_outgoing_waits_for_a_buffer_that_has_left():
     assert max(SimulatedCluster(4, jitter=3.0).run(body)) > 0.0
 
 
-def test_two_mailboxes_are_apart():
+def test_two_mailboxes_are_independent():
     def body(communicator):
         first, second = opened(communicator), opened(communicator)
         send(second, 0)
@@ -146,7 +146,7 @@ def test_a_rank_may_send_before_its_receiver_has_begun():
 # -- teardown
 
 
-def test_free_is_collective_idempotent_and_the_end():
+def test_free_is_collective_idempotent_and_final():
     def body(communicator):
         mailbox = opened(communicator)
         communicator.clock.sleep(float(communicator.rank))
@@ -180,7 +180,7 @@ def test_free_with_a_message_unread_is_noticed():
 # -- misuse
 
 
-def test_a_message_changed_under_way_is_noticed():
+def test_a_message_changed_in_flight_is_noticed():
     def body(communicator):
         mailbox = opened(communicator)
         (to,) = RING.out_neighbours(communicator.rank, 0)
@@ -192,7 +192,9 @@ def test_a_message_changed_under_way_is_noticed():
             payload[3] = 2
         receive(mailbox, 0)
 
-    with pytest.raises(AssertionError, match="rank 1 changed its message of round 0 to 2 under way"):
+    with pytest.raises(
+        AssertionError, match="rank 1 changed its message of round 0 to rank 2 while it was in flight"
+    ):
         SimulatedCluster(3).run(body)
 
 
@@ -208,7 +210,7 @@ def test_a_slot_is_written_once_a_round():
         SimulatedCluster(3).run(body)
 
 
-def test_only_who_is_scheduled_may_reserve():
+def test_only_an_in_neighbour_may_reserve():
     def body(communicator):
         opened(communicator).reserve(0, (communicator.rank - 1) % 3)
 
@@ -216,7 +218,7 @@ def test_only_who_is_scheduled_may_reserve():
         SimulatedCluster(3).run(body)
 
 
-def test_ranks_must_open_alike():
+def test_ranks_must_open_with_the_same_arguments():
     def body(communicator):
         communicator.open_mailbox(RING, num_payload_bytes=8 * (1 + communicator.rank), num_slot_rounds=2)
 

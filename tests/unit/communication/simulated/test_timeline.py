@@ -30,8 +30,7 @@ def test_iterations_of_equal_workers_are_their_steps() -> None:
 
 
 def test_workers_of_unequal_pace_count_by_their_steps() -> None:
-    """Steps take 1 s on one worker and 3 s on the other. That is 4/3 steps per second, or 1.5 s per iteration of both.
-    """
+    """Steps take 1 s on one worker and 3 s on the other. That is 4/3 steps per second, or 1.5 s per iteration."""
     compute = np.array([1.0, 3.0])[None, :].repeat(300, axis=0)
     line = Timeline(compute, np.cumsum(compute, axis=0))
     assert line.iteration_seconds(10) == pytest.approx(1.5, rel=0.01)
@@ -49,7 +48,7 @@ def test_workers_that_end_at_nearly_the_same_time_lose_no_step(spread: float) ->
     assert line.iteration_seconds(10) == pytest.approx(1.0, rel=1e-9)
 
 
-def test_what_is_before_the_end_of_the_warm_up_does_not_count() -> None:
+def test_the_warm_up_does_not_count() -> None:
     compute = np.ones((20, 2))
     compute[:5] = 100.0
     line = Timeline(compute, np.cumsum(compute, axis=0))
@@ -70,7 +69,7 @@ def test_compute_times_have_the_given_mean_spread_and_slowness() -> None:
     np.testing.assert_allclose(still, 0.5)
 
 
-def test_a_host_is_as_slow_as_its_slowest_rank_and_sums_and_copies_then() -> None:
+def test_a_host_step_is_its_slowest_rank_plus_a_sum_and_a_copy() -> None:
     model = replace(MODEL, ranks_per_host=2, in_host_latency_seconds=0.01, in_host_seconds_per_byte=1e-6)
     ranks = np.array([[1.0, 2.0, 4.0, 3.0]])
     in_host = 4 * 0.01 + 2 * 1000e-6  # four barriers, a sum and a copy

@@ -18,7 +18,7 @@ from pushreduce.communication.interface.communicator import DeviceGroup, HostGro
 from pushreduce.communication.mpi.health import shutdown
 
 _LOOPBACK = "127.0.0.1"
-_TRIAL_TIMEOUT = timedelta(minutes=1)
+_SELF_TEST_TIMEOUT = timedelta(minutes=1)
 """Applies only to the self-test, where unreachable devices often hang. Later sums may wait for a step's computation."""
 
 
@@ -49,26 +49,26 @@ class HostDevices(DeviceGroup):
             )
         self._host, self._device = host, scratch.device
         try:
-            self._group = _new_group(kind, _meet(host), host)
-            problem = self._try_out(scratch)
+            self._group = _new_group(kind, _open_store(host), host)
+            problem = self._self_test(scratch)
         except RuntimeError as error:
             problem = " ".join(str(error).split()) or type(error).__name__
         if problem:
             shutdown.abort(
-                f"error: the {host.size} {kind} devices of a host cannot average ({problem}): NCCL_DEBUG=INFO says "
-                "more; or use --worker process",
+                f"error: the {host.size} {kind} devices of a host cannot average ({problem}): set NCCL_DEBUG=INFO for "
+                "details, or use --worker process",
                 shutdown.BAD_INPUT,
             )
         shutdown.before_shut_down(self.close)
 
-    def _try_out(self, scratch: torch.Tensor) -> str:
+    def _self_test(self, scratch: torch.Tensor) -> str:
         """Tests an all-reduce and a broadcast, and returns a description of the problem, or ""."""
         self._host.barrier()
-        self._group.allreduce(scratch.fill_(1), timeout=_TRIAL_TIMEOUT).wait()
+        self._group.allreduce(scratch.fill_(1), timeout=_SELF_TEST_TIMEOUT).wait()
         if not bool((scratch == self._host.size).all()):
-            return f"{self._host.size} ones make {scratch.min().item()} to {scratch.max().item()}"
-        self._group.broadcast(scratch.fill_(self._host.rank + 1), 0, timeout=_TRIAL_TIMEOUT).wait()
-        return "" if bool((scratch == 1).all()) else "a broadcast does not arrive"
+            return f"a sum of {self._host.size} ones gave {scratch.min().item()} to {scratch.max().item()}"
+        self._group.broadcast(scratch.fill_(self._host.rank + 1), 0, timeout=_SELF_TEST_TIMEOUT).wait()
+        return "" if bool((scratch == 1).all()) else "a broadcast did not arrive"
 
     def sum_in_place(self, tensor: torch.Tensor) -> None:
         self._host.barrier()
@@ -88,22 +88,22 @@ class HostDevices(DeviceGroup):
         self._host.barrier()  # After this, no rank uses the first rank's store.
 
 
-def _meet(host: HostGroup) -> dist.Store:
+def _open_store(host: HostGroup) -> dist.Store:
     """Returns a store on a free local port, which the host's first rank passes to the others."""
     port = host.shared(1, torch.int64)
     if host.rank > 0:
         host.barrier()
         return dist.TCPStore(_LOOPBACK, int(port), host.size, is_master=False)
     # By default, the store would listen on all interfaces and accept any client.
-    socket_of_store = socket.create_server((_LOOPBACK, 0))
-    port.fill_(socket_of_store.getsockname()[1])
+    store_socket = socket.create_server((_LOOPBACK, 0))
+    port.fill_(store_socket.getsockname()[1])
     store = dist.TCPStore(
         _LOOPBACK,
         int(port),
         host.size,
         is_master=True,
         wait_for_workers=False,
-        master_listen_fd=socket_of_store.detach(),
+        master_listen_fd=store_socket.detach(),
     )
     host.barrier()
     return store

@@ -57,7 +57,8 @@ class HostMemory(HostGroup):
                 memory = torch.from_file(path, shared=True, size=num_elements, dtype=dtype)
             except (OSError, RuntimeError) as error:
                 problem = (
-                    f"a rank cannot map its host's shared memory ({error}): let its ranks share {_DIRECTORY}"
+                    f"a rank cannot map its host's shared memory ({error}): give all ranks of the host the same "
+                    f"{_DIRECTORY}"
                 )
         problems = self._allgather(problem)
         if self.rank == 0:
@@ -84,8 +85,8 @@ def _new_file(num_bytes: int) -> tuple[str, str]:
     except OSError as error:
         os.unlink(path)
         return "", (
-            f"{_DIRECTORY} has no room for another {num_bytes / 2**20:.0f} MiB ({error.strerror}): enlarge it "
-            "(docker run --shm-size), or use --worker process"
+            f"{_DIRECTORY} has no space for another {num_bytes / 2**20:.0f} MiB ({error.strerror}): enlarge it (docker "
+            "run --shm-size), or use --worker process"
         )
     finally:
         os.close(descriptor)

@@ -24,7 +24,7 @@ class _Segment:
     """A slice of every part, with its own two stages, so that one segment can be sent while another is summed."""
 
     name: str
-    rest: torch.Tensor
+    residual: torch.Tensor
     """This rank's residual for the elements whose mean it rounds."""
     dtype: torch.dtype
     exchange: int
@@ -45,14 +45,14 @@ class TwoStageAverages:
     def __init__(self, rank: int, size: int, process_set: hvd.ProcessSet) -> None:
         self._rank, self._size, self._process_set = rank, size, process_set
         self._in_first_stage: list[_Segment] = []  # The main thread appends, and the helper thread removes.
-        self._helper = HelperThread("rounded averages", self._tend, lambda: not self._in_first_stage)
+        self._helper = HelperThread("rounded averages", self._progress, lambda: not self._in_first_stage)
         self._helper.start()
         shutdown.before_shut_down(self._helper.close)
 
     def start(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> list[_Segment]:
         """Starts the first stage of `Communicator.average_rounded_async`."""
         parts = split_rounded(buffer, dtype, self._size)
-        rest = part_of(buffer, self._rank, self._size)
+        residual = part_of(buffer, self._rank, self._size)
         length = max(1, SEGMENT_BYTES // parts[:, 0].nbytes)
         segments = []
         for index, sent in enumerate(parts.split(length, dim=1)):
@@ -60,7 +60,7 @@ class TwoStageAverages:
             exchange = hvd.alltoall_async(
                 as_int16, name=f"{name}.{index}.parts", process_set=self._process_set
             )
-            own = rest[index * length : (index + 1) * length]
+            own = residual[index * length : (index + 1) * length]
             segments.append(_Segment(f"{name}.{index}.means", own, dtype, exchange))
         self._in_first_stage.extend(segments)
         self._helper.wake()
@@ -87,7 +87,7 @@ class TwoStageAverages:
             means.append(self._by_part(hvd.synchronize(each.gathering), each.dtype))
         return torch.cat(means, dim=1).view(-1)[:num_elements]
 
-    def _tend(self) -> bool:
+    def _progress(self) -> bool:
         arrived = [segment for segment in list(self._in_first_stage) if hvd.poll(segment.exchange)]
         for segment in arrived:
             try:
@@ -100,7 +100,7 @@ class TwoStageAverages:
     def _begin_second_stage(self, segment: _Segment) -> None:
         received, _ = hvd.synchronize(segment.exchange)
         with torch.cuda.device_of(received):  # A new thread starts with GPU 0 as its current device.
-            mean = rounded_mean(self._by_part(received, segment.dtype).unbind(), segment.rest)
+            mean = rounded_mean(self._by_part(received, segment.dtype).unbind(), segment.residual)
             segment.gathering = hvd.allgather_async(
                 mean.view(torch.int16), name=segment.name, process_set=self._process_set
             )

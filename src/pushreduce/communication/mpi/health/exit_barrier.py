@@ -27,10 +27,10 @@ class ExitBarrier:
 
     def __init__(self, world: Any) -> None:
         self._ranks = world.Dup()
-        self._everyone = frozenset(range(world.size))
-        self._come: dict[int, str] = {}  # the ranks at the barrier, with their unfinished work
+        self._all_ranks = frozenset(range(world.size))
+        self._arrived: dict[int, str] = {}  # the ranks at the barrier, with their unfinished work
         self._waiting: set[int] = set()  # the ranks that have told this one that they are blocked
-        self._called: set[int] = set()  # the ranks that this one has told that it is blocked
+        self._notified: set[int] = set()  # the ranks that this one has told that it is blocked
         self._requests: list[Any] = []
         self._num_sent = [0] * world.size
         self._num_received = 0
@@ -53,16 +53,16 @@ class ExitBarrier:
         """
         request = self._ranks.Ibarrier()
         deadline = time.monotonic() + patience_seconds
-        has_told = False
+        has_announced = False
         while not request.Test():
             self._receive()
-            if not has_told and time.monotonic() > deadline:
-                has_told = True
+            if not has_announced and time.monotonic() > deadline:
+                has_announced = True
                 if not left_undone:
                     when_alone()
-                for to in self._everyone:
+                for to in self._all_ranks:
                     self._send(left_undone, to)
-            if has_told and left_undone and self._is_awaited():
+            if has_announced and left_undone and self._is_deadlocked():
                 when_awaited()
             time.sleep(_PAUSE_SECONDS)
         num_sent = sum(row[self._ranks.rank] for row in self._ranks.allgather(self._num_sent))
@@ -74,25 +74,25 @@ class ExitBarrier:
 
     def has_lost_a_rank(self) -> bool:
         """Returns whether another rank has announced its arrival while this rank is still running."""
-        return bool(self._come) or self._ranks.Iprobe()
+        return bool(self._arrived) or self._ranks.Iprobe()
 
     def call(self) -> bool:
         """Tells the ranks at the barrier that this rank is blocked, and returns whether all have unfinished work."""
         self._receive()
-        for to in self._come.keys() - self._called:
-            self._called.add(to)
+        for to in self._arrived.keys() - self._notified:
+            self._notified.add(to)
             self._send(True, to)
-        return all(self._come.values())
+        return all(self._arrived.values())
 
     def call_off(self) -> None:
         """Tells the ranks at the barrier that this rank is running again."""
-        for to in self._called:
+        for to in self._notified:
             self._send(False, to)
-        self._called.clear()
+        self._notified.clear()
 
-    def _is_awaited(self) -> bool:
-        missing = self._everyone - self._come.keys()
-        return bool(missing) and missing <= self._waiting and self._ranks.rank == min(self._come)
+    def _is_deadlocked(self) -> bool:
+        missing = self._all_ranks - self._arrived.keys()
+        return bool(missing) and missing <= self._waiting and self._ranks.rank == min(self._arrived)
 
     def _send(self, message: str | bool, to: int) -> None:
         self._requests.append(self._ranks.isend((self._ranks.rank, message), to))
@@ -103,7 +103,7 @@ class ExitBarrier:
             source, message = self._ranks.recv()
             self._num_received += 1
             if isinstance(message, str):
-                self._come[source] = message
+                self._arrived[source] = message
             elif message:
                 self._waiting.add(source)
             else:

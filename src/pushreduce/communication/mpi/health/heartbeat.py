@@ -36,7 +36,7 @@ _PROBE_SECONDS = 2
 _SECONDS_TO_CONNECT = 10.0
 _RANK_DIGITS = 8
 _LOOPBACK = "127.0.0.1"
-_INTERFACES_OF_USER = ("OMPI_MCA_btl_tcp_if_include", "HYDRA_IFACE", "UCX_NET_DEVICES")
+_INTERFACE_VARIABLES = ("OMPI_MCA_btl_tcp_if_include", "HYDRA_IFACE", "UCX_NET_DEVICES")
 _LAUNCHERS = ("mpirun", "mpiexec", "mpiexec.hydra", "prterun", "orterun")
 _own_watchdog: socket.socket | None = None
 
@@ -69,24 +69,24 @@ def start(world: Any) -> str:
     for rank, place in enumerate(places):
         hosts.setdefault((place.host, place.processes), []).append(rank)
     ranks_of_host, own_ranks = list(hosts.values()), hosts[own.host, own.processes]
-    firsts = [ranks[0] for ranks in ranks_of_host]
+    leaders = [ranks[0] for ranks in ranks_of_host]
 
     in_host, problem = _join(world, own, own_ranks, _LOOPBACK)
     if problem:
         return problem
     between: dict[int, socket.socket] = {}
-    if len(firsts) > 1:
-        address = common_address([places[rank].interfaces for rank in firsts])
-        between, problem = _join(world, own, firsts, address)
+    if len(leaders) > 1:
+        address = common_address([places[rank].interfaces for rank in leaders])
+        between, problem = _join(world, own, leaders, address)
     if world.rank == own_ranks[0]:
         in_host[world.rank], to_watchdog = socket.socketpair()
         watched = {in_host[rank]: Watched(own.host, [rank], places[rank].pid) for rank in in_host}
         for first, connection in between.items():
-            _send_probes(connection)
+            _enable_keepalive(connection)
             # All hosts notice the loss of the first one, but only the second reports it.
-            is_announced = first != 0 or world.rank == firsts[1]
+            is_announced = first != 0 or world.rank == leaders[1]
             watched[connection] = Watched(
-                places[first].host, ranks_of_host[firsts.index(first)], None, is_announced
+                places[first].host, ranks_of_host[leaders.index(first)], None, is_announced
             )
         _start_watchdog(watched)
     else:
@@ -120,7 +120,7 @@ def _interfaces(environment: Mapping[str, str]) -> list[ipaddress.IPv4Interface]
     """Returns the interfaces that the user has chosen for MPI, or else all except loopback and container bridges."""
     import psutil
 
-    named = {name for variable in _INTERFACES_OF_USER for name in environment.get(variable, "").split(",")}
+    named = {name for variable in _INTERFACE_VARIABLES for name in environment.get(variable, "").split(",")}
     found = [
         (name, ipaddress.IPv4Interface(f"{address.address}/{address.netmask}"))
         for name, addresses in psutil.net_if_addrs().items()
@@ -139,11 +139,11 @@ def _join(
     Returns:
         This rank's connections by peer rank, and "". If any rank fails, it returns no connections and that problem.
     """
-    listener, told = None, None
+    listener, invitation = None, None
     if world.rank == members[0]:
         listener = socket.create_server((address, 0), backlog=len(members))
-        told = listener.getsockname()[1], secrets.token_hex()
-    port, token = world.allgather(told)[members[0]]
+        invitation = listener.getsockname()[1], secrets.token_hex()
+    port, token = world.allgather(invitation)[members[0]]
     connections: dict[int, socket.socket] = {}
     problem = ""
     try:
@@ -155,8 +155,8 @@ def _join(
             connections[members[0]].sendall(f"{token}{world.rank:{_RANK_DIGITS}}".encode())
     except OSError as error:
         problem = (
-            f"{own.host} does not reach the others at {address} ({error}): should a host be lost, the rest may wait "
-            "for ever; open the firewall between them, or name MPI's network interface"
+            f"{own.host} cannot reach the other hosts at {address} ({error}), so the job may hang if a host is lost: "
+            "open the firewall between them, or set MPI's network interface"
         )
     problem = next(filter(None, world.allgather(problem)), "")
     for connection in connections.values():
@@ -182,7 +182,7 @@ def _accept(listener: socket.socket, token: str, number: int) -> dict[int, socke
     return by_rank
 
 
-def _send_probes(connection: socket.socket) -> None:
+def _enable_keepalive(connection: socket.socket) -> None:
     """Enables keepalive probes, so that reading from `connection` fails once the peer has been silent for too long."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):

@@ -37,20 +37,20 @@ _before_shut_down: list[Callable[[], object]] = []
 _left_undone: list[Callable[[], str]] = []
 _exit_code: object = None
 """The argument of `sys.exit`, if it has been called."""
-_meeting: ExitBarrier | None = None
+_exit_barrier: ExitBarrier | None = None
 """The exit barrier of all ranks. It is None before start-up and after shutdown."""
 
 
 def meet_at_end(world: Any) -> None:
     """Makes the ranks of `world` wait for each other in `shut_down`. It is collective and idempotent."""
-    global _meeting
-    _meeting = _meeting or ExitBarrier(world)
+    global _exit_barrier
+    _exit_barrier = _exit_barrier or ExitBarrier(world)
 
 
 def end_before_horovod() -> None:
     """Registers `shut_down` to run first when the process exits. Call it after Horovod has started."""
-    atexit.unregister(_end)
-    atexit.register(_end)  # Handlers run in reverse order, so this one runs before Horovod's.
+    atexit.unregister(_shut_down_at_exit)
+    atexit.register(_shut_down_at_exit)  # Handlers run in reverse order, so this one runs before Horovod's.
 
 
 def exit_with_bad_input(message: str) -> NoReturn:
@@ -64,7 +64,7 @@ def exit_with_bad_input(message: str) -> NoReturn:
     except Exception:  # The message either describes this failure or matters more.
         where = f" (rank {launch.rank} on {socket.gethostname()})" if launch.num_ranks > 1 else ""
         say(f"error: {message}{where}")
-        _tell_launcher(BAD_INPUT)
+        _notify_launcher(BAD_INPUT)
         sys.exit(BAD_INPUT)
     global _exit_code
     _exit_code = BAD_INPUT
@@ -83,14 +83,14 @@ def abort(message: str, exit_code: int) -> NoReturn:
     try:
         mpi = start_mpi()
     except Exception:  # The reason for the abort has already been printed.
-        _tell_launcher(exit_code)
+        _notify_launcher(exit_code)
         os._exit(exit_code)
     time.sleep(_SECONDS_TO_FORWARD)
     mpi.COMM_WORLD.Abort(exit_code)
     os._exit(exit_code)
 
 
-def _tell_launcher(exit_code: int) -> None:
+def _notify_launcher(exit_code: int) -> None:
     """Reports an exit before MPI_Init. MPICH's launcher would ignore it and leave the other ranks waiting there."""
     if connection := os.environ.get("PMI_FD"):
         time.sleep(_SECONDS_TO_FORWARD)
@@ -154,7 +154,7 @@ def at_end(left_undone: Callable[[], str]) -> None:
 
 def shut_down() -> None:
     """Stops Horovod. It is collective and idempotent. MPI is finalised later, when the interpreter exits."""
-    if _meeting is not None:
+    if _exit_barrier is not None:
         _wait_for_all()
     for actions in (_first_at_shut_down, _before_shut_down):
         while actions:
@@ -164,16 +164,15 @@ def shut_down() -> None:
 
 
 def _wait_for_all() -> None:
-    """Waits at the exit barrier. If this rank exits alone, the operations that other ranks wait for are made to fail.
-    """
-    global _meeting
-    meeting, _meeting = _meeting, None
-    assert meeting is not None
+    """Waits at the exit barrier. If this rank exits alone, it makes the other ranks' pending operations fail."""
+    global _exit_barrier
+    barrier, _exit_barrier = _exit_barrier, None
+    assert barrier is not None
 
     def left_undone() -> str:
-        return next(filter(None, (say_what() for say_what in _left_undone)), "")
+        return next(filter(None, (describe() for describe in _left_undone)), "")
 
-    meeting.wait_for_all(
+    barrier.wait_for_all(
         "" if _exit_code else left_undone(),  # With an exit code, another error has already been reported.
         seconds_to_come(),
         when_alone=_stop_horovod,
@@ -188,7 +187,7 @@ def seconds_to_come() -> float:
 
 def has_lost_a_rank() -> bool:
     """Returns whether another rank is waiting for this one at the exit barrier."""
-    return _meeting is not None and _meeting.has_lost_a_rank()
+    return _exit_barrier is not None and _exit_barrier.has_lost_a_rank()
 
 
 def call_lost_ranks() -> bool:
@@ -196,13 +195,13 @@ def call_lost_ranks() -> bool:
 
     It returns False if one of those ranks has no unfinished work.
     """
-    return _meeting is not None and _meeting.call()
+    return _exit_barrier is not None and _exit_barrier.call()
 
 
 def call_off() -> None:
     """Withdraws the report that this rank is blocked, because its wait has ended."""
-    if _meeting is not None:
-        _meeting.call_off()
+    if _exit_barrier is not None:
+        _exit_barrier.call_off()
 
 
 def _stop_horovod() -> None:
@@ -213,7 +212,7 @@ def _stop_horovod() -> None:
             hvd.shutdown()
 
 
-def _end() -> None:
+def _shut_down_at_exit() -> None:
     """Calls `shut_down` if the script has not, because MPI would wait forever for windows that are still locked."""
     try:
         shut_down()

@@ -35,22 +35,22 @@ def install_signal_flag(
     def give_up(number: int, why: str) -> None:
         abort_job(f"{why}; the newest complete checkpoint is intact", 128 + number)
 
-    def note(number: int, _frame: FrameType | None) -> None:
+    def handle_signal(number: int, _frame: FrameType | None) -> None:
         if number == signal.SIGINT and signal.SIGINT in received:
             give_up(number, "interrupted twice, aborting")
         if not received:
-            why = f"not ended {grace_seconds:g} s after signal {number} (--grace-seconds), aborting"
+            why = f"still running {grace_seconds:g} s after signal {number} (--grace-seconds), aborting"
             timer = threading.Timer(grace_seconds, give_up, (number, why))
             timer.daemon = True
             timer.start()
         received.append(number)
 
     for signal_number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT):
-        signal.signal(signal_number, note)
+        signal.signal(signal_number, handle_signal)
 
-    def first() -> int | None:
+    def first_signal() -> int | None:
         if not received and launcher not in (None, os.getppid()):
             signal.raise_signal(signal.SIGTERM)
         return received[0] if received else None
 
-    return first
+    return first_signal

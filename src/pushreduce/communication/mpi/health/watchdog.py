@@ -29,13 +29,13 @@ _SECONDS_TO_END = 3
 """The time that a launcher gets to exit after its ranks are gone."""
 _SECONDS_TO_FORWARD = 0.5
 """The pause before killing ranks, because launchers drop unread output once the first ranks are gone."""
-_SECONDS_BETWEEN_LOOKS = 0.02
+_POLL_SECONDS = 0.02
 """The interval for polling the ranks of a host that has several.
 
 A killed rank releases its memory before it closes its connection. A rank that reads that memory fails at once, and on a
 busy machine its connection may close first.
 """
-_KILLED = "killed, or crashed: dmesg there tells whether memory ran out"
+_KILLED = "killed or crashed; dmesg on that host shows whether it ran out of memory"
 
 
 @dataclass(frozen=True)
@@ -75,11 +75,12 @@ class Watchdog:
         if message:
             self._end(message)
         if lost.is_announced:
-            are = f"rank {lost.ranks[0]} on {lost.host} is"
+            subject = f"rank {lost.ranks[0]} on {lost.host} is"
             if len(lost.ranks) > 1:
-                are = f"ranks {', '.join(map(str, lost.ranks))} on {lost.host} are"
+                subject = f"ranks {', '.join(map(str, lost.ranks))} on {lost.host} are"
             announcement = (
-                f"error: {are} gone ({why}); all others end: start again, src/train.py with --resume\n"
+                f"error: {subject} gone ({why}), so all other ranks are stopped: restart the job (`pushreduce train` "
+                "continues with --resume)\n"
             )
             with suppress(OSError):  # No process is left to read it.
                 os.write(2, announcement.encode())
@@ -91,24 +92,24 @@ class Watchdog:
         while True:
             # On a busy machine several peers may be gone by now, because they failed without the lost rank or the
             # launcher killed them. epoll reports the events in the order in which they happened.
-            events = self._selector.select(_SECONDS_BETWEEN_LOOKS if len(local) > 1 else None)
+            events = self._selector.select(_POLL_SECONDS if len(local) > 1 else None)
             first = cast(socket.socket, events[0][0].fileobj) if events else None
             killed = _killed_alone(local) if first is None or first in local else None
             if killed is not None and killed is not first:
                 return b"", self._watched.pop(killed), _KILLED
             if first is not None:
-                message, why = self._hear(first)
+                message, why = self._read_message(first)
                 return message, self._watched.pop(first), why
 
-    def _hear(self, connection: socket.socket) -> tuple[bytes, str]:
+    def _read_message(self, connection: socket.socket) -> tuple[bytes, str]:
         """Reads one message, which is empty if the peer is lost. It also returns the cause of such a loss."""
         try:
             return connection.recv(1), _KILLED
         except ConnectionError:
             return b"", _KILLED
         except OSError:  # The connection timed out, or there is no route to the host.
-            silence = f"no sign of life at {socket.gethostname()} for {self._silence_seconds:g} s"
-            return b"", f"{silence}: see whether both hosts are up, and the network between them"
+            silence = f"{socket.gethostname()} has had no answer for {self._silence_seconds:g} s"
+            return b"", f"{silence}; check that both hosts and the network between them are up"
 
     def _end(self, message: bytes) -> NoReturn:
         for connection in self._watched:

@@ -43,7 +43,7 @@ class LimitedWait:
     def __call__(self, predicate: Callable[[], bool], timeout_seconds: float) -> bool:
         is_true = self._wait_until(predicate, min(timeout_seconds, self.limit_seconds))
         if not is_true and timeout_seconds > self.limit_seconds:
-            raise WaitedTooLongError(f"nothing came for {self.limit_seconds:g} s")
+            raise WaitedTooLongError(f"a wait timed out after {self.limit_seconds:g} s")
         return is_true
 
 
@@ -53,12 +53,12 @@ def find_problem(mailbox: Mailbox, allgather: Callable[[Any], list[Any]]) -> str
     This collective call runs PushSum for at least one period of the topology (up to 16 rounds) and uses every slot more
     than once, so the mailbox needs a reset afterwards. If messages are lost, it returns only if the waits are limited.
     """
-    problem, is_wait, weight = "", False, math.nan
+    problem, is_timeout, weight = "", False, math.nan
     try:
-        weight = _rehearse(mailbox)
+        weight = _run_self_test(mailbox)
     except MailboxError as error:
-        problem, is_wait = f"rank {mailbox.rank}: {error}", isinstance(error, WaitedTooLongError)
-    outcomes = allgather((problem, is_wait, weight))
+        problem, is_timeout = f"rank {mailbox.rank}: {error}", isinstance(error, WaitedTooLongError)
+    outcomes = allgather((problem, is_timeout, weight))
     # Report timeouts last. When one rank finds a real error, the others time out while they wait for it.
     for problem, *_ in sorted(outcomes, key=lambda outcome: outcome[1]):
         if problem:
@@ -76,13 +76,12 @@ def num_rounds(mailbox: Mailbox) -> int:
 
 
 def num_end_bytes(mailbox: Mailbox) -> int:
-    """Returns how many bytes are tested at each end of a message, a multiple of 64. Shorter messages are tested whole.
-    """
+    """Returns how many bytes are tested at each end of a message, a multiple of 64. Short ones are tested whole."""
     per_message = _NUM_BYTES // (num_rounds(mailbox) * mailbox.num_places)
     return max(per_message // 2 // 64, 8) * 64
 
 
-def _rehearse(mailbox: Mailbox) -> float:
+def _run_self_test(mailbox: Mailbox) -> float:
     """Runs the rounds of the self-test and returns this rank's final PushSum weight."""
     pattern = _Pattern(mailbox)
     weight = 1.0

@@ -35,8 +35,8 @@ from pushreduce.communication.mpi.startup.environment import transport_settings
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402
 
-_REHEARSED_ELEMENTS = 8192
-_rehearsed: WeakSet[Communicator] = WeakSet()
+_TEST_ELEMENTS = 8192
+_tested: WeakSet[Communicator] = WeakSet()
 """The communicators that have passed the self-test of locked vectors."""
 
 
@@ -61,12 +61,12 @@ def open_mailbox(
     except OutOfWindowMemoryError:
         raise
     except ValueError as error:
-        raise ValueError(_refusal(communicator, str(error))) from error
+        raise ValueError(_failure_message(communicator, str(error))) from error
     shutdown.before_shut_down(mailbox.free)
     wait.limit_seconds = LIMIT_SECONDS * this_host().time_stretch
     mailbox.send_ends_only(num_end_bytes(mailbox))
     if problem := find_problem(mailbox, communicator.allgather):
-        _refuse(communicator, mailbox, problem)
+        _fail(communicator, mailbox, problem)
     mailbox.restart()
     wait.limit_seconds = math.inf
     return mailbox
@@ -75,45 +75,45 @@ def open_mailbox(
 def open_vectors(communicator: Communicator, ranks: MPI.Intracomm, own: torch.Tensor) -> LockedVectors:
     """Implements `Communicator.open_vectors`. `ranks` is the MPI communicator behind `communicator`."""
     vector = own.detach().cpu().numpy()
-    if communicator not in _rehearsed:
-        _rehearse(communicator, ranks, vector.dtype)
-        _rehearsed.add(communicator)
+    if communicator not in _tested:
+        _test_vectors(communicator, ranks, vector.dtype)
+        _tested.add(communicator)
     vectors = VectorWindows(ranks, vector, wait_until=communicator.wait_until, view=torch.from_numpy)
     shutdown.before_shut_down(vectors.free)
     return vectors
 
 
-def _rehearse(communicator: Communicator, ranks: MPI.Intracomm, dtype: DTypeLike) -> None:
+def _test_vectors(communicator: Communicator, ranks: MPI.Intracomm, dtype: DTypeLike) -> None:
     """Runs the self-test of locked vectors, and raises ValueError if changes are lost."""
     wait = LimitedWait(communicator.wait_until)
     wait.limit_seconds = LIMIT_SECONDS * this_host().time_stretch
     try:
-        trial = VectorWindows(ranks, np.zeros(_REHEARSED_ELEMENTS, dtype), wait_until=wait)
+        trial = VectorWindows(ranks, np.zeros(_TEST_ELEMENTS, dtype), wait_until=wait)
     except OutOfWindowMemoryError:
         raise
     except ValueError as error:
-        raise ValueError(_refusal(communicator, str(error))) from error
+        raise ValueError(_failure_message(communicator, str(error))) from error
     shutdown.before_shut_down(trial.free)
     if problem := find_problem_of_vectors(trial, wait, communicator.allgather):
-        _refuse(communicator, trial, problem)
+        _fail(communicator, trial, problem)
     trial.free()
 
 
-def _refuse(communicator: Communicator, opened: Mailbox | LockedVectors, problem: str) -> None:
+def _fail(communicator: Communicator, opened: Mailbox | LockedVectors, problem: str) -> None:
     """Frees `opened` and raises ValueError. If it cannot be freed, this aborts the job."""
     try:
         opened.free()
     except MailboxError:  # An MPI call never returns, so no rank can exit normally.
-        communicator.abort(f"error: {_refusal(communicator, problem)}", shutdown.BAD_INPUT)
-    raise ValueError(_refusal(communicator, problem))
+        communicator.abort(f"error: {_failure_message(communicator, problem)}", shutdown.BAD_INPUT)
+    raise ValueError(_failure_message(communicator, problem))
 
 
-def _refusal(communicator: Communicator, problem: str) -> str:
+def _failure_message(communicator: Communicator, problem: str) -> str:
     library = mpi_start.mpi_library()
     where = "on one host" if communicator.local_size == communicator.size else "between hosts"
     other = "openmpi" if library.startswith("MPICH") else "mpich"
     variables = ", ".join(transport_settings()) or "default transport"
     return (
-        f"one-sided MPI fails {where}: {problem}; MPI: {library}; {variables}; use MPICH from 4 or Open MPI from 5 "
-        f"on, such as scripts/setup.sh --mpi {other}"
+        f"one-sided MPI fails {where}: {problem} (MPI: {library}; {variables}); use MPICH 4 or later or Open MPI 5 or "
+        f"later, for example with `pushreduce install-horovod --mpi {other} --replace`"
     )

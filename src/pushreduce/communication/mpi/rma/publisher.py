@@ -48,8 +48,7 @@ class Put:
 
 @dataclass(eq=False)
 class Owed:
-    """A pending write to a counter on rank `to`. It is a grant, or an empty message that waits for its round's grant.
-    """
+    """A pending write to a counter on rank `to`: a grant, or an empty message that waits for its round's grant."""
 
     to: int
     index: int
@@ -75,7 +74,7 @@ class Publisher:
         self._memory, self._is_granted, self._give_back = memory, is_granted, give_back
         self._puts: list[Put] = []  # The main thread appends to both lists, and the helper thread removes.
         self._owed: list[Owed] = []
-        self._helper = HelperThread("mailbox", self._tend, lambda: not self._puts and not self._owed)
+        self._helper = HelperThread("mailbox", self._progress, lambda: not self._puts and not self._owed)
         self._helper.start()
 
     @property
@@ -110,13 +109,13 @@ class Publisher:
     def close(self) -> None:
         """Stops the helper thread. No message may be in flight."""
         self._helper.close()
-        assert not self._puts, "a message is under way"
+        assert not self._puts, "a message is still in flight"
 
     def _begin(self, put: Put) -> None:
         put.parts = deque(self._memory.parts)
-        self._go_on(put)
+        self._advance(put)
 
-    def _go_on(self, put: Put) -> bool:
+    def _advance(self, put: Put) -> bool:
         """Starts further parts of a put, and returns whether the whole message has been sent."""
         assert put.parts is not None
         put.requests = [request for request in put.requests if not request.Test()]
@@ -129,14 +128,14 @@ class Publisher:
 
     # -- the helper thread -----------------------------------------------------------------------------------------
 
-    def _tend(self) -> bool:
-        has_published, num_paid = self._tend_puts(), 0
+    def _progress(self) -> bool:
+        has_published, num_set = self._progress_puts(), 0
         for to in {owed.to for owed in list(self._owed)}:
             if all(put.to != to for put in list(self._puts)):
-                num_paid += self._pay(to)
-        return has_published or num_paid > 0
+                num_set += self._set_due_counters(to)
+        return has_published or num_set > 0
 
-    def _tend_puts(self) -> bool:
+    def _progress_puts(self) -> bool:
         """Starts the puts that are next in line, publishes the completed ones, and returns whether there were any."""
         occupied, has_published = set(), False
         for put in list(self._puts):
@@ -144,11 +143,11 @@ class Publisher:
                 continue
             if put.parts is None:
                 self._begin(put)
-            if not self._go_on(put):
+            if not self._advance(put):
                 occupied.add(put.to)
                 continue
             self._publish(put)
-            self._pay(put.to)  # Do this before the next put to that rank can start.
+            self._set_due_counters(put.to)  # Do this before the next put to that rank can start.
             self._puts.remove(put)
             if all(other.buffer is not put.buffer for other in list(self._puts)):
                 self._give_back(put.buffer)
@@ -159,12 +158,12 @@ class Publisher:
         self._memory.flush(put.to)
         self._memory.set_counter(put.to, self._memory.arrived_index(put.slot), put.round_number + 1)
 
-    def _pay(self, to: int) -> int:
+    def _set_due_counters(self, to: int) -> int:
         """Sets the counters that are due on rank `to` and returns their number. No put to it may be in flight."""
-        num_paid = 0
+        num_set = 0
         for owed in list(self._owed):
             if owed.to == to and (owed.awaited_round is None or self._is_granted(owed.awaited_round, to)):
                 self._memory.set_counter(to, owed.index, owed.value)
                 self._owed.remove(owed)
-                num_paid += 1
-        return num_paid
+                num_set += 1
+        return num_set

@@ -89,7 +89,7 @@ class PushSumWindow(Mailbox):
     def restart(self) -> None:
         """Resets the mailbox to its unused state. It is collective, and all sent messages must have been received."""
         self._check_open()
-        self._meet()
+        self._quiesce()
         self._clear()
         self._memory.put_all()
         self._own_round = -1
@@ -155,7 +155,7 @@ class PushSumWindow(Mailbox):
         return self._memory.read_granted(receiver, s)
 
     def _free(self) -> None:
-        self._meet()
+        self._quiesce()
         self._close()
 
     def _close(self) -> None:
@@ -165,7 +165,7 @@ class PushSumWindow(Mailbox):
         self._free_buffers.clear()  # Release them even if this object stays referenced.
         self._communicator.Free()
 
-    def _meet(self) -> None:
+    def _quiesce(self) -> None:
         """Waits for all ranks, and then until this rank's messages have arrived.
 
         The order matters, because other ranks may need this rank's pending empty messages to reach the barrier. An

@@ -43,7 +43,7 @@ def find_problem(vectors: VectorWindows, wait: WaitUntil, allgather: Callable[[A
     def agree(problem: str) -> str:
         return next(filter(None, allgather(problem)), "")
 
-    def carry_out(changes: list[Change]) -> str:
+    def wait_for(changes: list[Change]) -> str:
         problem = ""
         try:
             for change in changes:
@@ -52,11 +52,14 @@ def find_problem(vectors: VectorWindows, wait: WaitUntil, allgather: Callable[[A
             problem = f"rank {rank}: {error}"
         return agree(problem)  # Call it on success too, because the other ranks wait there.
 
-    if problem := carry_out([vectors.change(owner, add) for owner in owners]):
+    if problem := wait_for([vectors.change(owner, add) for owner in owners]):
         return problem
-    if problem := carry_out([vectors.change(rank, read)]):
+    if problem := wait_for([vectors.change(rank, read)]):
         return problem
     expected = sum(1 + (rank - distance) % size for distance in range(len(owners)))
     if torn or sums != [expected]:
-        problem = f"what ranks add to a vector of rank {rank} is {sums[0]:g}, not {expected}, or was seen half added"
+        problem = (
+            f"concurrent additions to the vector of rank {rank} were lost or torn (their sum is {sums[0]:g}, and "
+            f"{expected} was expected)"
+        )
     return agree(problem)

@@ -79,7 +79,7 @@ class VectorWindows(LockedVectors):
         wait_until: WaitUntil,
         view: Callable[[NDArray[Any]], Any] = lambda vector: vector,
     ) -> None:
-        assert own.dtype in _TYPES, f"vectors of {own.dtype}"
+        assert own.dtype in _TYPES, f"vectors of {own.dtype} are not supported"
         assert MPI.Query_thread() == MPI.THREAD_MULTIPLE
         self.rank, self._dtype, self._view = communicator.rank, own.dtype, view
         self._communicator, self._wait_until = communicator.Dup(), wait_until
@@ -103,9 +103,9 @@ class VectorWindows(LockedVectors):
         self._counters.Sync()
         self._queues: defaultdict[int, deque[_Change]] = defaultdict(deque)  # by owner
         self._steps: dict[_Change, Iterator[bool]] = {}  # the remaining steps of each queue's first change
-        self._asked: deque[_Change] = deque()  # passed from the main thread to the helper thread
+        self._requested: deque[_Change] = deque()  # passed from the main thread to the helper thread
         self._buffers: defaultdict[int, list[NDArray[Any]]] = defaultdict(list)  # free buffers by size
-        self._helper = HelperThread("vectors", self._tend, self._is_idle)
+        self._helper = HelperThread("vectors", self._progress, self._is_idle)
         self._complete(self._communicator.Ibarrier())  # Wait until all vectors are initialised.
         self._helper.start()
         self._open = True
@@ -119,9 +119,9 @@ class VectorWindows(LockedVectors):
 
     def change(self, owner: int, function: Callable[[Any], bool]) -> _Change:
         if not self._open:
-            raise RuntimeError("the vectors have been freed: open others")
+            raise RuntimeError("the vectors have been freed: open new ones")
         change = _Change(self, owner, function)
-        self._asked.append(change)
+        self._requested.append(change)
         self._helper.wake()
         return change
 
@@ -146,42 +146,42 @@ class VectorWindows(LockedVectors):
         self._communicator.Free()
 
     def _is_idle(self) -> bool:
-        return not self._asked and not self._steps
+        return not self._requested and not self._steps
 
     def _complete(self, request: MPI.Request) -> None:
         self._wait_until(request.Test, math.inf)
 
     # -- the helper thread -----------------------------------------------------------------------------------------
 
-    def _tend(self) -> bool:
+    def _progress(self) -> bool:
         """Advances the first change for each owner as far as possible, and returns whether any made progress."""
-        has_gone = False
-        while self._asked:
-            change = self._asked[0]
+        has_progressed = False
+        while self._requested:
+            change = self._requested[0]
             self._queues[change.owner].append(change)
             if len(self._queues[change.owner]) == 1:
-                self._steps[change] = self._carry_out(change)
-            self._asked.popleft()  # Remove it only now, so that `_is_idle` always sees it somewhere.
-            has_gone = True
+                self._steps[change] = self._run_change(change)
+            self._requested.popleft()  # Remove it only now, so that `_is_idle` always sees it somewhere.
+            has_progressed = True
         for change, steps in list(self._steps.items()):
-            for has_got_on in steps:
-                if not has_got_on:
+            for has_advanced in steps:
+                if not has_advanced:
                     break
-                has_gone = True
+                has_progressed = True
             else:
-                has_gone = True
+                has_progressed = True
                 self._end(change)
-        return has_gone
+        return has_progressed
 
     def _end(self, change: _Change) -> None:
         queue = self._queues[change.owner]
         queue.popleft()
         if queue:
-            self._steps[queue[0]] = self._carry_out(queue[0])
+            self._steps[queue[0]] = self._run_change(queue[0])
         del self._steps[change]
         change.is_done = change.failure is None
 
-    def _carry_out(self, change: _Change) -> Iterator[bool]:
+    def _run_change(self, change: _Change) -> Iterator[bool]:
         """Runs a change as a generator. Wherever it may have to wait, it yields whether it has made progress."""
         owner = change.owner
         yield from self._lock(change)
@@ -201,8 +201,8 @@ class VectorWindows(LockedVectors):
 
     def _lock(self, change: _Change) -> Iterator[bool]:
         owner, own = change.owner, self.rank + 1
-        if before := self._exchange(owner, _LAST, own):
-            self._exchange(before - 1, _next(owner), own)
+        if predecessor := self._exchange(owner, _LAST, own):
+            self._exchange(predecessor - 1, _next(owner), own)
             while not (turn := self._take(_turn(owner))):
                 yield False
             change.number = turn - 1
@@ -211,14 +211,14 @@ class VectorWindows(LockedVectors):
 
     def _unlock(self, change: _Change) -> Iterator[bool]:
         owner, own, num_changed = change.owner, self.rank + 1, change.number + 1
-        if not (after := self._take(_next(owner))):
+        if not (successor := self._take(_next(owner))):
             self._exchange(owner, _CHANGED, num_changed)
             if self._exchange(owner, _LAST, 0, only_if=own) == own:
                 return
             # A successor has joined the queue and is about to register.
-            while not (after := self._take(_next(owner))):
+            while not (successor := self._take(_next(owner))):
                 yield False
-        self._exchange(after - 1, _turn(owner), num_changed + 1)
+        self._exchange(successor - 1, _turn(owner), num_changed + 1)
 
     def _transfer(
         self, begin: Callable[..., MPI.Request], buffer: NDArray[Any], owner: int

@@ -27,7 +27,7 @@ from mpi4py import MPI  # noqa: E402
 
 _ALIGNMENT_BYTES = 64
 _COUNTER = MPI.INT64_T
-_LEAST_PART_BYTES, _MOST_PARTS = 65536, 64
+_MIN_PART_BYTES, _MAX_PARTS = 65536, 64
 
 
 class WindowMemory:
@@ -89,7 +89,7 @@ class WindowMemory:
         start = int(self._starts[rank])
         return memory[start : start + math.prod(shape)].reshape(shape)
 
-    # -- this rank's own -------------------------------------------------------------------------------------------
+    # -- local memory ----------------------------------------------------------------------------------------------
 
     def slot(self, s: int, p: int) -> Bytes:
         """Returns one of this rank's slots, as uint8 [num_message_bytes]."""
@@ -121,7 +121,7 @@ class WindowMemory:
         self._granted[:] = 0
         self._counters.Sync()
 
-    # -- the others' -----------------------------------------------------------------------------------------------
+    # -- other ranks' memory ---------------------------------------------------------------------------------------
 
     def put_all(self) -> None:
         """Makes later puts send the whole message."""
@@ -134,8 +134,8 @@ class WindowMemory:
             self._set_ranges([slice(0, num_bytes), slice(end - num_bytes, end)])
 
     def _set_ranges(self, ranges: list[slice]) -> None:
-        least = -(-self._num_message_bytes // (_MOST_PARTS * _ALIGNMENT_BYTES)) * _ALIGNMENT_BYTES
-        step = max(_LEAST_PART_BYTES, least)
+        least = -(-self._num_message_bytes // (_MAX_PARTS * _ALIGNMENT_BYTES)) * _ALIGNMENT_BYTES
+        step = max(_MIN_PART_BYTES, least)
         self.parts = [
             slice(start, min(start + step, each.stop))
             for each in ranges
@@ -155,8 +155,7 @@ class WindowMemory:
         self._slots.Flush(to)
 
     def slot_at(self, to: int, slot: tuple[int, int]) -> Bytes:
-        """Returns a slot of `to` in shared memory, as uint8 [num_message_bytes]. Write it before setting its counter.
-        """
+        """Returns a slot of `to` in shared memory, as uint8 [num_message_bytes]. Write it before its counter."""
         return self._memory_of[to][slot]
 
     def copy(self, message: Bytes, to: int, slot: tuple[int, int]) -> None:

@@ -33,13 +33,12 @@ class OutOfWindowMemoryError(ValueError):
 def make_windows(
     communicator: MPI.Intracomm, num_bytes: int, num_counters: int, *, shared: bool
 ) -> tuple[MPI.Win, MPI.Win, bool]:
-    """Returns a window of bytes, a window of int64 counters, and whether they are in shared memory. It is collective.
-    """
+    """Returns a window of bytes, a window of int64 counters, and whether their memory is shared. It is collective."""
     sizes = ((num_bytes, 1), (8 * num_counters, 8))
     in_host = communicator.Split_type(MPI.COMM_TYPE_SHARED, key=communicator.rank)
     num_ranks_here = in_host.size
     in_host.Free()
-    if problem := _agree(communicator, _lack_of_room(num_ranks_here, num_bytes + 8 * num_counters)):
+    if problem := _first_problem(communicator, _check_space(num_ranks_here, num_bytes + 8 * num_counters)):
         raise OutOfWindowMemoryError(problem)
     is_shared = shared and num_ranks_here == communicator.size  # All ranks get the same result.
     if is_shared:
@@ -49,24 +48,24 @@ def make_windows(
         windows, problem = _try_windows(communicator, sizes, MPI.Win.Allocate)
     if problem:
         raise ValueError(problem)
-    _refuse_too_much(communicator, num_ranks_here, windows)
+    _commit_or_raise(communicator, num_ranks_here, windows)
     return windows[0], windows[1], is_shared
 
 
-def _refuse_too_much(communicator: MPI.Intracomm, num_ranks_here: int, windows: Sequence[MPI.Win]) -> None:
+def _commit_or_raise(communicator: MPI.Intracomm, num_ranks_here: int, windows: Sequence[MPI.Win]) -> None:
     """Commits the windows' memory now, because the system may have promised the same memory to other processes.
 
     It raises OutOfWindowMemoryError on all ranks if that fails on any of them.
     """
-    is_there = num_ranks_here == 1 or all(map(_take_memory, windows))
-    problem = "" if is_there else _no_room("some of it being promised to others")
-    if problem := _agree(communicator, problem):
+    is_committed = num_ranks_here == 1 or all(map(_commit_pages, windows))
+    problem = "" if is_committed else _no_space_message("part of it is already promised to other processes")
+    if problem := _first_problem(communicator, problem):
         for window in windows:
             window.Free()
         raise OutOfWindowMemoryError(problem)
 
 
-def _take_memory(window: MPI.Win) -> bool:
+def _commit_pages(window: MPI.Win) -> bool:
     """Faults in all pages of this rank's window and returns whether that worked. An older kernel counts as success."""
     memory = np.asarray(window.tomemory())
     start = memory.ctypes.data // mmap.PAGESIZE * mmap.PAGESIZE
@@ -88,12 +87,12 @@ def _try_windows(
         try:
             window = make(num_bytes, unit, info, communicator)
         except MPI.Exception as error:
-            problem = f"a window of {num_bytes} bytes cannot be made ({error.error_string})"
+            problem = f"a window of {num_bytes} bytes cannot be created ({error.error_string})"
         else:
             if window.model != MPI.WIN_UNIFIED:
-                problem = "windows hold two copies of their memory (they are not MPI_WIN_UNIFIED)"
+                problem = "its windows use the separate memory model instead of MPI_WIN_UNIFIED"
         windows.append(window)
-        if problem := _agree(communicator, problem):
+        if problem := _first_problem(communicator, problem):
             for earlier in windows[:-1]:
                 earlier.Free()
             windows = [MPI.WIN_NULL] * 2
@@ -102,7 +101,7 @@ def _try_windows(
     return windows, problem
 
 
-def _lack_of_room(num_ranks: int, num_bytes: int) -> str:
+def _check_space(num_ranks: int, num_bytes: int) -> str:
     """Returns an error message if `num_ranks` windows of `num_bytes` do not fit in shared memory, and otherwise "".
 
     MPI does not check this, and the first write would kill the process with a bus error.
@@ -112,13 +111,13 @@ def _lack_of_room(num_ranks: int, num_bytes: int) -> str:
     free, needed = free_bytes(_SHARED_MEMORY), num_ranks * num_bytes
     if free >= needed:
         return ""
-    return _no_room(f"{needed / 2**20:.0f} MiB, and {free / 2**20:.0f} MiB are left")
+    return _no_space_message(f"{needed / 2**20:.0f} MiB are needed and {free / 2**20:.0f} MiB are free")
 
 
-def _no_room(needed: str) -> str:
+def _no_space_message(reason: str) -> str:
     return (
-        f"the messages of the ranks on {MPI.Get_processor_name()} need more of its {_SHARED_MEMORY} than there is, "
-        f"{needed}: enlarge it (docker run --shm-size), or use fewer ranks a host"
+        f"{_SHARED_MEMORY} on {MPI.Get_processor_name()} is too small for the ranks' messages ({reason}): enlarge it "
+        "(docker run --shm-size), or use fewer ranks per host"
     )
 
 
@@ -128,7 +127,7 @@ def free_bytes(directory: Path) -> float:
     return status.f_bavail * status.f_frsize if status.f_blocks else math.inf
 
 
-def _agree(communicator: MPI.Intracomm, problem: str) -> str:
+def _first_problem(communicator: MPI.Intracomm, problem: str) -> str:
     """Returns the problem of the lowest rank that has one, or "", on all ranks."""
     problems = np.empty(communicator.size, f"S{_MAX_PROBLEM_BYTES}")
     own = np.array([problem.encode()], problems.dtype)

@@ -25,17 +25,20 @@ MAX_CLOCK_DIFFERENCE_SECONDS = 60.0
 """The tolerance between the ranks' clocks. It is far above the time that an overloaded host needs to read its clock."""
 
 _REMEDIES = {
-    "versions": "install the same there (scripts/setup.sh), or use one environment on a shared file system",
-    "code": "copy it there again, or use one checkout on a shared file system",
+    "versions": (
+        "install the same versions on all hosts (`pushreduce install-horovod` for Horovod and mpi4py), or use one "
+        "environment on a shared file system"
+    ),
+    "code": "copy the code to all hosts again, or use one checkout on a shared file system",
     "settings": "give all ranks the same options and the same --settings file",
-    "variables": "set them alike on all hosts, or nowhere",
+    "variables": "set these variables to the same values on all hosts, or on none",
 }
 _VARIABLES = tuple(
     "HOROVOD_CONTROLLER HOROVOD_CPU_OPERATIONS HOROVOD_FUSION_THRESHOLD HOROVOD_CACHE_CAPACITY "
     "HOROVOD_HIERARCHICAL_ALLREDUCE HOROVOD_HIERARCHICAL_ALLGATHER HOROVOD_DYNAMIC_PROCESS_SETS".split()
 )
 """Ranks that differ in these variables would assemble their messages differently."""
-_MOST_NAMED = 3
+_MAX_LISTED = 3
 
 
 @dataclass(frozen=True)
@@ -82,25 +85,25 @@ def differences(facts: Sequence[Facts], hosts: Sequence[str]) -> list[Difference
     """
     found = []
     for kind, remedy in _REMEDIES.items():
-        of_ranks = [each.get(kind, {}) for each in facts]
-        texts, odd = [], set()
-        for name in of_ranks[0]:
-            values = [each.get(name) for each in of_ranks]
+        per_rank = [each.get(kind, {}) for each in facts]
+        texts, outliers = [], set()
+        for name in per_rank[0]:
+            values = [each.get(name) for each in per_rank]
             if None in values or len(set(values)) == 1:
                 continue
-            usual = Counter(values).most_common(1)[0][0]
+            typical = Counter(values).most_common(1)[0][0]
             others: dict[str | None, list[int]] = {}
             for rank, value in enumerate(values):
-                if value != usual:
+                if value != typical:
                     others.setdefault(value, []).append(rank)
-                    odd.add(rank)
+                    outliers.add(rank)
             if kind == "code":
-                texts.append(f"{name} is another file on {_where(list(chain(*others.values())), hosts)}")
+                texts.append(f"{name} differs on {_describe_ranks(list(chain(*others.values())), hosts)}")
             else:
-                there = [f"{value} on {_where(ranks, hosts)}" for value, ranks in others.items()]
-                texts.append(f"{name} is {_first(there)}, but {usual} elsewhere")
+                details = [f"{value} on {_describe_ranks(ranks, hosts)}" for value, ranks in others.items()]
+                texts.append(f"{name} is {_join_first(details)}, but {typical} elsewhere")
         if texts:
-            found.append(Difference(kind, f"{_first(texts, '; ')}: {remedy}", frozenset(odd)))
+            found.append(Difference(kind, f"{_join_first(texts, '; ')}: {remedy}", frozenset(outliers)))
     return found
 
 
@@ -110,27 +113,29 @@ def wrong_clock(seconds: Sequence[float], hosts: Sequence[str], most_seconds: fl
     Args:
         seconds: the time on each rank, read at the same moment.
     """
-    usual = median_low(seconds)
-    wrong = {rank: each - usual for rank, each in enumerate(seconds) if abs(each - usual) > most_seconds}
+    typical = median_low(seconds)
+    wrong = {rank: each - typical for rank, each in enumerate(seconds) if abs(each - typical) > most_seconds}
     if not wrong:
         return None
-    there = [
-        f"the clock of {_where([rank], hosts)} is {abs(ahead):.0f} s {'ahead' if ahead > 0 else 'behind'}"
+    details = [
+        f"the clock of {_describe_ranks([rank], hosts)} is {abs(ahead):.0f} s {'ahead' if ahead > 0 else 'behind'}"
         for rank, ahead in wrong.items()
     ]
-    return Difference("clock", f"{_first(there)}: set it by NTP (chronyc makestep)", frozenset(wrong))
+    return Difference(
+        "clock", f"{_join_first(details)}: synchronise it with NTP (chronyc makestep)", frozenset(wrong)
+    )
 
 
-def _where(ranks: Sequence[int], hosts: Sequence[str]) -> str:
+def _describe_ranks(ranks: Sequence[int], hosts: Sequence[str]) -> str:
     """Describes `ranks` by their host names, or one by one if they are only some of the ranks of a host."""
-    meant, all_ranks = Counter(hosts[rank] for rank in ranks), Counter(hosts)
+    selected, all_ranks = Counter(hosts[rank] for rank in ranks), Counter(hosts)
     places = [
-        hosts[rank] if meant[hosts[rank]] == all_ranks[hosts[rank]] else f"rank {rank} of {hosts[rank]}"
+        hosts[rank] if selected[hosts[rank]] == all_ranks[hosts[rank]] else f"rank {rank} of {hosts[rank]}"
         for rank in ranks
     ]
-    return _first(list(dict.fromkeys(places)))
+    return _join_first(list(dict.fromkeys(places)))
 
 
-def _first(texts: Sequence[str], separator: str = ", ") -> str:
-    more = len(texts) - _MOST_NAMED
-    return separator.join(texts[:_MOST_NAMED]) + (f" and {more} more" if more > 0 else "")
+def _join_first(texts: Sequence[str], separator: str = ", ") -> str:
+    more = len(texts) - _MAX_LISTED
+    return separator.join(texts[:_MAX_LISTED]) + (f" and {more} more" if more > 0 else "")

@@ -23,7 +23,7 @@ from typing import Any
 
 MISSING = "missing"
 _PACKAGES = ("torch", "horovod", "mpi4py", "numpy")
-_PLACES = (".", "/tmp", "/dev/shm")
+_DIRECTORIES = (".", "/tmp", "/dev/shm")
 _GPU_SECONDS = 20.0
 
 
@@ -88,7 +88,7 @@ def free_bytes() -> dict[str, int]:
     """Returns the free space in each directory that a run uses, or 0 if the directory is not writable."""
     return {
         place: shutil.disk_usage(place).free if os.access(place, os.W_OK) else 0
-        for place in _PLACES
+        for place in _DIRECTORIES
         if os.path.isdir(place)
     }
 

@@ -34,8 +34,8 @@ def parse(text: str, path: str) -> list[Host]:
         ValueError: if the file is invalid. The one-line message starts with `path:line:` and gives the remedy.
     """
     hosts: list[Host] = []
-    for number, whole in enumerate(text.splitlines(), start=1):
-        line = whole.split("#", 1)[0].strip()
+    for number, raw_line in enumerate(text.splitlines(), start=1):
+        line = raw_line.split("#", 1)[0].strip()
         if not line:
             continue
         match = _LINE.fullmatch(line)
@@ -44,11 +44,13 @@ def parse(text: str, path: str) -> list[Host]:
         given = match["colon"] if match["colon"] is not None else match["slots"]
         slots = 1 if given is None else int(given) if re.fullmatch("[0-9]+", given) else 0
         if slots < 1:
-            raise ValueError(f"{path}:{number}: {given!r} slots; a host needs a whole number of at least 1")
+            raise ValueError(
+                f"{path}:{number}: {given!r} slots is not valid; give a whole number of at least 1"
+            )
         for other in hosts:
             if other.name == match["name"]:
                 raise ValueError(
-                    f"{path}:{number}: {other.name} was named on line {other.line}; add the slots up there"
+                    f"{path}:{number}: {other.name} is already named on line {other.line}; give its total slots there"
                 )
         hosts.append(Host(match["name"], slots, number))
     if not hosts:

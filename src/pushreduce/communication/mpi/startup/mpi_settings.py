@@ -47,8 +47,7 @@ BRIDGE = re.compile(r"(docker|br-|virbr|cni|flannel)")
 
 @dataclass(frozen=True)
 class Launch:
-    """The job layout according to the launcher's variables. It is only for configuration and checks before MPI starts.
-    """
+    """The job layout according to the launcher's variables. It serves only for set-up and checks before MPI starts."""
 
     num_ranks: int
     num_local_ranks: int

@@ -17,13 +17,12 @@ from pushreduce.communication.mpi.startup import emulated_host, host_facts, mpi_
 settings_made: dict[str, str] = {}
 """The environment variables that were set before MPI started."""
 
-SET_UP = "scripts/setup.sh, or scripts/install_horovod.sh in an environment of your own"
+SET_UP = "`pushreduce install-horovod`"
 """The command that installs matching builds of mpi4py and Horovod."""
 
 
 class StartupError(ValueError):
-    """MPI or Horovod cannot be used as installed. It is raised on all ranks, with the remedy in its one-line message.
-    """
+    """MPI or Horovod cannot be used as installed. All ranks raise it, with the remedy in a one-line message."""
 
 
 def start_mpi() -> Any:
@@ -42,8 +41,8 @@ def start_mpi() -> Any:
         launch = read_launch()
         if launch.rank < launch.local_rank:  # MPICH would wait forever for the missing rank.
             raise StartupError(
-                f"this is called rank {launch.rank}, and is process {launch.local_rank} of its host, counted from 0: "
-                "another one is called so, too; leave PMI_RANK and the like to mpirun"
+                f"process {launch.local_rank} of this host (counted from 0) has rank {launch.rank}, so two processes "
+                "have the same rank: do not set PMI_RANK or similar variables, because mpirun sets them"
             )
         version = MPI.Get_library_version()
         up = {name for name, state in psutil.net_if_stats().items() if state.isup}

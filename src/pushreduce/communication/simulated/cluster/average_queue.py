@@ -30,8 +30,7 @@ class AverageQueue:
         self._posted.append((seconds, num_bytes))
 
     def done_seconds(self, number: int) -> float:
-        """Returns when all-reduce `number` finishes. Everything posted before it starts must already be in the queue.
-        """
+        """Returns when all-reduce `number` finishes. Everything posted before it starts must be in the queue."""
         while len(self._done) <= number:
             first = len(self._done)
             begin = max(self._posted[first][0], self._done[-1] if self._done else 0.0)

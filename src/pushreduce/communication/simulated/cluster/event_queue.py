@@ -23,7 +23,7 @@ class EventQueue:
 
     def at(self, time_seconds: float, action: Callable[[], None]) -> None:
         """Schedules `action` for a time that is not in the past."""
-        assert time_seconds >= self._now, f"{time_seconds} s are over: it is {self._now} s"
+        assert time_seconds >= self._now, f"{time_seconds} s is in the past: the time is {self._now} s"
         self._num_events += 1
         heapq.heappush(self._events, (time_seconds, self._num_events, action))
 

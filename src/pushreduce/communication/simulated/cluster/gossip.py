@@ -44,11 +44,11 @@ def gossip(
         is_ahead: pushes each message except the first at the end of the previous round, so that the transfer overlaps
             with the computation. It requires tau = 0.
     """
-    assert not (is_ahead and tau), "a message that is sent ahead is waited for in its round"
+    assert not (is_ahead and tau), "a message that is sent ahead needs tau = 0"
     num_bytes = num_message_bytes(num_model_bytes + _CANARY_BYTES)
-    pushing = _Pushing(model, num_bytes, compute_seconds, topology, tau, is_ahead)
-    pushing.run()
-    return Timeline(compute_seconds, np.array(pushing.ends), staleness=pushing.staleness)
+    simulation = _GossipSimulation(model, num_bytes, compute_seconds, topology, tau, is_ahead)
+    simulation.run()
+    return Timeline(compute_seconds, np.array(simulation.ends), staleness=simulation.staleness)
 
 
 @dataclass(frozen=True)
@@ -102,7 +102,7 @@ class _Worker:
         """The ranks that wait for each slot, by sending round. A fast rank may wait before an earlier round's does."""
 
 
-class _Pushing:
+class _GossipSimulation:
     """One simulation. Its methods are the events of a worker's round, in order."""
 
     def __init__(
@@ -153,7 +153,7 @@ class _Pushing:
             self._queue.run()
         finally:
             gc.enable()
-        assert all(worker.has_ended for worker in self._workers), "workers wait for each other"
+        assert all(worker.has_ended for worker in self._workers), "the workers are deadlocked"
 
     def _computed(self, rank: int) -> None:
         """Sends the round's messages, if there are any, after the gradient has been applied."""
@@ -223,7 +223,7 @@ class _Pushing:
         worker.arrived[slot] = sending_round
         if worker.is_receiving and sending_round <= worker.sending_round:
             self._apply(rank, slot)
-            self._go_on_if_complete(rank)
+            self._end_round_if_complete(rank)
 
     def _receive(self, rank: int) -> None:
         """Starts the wait at the end of a round."""
@@ -232,7 +232,7 @@ class _Pushing:
         for slot, expected in enumerate(worker.expected):
             if expected <= worker.sending_round:
                 self._apply(rank, slot)
-        self._go_on_if_complete(rank)
+        self._end_round_if_complete(rank)
 
     def _apply(self, rank: int, slot: int) -> None:
         """Applies the message in a slot, if it has arrived, and grants the slot to its next sender."""
@@ -246,14 +246,14 @@ class _Pushing:
             worker.expected[slot] = later = expected + self._num_slot_rounds
             senders = self._neighbours(later).senders[rank]
             if place < len(senders):
-                is_far = self._workers[senders[place]].host != worker.host
-                granted = self._queue.now() + (self._latency_seconds if is_far else 0.0)
+                is_remote = self._workers[senders[place]].host != worker.host
+                granted = self._queue.now() + (self._latency_seconds if is_remote else 0.0)
                 worker.granted_seconds[slot] = granted
                 if (waiting := worker.awaited_by[slot].pop(later, None)) is not None:
                     assert waiting == senders[place]
                     self._queue.at(granted, partial(self._reserve, waiting))
 
-    def _go_on_if_complete(self, rank: int) -> None:
+    def _end_round_if_complete(self, rank: int) -> None:
         """Applies the blocking rule: round k ends once all messages sent up to round k - tau have been applied."""
         worker = self._workers[rank]
         num_due = (worker.round_number - self._tau) // self._sending_interval + 1

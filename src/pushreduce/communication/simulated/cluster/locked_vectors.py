@@ -51,11 +51,11 @@ def shards(rank: int, num_servers: int, num_elements: int, element_bytes: int) -
 
 
 class _Worker:
-    __slots__ = ("is_in_flight", "is_waiting", "num_exchanges", "num_to_come", "step", "steps_since")
+    __slots__ = ("is_in_flight", "is_waiting", "num_exchanges", "num_pending", "step", "steps_since")
 
     def __init__(self) -> None:
         self.step = self.steps_since = self.num_exchanges = 0
-        self.num_to_come = 0
+        self.num_pending = 0
         """The number of unfinished changes of the current exchange."""
         self.is_in_flight = False
         """Whether an exchange has started and its result has not been collected yet."""
@@ -86,27 +86,27 @@ class _Workers:
             self._queue.run()
         finally:
             gc.enable()
-        assert all(worker.step == self._num_iterations for worker in self._workers), "a worker waits for ever"
+        assert all(worker.step == self._num_iterations for worker in self._workers), "a worker is deadlocked"
 
     def _computed(self, rank: int) -> None:
         worker = self._workers[rank]
         worker.steps_since += 1
         if worker.is_in_flight:
-            if not worker.num_to_come:
+            if not worker.num_pending:
                 worker.is_in_flight = False
             elif worker.steps_since >= self._wait_after:
                 worker.is_waiting = True
                 return
-        self._go_on(rank)
+        self._end_step(rank)
 
-    def _go_on(self, rank: int) -> None:
+    def _end_step(self, rank: int) -> None:
         """Starts an exchange if one is due, and ends the step unless the worker must wait for that exchange."""
         worker = self._workers[rank]
         if not worker.is_in_flight and worker.steps_since >= self._period:
             worker.is_in_flight, worker.steps_since = True, 0
             targets = self._targets(rank, worker.num_exchanges)
             worker.num_exchanges += 1
-            worker.num_to_come = len(targets)
+            worker.num_pending = len(targets)
             for owner, num_bytes in targets:
                 self._vectors.change(rank, owner, num_bytes, partial(self._changed, rank))
             if self._wait_after == 0:
@@ -120,10 +120,10 @@ class _Workers:
 
     def _changed(self, rank: int) -> None:
         worker = self._workers[rank]
-        worker.num_to_come -= 1
-        if worker.is_waiting and not worker.num_to_come:
+        worker.num_pending -= 1
+        if worker.is_waiting and not worker.num_pending:
             worker.is_waiting = worker.is_in_flight = False
-            self._go_on(rank)
+            self._end_step(rank)
 
 
 class Vectors:
@@ -159,11 +159,12 @@ class Vectors:
         done: Callable[[], None],
         function: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Starts a change. `function` runs once `rank` has the vector and returns whether it wrote. `done` runs last.
-        """
-        self._tell(rank, owner, partial(self._asked, owner, _Change(rank, num_bytes, function, done)))
+        """Starts a change. `function` runs once `rank` has the vector and says whether it wrote. `done` runs last."""
+        self._send_counter(
+            rank, owner, partial(self._enqueue, owner, _Change(rank, num_bytes, function, done))
+        )
 
-    def _asked(self, owner: int, change: _Change) -> None:
+    def _enqueue(self, owner: int, change: _Change) -> None:
         self._waiting[owner].append(change)
         if len(self._waiting[owner]) == 1:
             self._grant(owner)
@@ -178,14 +179,14 @@ class Vectors:
         if change.function():
             self._put(change.rank, owner, change.num_bytes, release)
         else:
-            self._tell(change.rank, owner, release)
+            self._send_counter(change.rank, owner, release)
 
-    def _tell(self, rank: int, owner: int, told: Callable[[], None]) -> None:
+    def _send_counter(self, rank: int, owner: int, on_arrival: Callable[[], None]) -> None:
         """Sends a counter, which takes one latency between hosts and no time within a host."""
         if self._hosts[rank] == self._hosts[owner]:
-            told()
+            on_arrival()
         else:
-            self._queue.at(self._queue.now() + self._latency_seconds, told)
+            self._queue.at(self._queue.now() + self._latency_seconds, on_arrival)
 
     def _put(self, source: int, target: int, num_bytes: int, arrived: Callable[[], None]) -> None:
         handed_over = self._queue.now() + self._hand_over_seconds(num_bytes)

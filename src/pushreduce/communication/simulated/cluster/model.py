@@ -111,7 +111,8 @@ class ClusterModel:
         if slowness is not None:
             if len(slowness) != self.num_ranks:
                 raise ValueError(
-                    f"rank_slowness has {len(slowness)} numbers and there are {self.num_ranks} ranks: give one a rank"
+                    f"rank_slowness has {len(slowness)} numbers and there are {self.num_ranks} ranks: give one per "
+                    "rank"
                 )
             if not all(0.0 < factor < math.inf for factor in slowness):
                 raise ValueError(f"rank_slowness is {slowness}: all its numbers must be above 0")

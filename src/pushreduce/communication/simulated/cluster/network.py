@@ -16,7 +16,7 @@ from functools import partial
 
 _TOLERANCE = 1e-9
 """The relative difference below which two rates count as equal."""
-_OPEN = -1.0
+_UNASSIGNED = -1.0
 """The placeholder for a rate that has not been computed yet."""
 
 
@@ -51,7 +51,7 @@ class Network:
         )
         if num_hosts < 1 or len(rates) != num_hosts:
             raise ValueError(
-                f"{num_hosts} hosts with {len(rates)} link rates: give one host or more, and a rate each"
+                f"there are {num_hosts} hosts and {len(rates)} link rates: give one host or more, with one rate each"
             )
         if not all(0 < rate < math.inf for rate in rates) or not 0 <= latency_seconds < math.inf:
             raise ValueError(
@@ -84,12 +84,12 @@ class Network:
             # No other flow is affected by its end, so a single event at its arrival is enough.
             flow.set_rate(min(up.bits_per_second, down.bits_per_second), now)
             flow.event_seconds = flow.end_seconds + self.latency_seconds
-            self._at(flow.event_seconds, partial(self._meet, flow))
+            self._at(flow.event_seconds, partial(self._handle_event, flow))
             touched = [link for link in touched if link.flows and link is not up and link is not down]
         if touched:
             self._share(touched, now)
 
-    def _meet(self, flow: _Flow) -> None:
+    def _handle_event(self, flow: _Flow) -> None:
         """Handles a flow's event, which is its end, its arrival, or an end that was predicted at an earlier rate."""
         now = self._now()
         if flow.event_seconds != now:
@@ -110,7 +110,7 @@ class Network:
 
     def _schedule_end(self, flow: _Flow) -> None:
         flow.event_seconds = flow.end_seconds
-        self._at(flow.end_seconds, partial(self._meet, flow))
+        self._at(flow.end_seconds, partial(self._handle_event, flow))
 
     @staticmethod
     def _release_ended(links: list[_Link], now: float) -> list[_Link]:
@@ -131,9 +131,11 @@ class Network:
         allocation is max-min fair if and only if every flow has a bottleneck (a full link on which no flow is faster),
         so the result equals that of recomputing all rates.
         """
-        rates: dict[_Flow, float] = dict.fromkeys((flow for link in links for flow in link.flows), _OPEN)
+        rates: dict[_Flow, float] = dict.fromkeys(
+            (flow for link in links for flow in link.flows), _UNASSIGNED
+        )
         while unfair := _fill(rates):
-            rates.update(dict.fromkeys(unfair, _OPEN))
+            rates.update(dict.fromkeys(unfair, _UNASSIGNED))
         for flow, rate in rates.items():
             if rate != flow.bits_per_second:
                 flow.set_rate(rate, now)
@@ -144,13 +146,13 @@ class Network:
 class _Link:
     """One direction of a host's link."""
 
-    __slots__ = ("bits_per_second", "flows", "free", "highest_kept", "num_open")
+    __slots__ = ("bits_per_second", "flows", "free", "highest_kept", "num_unassigned")
 
     def __init__(self, bits_per_second: float) -> None:
         self.bits_per_second = bits_per_second
         self.flows: dict[_Flow, None] = {}  # an ordered set, so that runs are reproducible
         # The remaining attributes are used only while rates are being computed.
-        self.num_open = 0
+        self.num_unassigned = 0
         """The number of flows that have no rate yet. It is 0 between computations."""
         self.free = 0.0
         """The bandwidth that has not been allocated yet, in bits per second."""
@@ -196,9 +198,9 @@ def _fill(rates: dict[_Flow, float]) -> list[_Flow]:
     """
     links: list[_Link] = []
     for flow in rates:
-        rates[flow] = _OPEN
+        rates[flow] = _UNASSIGNED
         for link in (flow.up, flow.down):
-            if not link.num_open:
+            if not link.num_unassigned:
                 links.append(link)
                 link.free, link.highest_kept = link.bits_per_second, 0.0
                 if len(link.flows) > 1:
@@ -206,22 +208,22 @@ def _fill(rates: dict[_Flow, float]) -> list[_Flow]:
                         if other not in rates:
                             link.free -= other.bits_per_second
                             link.highest_kept = max(link.highest_kept, other.bits_per_second)
-            link.num_open += 1
+            link.num_unassigned += 1
     unfair: dict[_Flow, None] = {}
-    num_open = len(rates)
-    while num_open:
+    num_unassigned = len(rates)
+    while num_unassigned:
         share = math.inf
         for link in links:
-            if link.num_open and link.free < share * link.num_open:
-                share, bottleneck = max(0.0, link.free) / link.num_open, link
+            if link.num_unassigned and link.free < share * link.num_unassigned:
+                share, bottleneck = max(0.0, link.free) / link.num_unassigned, link
         highest_fair = share * (1 + _TOLERANCE)
         for flow in bottleneck.flows:
             rate = rates.get(flow)
-            if rate == _OPEN:
-                num_open -= 1
+            if rate == _UNASSIGNED:
+                num_unassigned -= 1
                 rates[flow] = share
                 for link in (flow.up, flow.down):
-                    link.num_open -= 1
+                    link.num_unassigned -= 1
                     link.free -= share
             elif rate is None and flow.bits_per_second > highest_fair:
                 unfair[flow] = None

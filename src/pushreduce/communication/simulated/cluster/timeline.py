@@ -77,7 +77,7 @@ class Timeline:
         return sum(steps * count for steps, count in self.steps_per_average.items()) / num_averages
 
     def _window(self, num_warm_up: int) -> tuple[float, float]:
-        assert num_warm_up < len(self.end_seconds) - 1, "nothing is left after the warm-up"
+        assert num_warm_up < len(self.end_seconds) - 1, "no steps are left after the warm-up"
         begin = self.end_seconds[num_warm_up - 1].max() if num_warm_up else 0.0
         end = self.end_seconds[-1].min()
         if begin >= end:
@@ -146,6 +146,6 @@ def host_compute_seconds(model: ClusterModel, compute_seconds: Seconds, num_mode
     the parameters have been copied. In a real run, that copy comes after the algorithm's own part of the step.
     """
     num_iterations, num_ranks = compute_seconds.shape
-    assert num_ranks % model.ranks_per_host == 0, "every host has all its ranks"
+    assert num_ranks % model.ranks_per_host == 0, "the number of ranks must be a multiple of ranks_per_host"
     slowest = compute_seconds.reshape(num_iterations, -1, model.ranks_per_host).max(axis=2)
     return slowest + model.host_step_seconds(num_model_bytes)

@@ -29,7 +29,9 @@ def simulated_cluster(
     """
     num_ranks = model.num_ranks if num_ranks is None else num_ranks
     if not 1 <= num_ranks <= model.num_ranks:
-        raise ValueError(f"{num_ranks} ranks on a cluster of {model.num_ranks}: take 1 to {model.num_ranks}")
+        raise ValueError(
+            f"{num_ranks} ranks do not fit a cluster of {model.num_ranks}: choose 1 to {model.num_ranks}"
+        )
     return SimulatedCluster(
         num_ranks,
         seed=seed,
@@ -80,8 +82,8 @@ class ClusterTransport:
 
     def put_counter(self, source: int, target: int, on_arrival: Callable[[], None]) -> None:
         """Charges one latency if the ranks are on different hosts."""
-        is_far = self._model.host_of(source) != self._model.host_of(target)
-        latency = self._model.latency_seconds if is_far else 0.0
+        is_remote = self._model.host_of(source) != self._model.host_of(target)
+        latency = self._model.latency_seconds if is_remote else 0.0
         self._scheduler.at(self._scheduler.now + latency, on_arrival)
 
 
@@ -110,16 +112,16 @@ class _HorovodQueue:
     def __init__(self, model: ClusterModel, network: Network, scheduler: Scheduler) -> None:
         self._model, self._network, self._scheduler = model, network, scheduler
         self._posted: list[_Operation] = []
-        self._agreed: list[_Operation] = []  # The first one is running.
+        self._negotiated: list[_Operation] = []  # The first one is running.
         self._num_flows = 0
 
     def add(self, operation: _Operation) -> None:
         self._posted.append(operation)
         # Negotiate in a separate event, so that it includes everything that this rank posts at the same instant.
-        self._scheduler.at(self._scheduler.now, self._agree)
+        self._scheduler.at(self._scheduler.now, self._negotiate)
 
-    def _agree(self) -> None:
-        if self._agreed or not self._posted:
+    def _negotiate(self) -> None:
+        if self._negotiated or not self._posted:
             return
         fused: dict[tuple[tuple[int, ...], str], _Operation] = {}
         for operation in self._posted:
@@ -129,12 +131,12 @@ class _HorovodQueue:
                 fused[key].show_ends += operation.show_ends
             else:
                 fused[key] = operation
-        self._agreed, self._posted = list(fused.values()), []
-        seconds = max(self._model.negotiation_seconds(len(each.members)) for each in self._agreed)
+        self._negotiated, self._posted = list(fused.values()), []
+        seconds = max(self._model.negotiation_seconds(len(each.members)) for each in self._negotiated)
         self._scheduler.at(self._scheduler.now + seconds, self._begin)
 
     def _begin(self) -> None:
-        operation = self._agreed[0]
+        operation = self._negotiated[0]
         costs = _costs(self._model, operation.members, operation.num_bytes)
         if not costs.link_bytes:
             self._scheduler.at(self._scheduler.now + costs.message_seconds, self._end)
@@ -152,12 +154,12 @@ class _HorovodQueue:
             self._scheduler.at(self._scheduler.now + rest_seconds, self._end)
 
     def _end(self) -> None:
-        for show_all in self._agreed.pop(0).show_ends:
+        for show_all in self._negotiated.pop(0).show_ends:
             show_all()
-        if self._agreed:
+        if self._negotiated:
             self._begin()
         else:
-            self._agree()
+            self._negotiate()
 
 
 def _show_end_to_all(scheduler: Scheduler, size: int, show_end: Callable[[int], None]) -> None:

@@ -53,7 +53,7 @@ def weight_averages(
     """
     num_iterations, num_workers = compute_seconds.shape
     num_fragments = len(fragment_bytes)
-    assert num_fragments == 1 or not is_rounded, "the stages of several would take turns"
+    assert num_fragments == 1 or not is_rounded, "rounding is modelled only for a single fragment"
 
     def average_seconds(num_bytes: int) -> float:
         is_first = len(rounds) == 1  # The first round is sent at full precision.
