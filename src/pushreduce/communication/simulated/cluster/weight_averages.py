@@ -1,7 +1,7 @@
 """The cost model of averaging all weights every few steps, without gradients. It advances all workers step by step.
 
 Workers wait as they do in the algorithms that send after a fixed number of steps
-(`algorithms/components/weight_averaging.py`), and a test checks that both agree to 1e-9. `model.py` gives the time of
+(`algorithms/families/weight_averaging.py`), and a test checks that both agree to 1e-9. `model.py` gives the time of
 an all-reduce, and the caller gives the compute times.
 """
 
