@@ -32,7 +32,6 @@ from pushreduce.communication.mpi.startup.mpi_start import (
 if TYPE_CHECKING:  # This import needs torch, and reporting bad settings should not have to load torch.
     from pushreduce.communication.interface.communicator import Communicator
 
-_REBUILD = "`pushreduce install-horovod --replace`"
 _OTHER_MPI = "use an MPI that has it (`pushreduce install-horovod --mpi mpich --replace`)"
 
 
@@ -110,7 +109,7 @@ def start(
     if (hvd.rank(), hvd.size()) != (world.rank, world.size):
         problem = (
             f"this process is rank {world.rank} of {world.size} in MPI but rank {hvd.rank()} of {hvd.size()} in "
-            f"Horovod, so Horovod is not using this MPI: unset HOROVOD_CONTROLLER, or run {_REBUILD}"
+            f"Horovod, so Horovod is not using this MPI: unset HOROVOD_CONTROLLER, or run {SET_UP}"
         )
     elif not hvd.mpi_threads_supported():
         problem = f"Horovod reports that {mpi_library()} has no MPI_THREAD_MULTIPLE; {_OTHER_MPI}"
@@ -181,7 +180,7 @@ def _find_mpi_problem(mpi: Any) -> str:
     if len(libraries) > 1:
         return (
             f"two MPI libraries in one process ({', '.join(libraries)}) mean that Horovod and mpi4py were built for "
-            f"different MPIs: run {_REBUILD}, and use this environment's mpirun or horovodrun"
+            f"different MPIs: run {SET_UP}, and use this environment's mpirun or horovodrun"
         )
     if mpi.Query_thread() != mpi.THREAD_MULTIPLE:
         return f"{mpi_library()} has no MPI_THREAD_MULTIPLE; {_OTHER_MPI}"

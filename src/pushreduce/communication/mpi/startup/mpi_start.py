@@ -17,7 +17,7 @@ from pushreduce.communication.mpi.startup import emulated_host, host_facts, mpi_
 settings_made: dict[str, str] = {}
 """The environment variables that were set before MPI started."""
 
-SET_UP = "`pushreduce install-horovod`"
+SET_UP = "`pushreduce install-horovod --replace`"
 """The command that installs matching builds of mpi4py and Horovod."""
 
 
