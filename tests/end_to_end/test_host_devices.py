@@ -1,4 +1,4 @@
-"""Ranks that average inside their host as ranks with a GPU each do, in real programs; gloo stands for NCCL."""
+"""Real programs whose ranks average within their host as ranks with one GPU each do. Gloo stands in for NCCL."""
 
 from __future__ import annotations
 
@@ -69,13 +69,13 @@ if communicator.rank == 0:
     [
         ("nowhere", "RuntimeError", 0, "weight "),
         ("allocate", "MemoryError", 1, "AgreedError: there is not enough memory"),
-        ("connect", "RuntimeError", 2, "cannot average (first line the last line): NCCL_DEBUG"),
-        ("sum", "RuntimeError", 2, "cannot average (3 ones make 1.0 to 1.0)"),
+        ("connect", "RuntimeError", 2, "cannot average (first line the last line): set NCCL_DEBUG"),
+        ("sum", "RuntimeError", 2, "cannot average (a sum of 3 ones gave 1.0 to 1.0)"),
         ("step", "KeyError", 1, "the last line"),
     ],
 )
-def test_programs_end_with_what_was_wrong(place, kind, exit_code, expected, tmp_path):
-    """On one rank of three, while the others wait for it."""
+def test_programs_exit_with_the_cause_of_a_fault(place, kind, exit_code, expected, tmp_path):
+    """The fault occurs on one of three ranks, while the others wait for that rank."""
     program = tmp_path / "own_loop.py"
     program.write_text(PROGRAM.replace("PLACE", repr(place)).replace("KIND", kind))
     command = launched(3, python(str(program)))

@@ -1,4 +1,4 @@
-"""The beginning and the end of real processes: who refuses, who prints, and that nobody is left waiting."""
+"""Start-up and shutdown of real processes: which errors are reported, by which rank, and that no rank hangs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LAUNCHERS = re.compile(r"(OMPI|PMI|PMIX|PRTE|MPI_LOCAL|HYDI|SLURM)")
 
 @contextlib.contextmanager
 def started(tmp_path: Path, body: str, *launcher: str, **variables: str) -> Iterator[subprocess.Popen[str]]:
-    """A job of `body` under `launcher` (none: a plain process); its processes do not outlive the test."""
+    """Starts `body` under `launcher`, or as a plain process without one. Its processes do not outlive the test."""
     script = tmp_path / "job.py"
     script.write_text(PREAMBLE + body)
     environment = {name: value for name, value in os.environ.items() if not LAUNCHERS.match(name)}
@@ -48,7 +48,7 @@ def started(tmp_path: Path, body: str, *launcher: str, **variables: str) -> Iter
         text=True,
         env=environment | variables,
         start_new_session=True,
-        # A shell has what it starts in the background ignore SIGINT, and all of its children.
+        # A shell makes its background jobs and all their children ignore SIGINT, so restore the default.
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     )
     try:
@@ -63,7 +63,7 @@ def started(tmp_path: Path, body: str, *launcher: str, **variables: str) -> Iter
 
 
 def run(tmp_path: Path, body: str, *launcher: str, **variables: str) -> tuple[int, str]:
-    """Exit code and output; a job that hangs fails the test."""
+    """Returns the exit code and the output of a job. A job that hangs fails the test."""
     with started(tmp_path, body, *launcher, **variables) as job:
         output, _ = job.communicate(timeout=120)
         return job.returncode, output
@@ -118,7 +118,9 @@ def test_without_a_launcher_there_is_one_worker(tmp_path: Path) -> None:
 def test_bad_input_is_one_line_and_code_2_on_every_rank_count(
     tmp_path: Path, first: str, launcher: tuple[str, ...]
 ) -> None:
-    code, output = run(tmp_path, first + "\nending.exit_with_bad_input('there is no such model')", *launcher)
+    code, output = run(
+        tmp_path, first + "\nshutdown.exit_with_bad_input('there is no such model')", *launcher
+    )
     assert code == 2, output
     assert output.count("error: there is no such model") == 1
 
@@ -141,12 +143,12 @@ MPI.COMM_WORLD.Barrier()
 ON_RANK_1 = 'os.environ.get("PMI_RANK", os.environ.get("OMPI_COMM_WORLD_RANK")) == "1"'
 
 
-def test_a_rank_without_mpi_does_not_leave_the_others_in_their_start(tmp_path: Path) -> None:
+def test_a_rank_without_mpi_does_not_hang_the_others_at_startup(tmp_path: Path) -> None:
     code, output = run(
         tmp_path,
         f"""
 if {ON_RANK_1}:
-    sys.modules["mpi4py.MPI"] = None  # as on a host where its library is missing
+    sys.modules["mpi4py.MPI"] = None  # as if the MPI library were missing on this host
 connection.connect()
 """,
         *ranks(3),
@@ -179,7 +181,7 @@ communicator.barrier()
 if communicator.rank == 1:
     from mpi4py import MPI
     MPI.COMM_WORLD.isend("its own", 0)
-    while not shutdown.has_lost_a_rank(): time.sleep(0.01)  # the others take it for lost
+    while not shutdown.has_lost_a_rank(): time.sleep(0.01)  # until the others are at the exit barrier
     say("late")
 if communicator.rank == 0:
     from mpi4py import MPI
@@ -216,8 +218,8 @@ runpy.run_path({str(Path(__file__).parents[2] / "src/train.py")!r}, run_name="__
 
 
 @pytest.mark.parametrize("wait", ["barrier()", "allgather(1)"])
-def test_a_rank_that_leaves_alone_ends_those_who_wait_for_it(tmp_path: Path, wait: str) -> None:
-    """By `sys.exit`, past the exception hook, where no operation of Horovod would fail."""
+def test_a_rank_that_exits_alone_ends_the_ranks_that_wait_for_it(tmp_path: Path, wait: str) -> None:
+    """The rank calls `sys.exit`, which bypasses the exception hook, while the others wait outside Horovod."""
     code, output = run(
         tmp_path,
         f"""
@@ -335,7 +337,7 @@ def test_a_launcher_of_another_mpi_or_of_none_is_refused(
     for rank in ("0", "1"):
         code, output = run(tmp_path, CATCHING, **{size_variable: "2", rank_variable: rank})
         assert code == 2, output
-        refusal = f"error: the launcher started 2 ranks ({size_variable}), but each believes to be alone"
+        refusal = f"error: the launcher started 2 ranks ({size_variable}), but MPI sees only one"
         assert output.count(refusal) == (rank == "0"), output
         assert output.count(remedy) == (rank == "0"), output
         assert "started\n" not in output
@@ -344,7 +346,7 @@ def test_a_launcher_of_another_mpi_or_of_none_is_refused(
 def test_two_processes_with_one_rank_are_refused(tmp_path: Path) -> None:
     code, output = run(tmp_path, CATCHING, *ranks(2), "env", "PMI_RANK=0", "OMPI_COMM_WORLD_RANK=0")
     assert code == 2, output
-    assert "error: this is called rank 0, and is process 1 of its host" in output
+    assert "error: process 1 of this host (counted from 0) has rank 0" in output
 
 
 def test_too_low_a_thread_level_is_refused(tmp_path: Path) -> None:
@@ -379,7 +381,7 @@ DIFFERENT = {
     ),
     "a file": (
         "host_facts.code = lambda: {'pushreduce/a.py': str(rank)}",
-        "pushreduce/a.py is another file on rank 1",
+        "pushreduce/a.py differs on rank 1",
     ),
     "a variable": ("os.environ['HOROVOD_FUSION_THRESHOLD'] = '7'", "HOROVOD_FUSION_THRESHOLD is 7 on rank 1"),
     "a setting": ("settings['--seed'] = '7'", "--seed is 7 on rank 1"),
@@ -388,7 +390,7 @@ DIFFERENT = {
 
 
 def test_ranks_that_differ_are_refused_before_horovod_starts(tmp_path: Path) -> None:
-    """One after the other in one job: a refusal is all ranks', and leaves them as they were."""
+    """The cases run in turn in one job, because all ranks raise the error and their state stays unchanged."""
     body = f"""
 import importlib
 from pushreduce.communication.mpi.startup import host_facts
@@ -419,7 +421,7 @@ connection.connect()
     ("error", "code"), [("OSError('libcat.so: cannot open')", 2), ("KeyError('libcat')", 1)]
 )
 def test_a_failure_while_starting_on_one_rank_ends_all(tmp_path: Path, error: str, code: int) -> None:
-    """A library that is missing on one host, and an exception where nobody expects one."""
+    """The cases are a library that is missing on one host, and an unexpected exception."""
     exit_code, output = run(
         tmp_path,
         f"""

@@ -1,7 +1,7 @@
-"""What has to be alike on all ranks: versions, this program's files, settings and the time; and who differs.
+"""Compares versions, source files, settings and clocks between ranks, and describes the differences.
 
-A host with another version or another file trains something else, or keeps the others waiting for ever. Owns what is
-compared and the words. Who compares: `startup.py` at every start, `scripts/check_cluster` before one.
+A host with a different version or file trains something else, or makes the other hosts wait forever. `connection.py`
+runs this comparison at every start, and `pushreduce check-cluster` runs it before a job.
 """
 
 from __future__ import annotations
@@ -19,41 +19,44 @@ from statistics import median_low
 from pushreduce.communication.mpi.startup import host_facts
 
 Facts = Mapping[str, Mapping[str, str]]
-"""Of a rank or a host: kind (a key of `_REMEDIES`) -> name -> value."""
+"""The facts about a rank or host, as kind -> name -> value. The kinds are the keys of `_REMEDIES`."""
 
 MAX_CLOCK_DIFFERENCE_SECONDS = 60.0
-"""Between ranks: far above what a crowded host takes to look at its clock."""
+"""The tolerance between the ranks' clocks. It is far above the time that an overloaded host needs to read its clock."""
 
 _REMEDIES = {
-    "versions": "install the same there (scripts/setup.sh), or use one environment on a shared file system",
-    "code": "copy it there again, or use one checkout on a shared file system",
+    "versions": (
+        "install the same versions on all hosts (`pushreduce install-horovod` for Horovod and mpi4py), or use one "
+        "environment on a shared file system"
+    ),
+    "code": "copy the code to all hosts again, or use one checkout on a shared file system",
     "settings": "give all ranks the same options and the same --settings file",
-    "variables": "set them alike on all hosts, or nowhere",
+    "variables": "set these variables to the same values on all hosts, or on none",
 }
 _VARIABLES = tuple(
     "HOROVOD_CONTROLLER HOROVOD_CPU_OPERATIONS HOROVOD_FUSION_THRESHOLD HOROVOD_CACHE_CAPACITY "
     "HOROVOD_HIERARCHICAL_ALLREDUCE HOROVOD_HIERARCHICAL_ALLGATHER HOROVOD_DYNAMIC_PROCESS_SETS".split()
 )
-"""Ranks that have them otherwise put messages together otherwise."""
-_MOST_NAMED = 3
+"""Ranks that differ in these variables would assemble their messages differently."""
+_MAX_LISTED = 3
 
 
 @dataclass(frozen=True)
 class Difference:
-    """Of one kind of facts."""
+    """A difference between ranks in one kind of facts."""
 
     kind: str
     text: str
-    """What differs where, and what to do; one line."""
+    """One line that says what differs on which host, and how to fix it."""
     ranks: frozenset[int]
-    """Who is unlike most."""
+    """The ranks that differ from the majority."""
 
 
 def own_facts(settings: Mapping[str, str]) -> Facts:
-    """This rank's.
+    """Returns the facts about this rank.
 
     Args:
-        settings: the program's, by option.
+        settings: the program's settings by option name.
     """
     script = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
     scripts = {str(script): host_facts.digest(script.read_bytes())} if script.is_file() else {}
@@ -66,70 +69,73 @@ def own_facts(settings: Mapping[str, str]) -> Facts:
 
 
 def fingerprint(facts: Facts) -> str:
-    """Equal for equal facts."""
+    """Returns a short hash of `facts`."""
     return host_facts.digest(json.dumps(facts, sort_keys=True).encode())
 
 
 def differences(facts: Sequence[Facts], hosts: Sequence[str]) -> list[Difference]:
-    """One for each kind of facts in which ranks differ.
+    """Returns one `Difference` for each kind of facts in which the ranks differ.
 
-    What not all have is not compared: a file that somebody left lying, or the scripts of ranks that run two.
+    Names that some ranks lack are not compared, for example a stray file, or the scripts of a job that runs two
+    programs.
 
     Args:
-        facts: [ranks]
-        hosts: [ranks], the name of each one's host.
+        facts: the facts of each rank.
+        hosts: the host name of each rank.
     """
     found = []
     for kind, remedy in _REMEDIES.items():
-        of_ranks = [each.get(kind, {}) for each in facts]
-        texts, odd = [], set()
-        for name in of_ranks[0]:
-            values = [each.get(name) for each in of_ranks]
+        per_rank = [each.get(kind, {}) for each in facts]
+        texts, outliers = [], set()
+        for name in per_rank[0]:
+            values = [each.get(name) for each in per_rank]
             if None in values or len(set(values)) == 1:
                 continue
-            usual = Counter(values).most_common(1)[0][0]
+            typical = Counter(values).most_common(1)[0][0]
             others: dict[str | None, list[int]] = {}
             for rank, value in enumerate(values):
-                if value != usual:
+                if value != typical:
                     others.setdefault(value, []).append(rank)
-                    odd.add(rank)
+                    outliers.add(rank)
             if kind == "code":
-                texts.append(f"{name} is another file on {_where(list(chain(*others.values())), hosts)}")
+                texts.append(f"{name} differs on {_describe_ranks(list(chain(*others.values())), hosts)}")
             else:
-                there = [f"{value} on {_where(ranks, hosts)}" for value, ranks in others.items()]
-                texts.append(f"{name} is {_first(there)}, but {usual} elsewhere")
+                details = [f"{value} on {_describe_ranks(ranks, hosts)}" for value, ranks in others.items()]
+                texts.append(f"{name} is {_join_first(details)}, but {typical} elsewhere")
         if texts:
-            found.append(Difference(kind, f"{_first(texts, '; ')}: {remedy}", frozenset(odd)))
+            found.append(Difference(kind, f"{_join_first(texts, '; ')}: {remedy}", frozenset(outliers)))
     return found
 
 
 def wrong_clock(seconds: Sequence[float], hosts: Sequence[str], most_seconds: float) -> Difference | None:
-    """Who is further from the others than `most_seconds`.
+    """Reports the ranks whose clocks are more than `most_seconds` from the median, or returns None.
 
     Args:
-        seconds: [ranks], each one's time at the same moment.
+        seconds: the time on each rank, read at the same moment.
     """
-    usual = median_low(seconds)
-    wrong = {rank: each - usual for rank, each in enumerate(seconds) if abs(each - usual) > most_seconds}
+    typical = median_low(seconds)
+    wrong = {rank: each - typical for rank, each in enumerate(seconds) if abs(each - typical) > most_seconds}
     if not wrong:
         return None
-    there = [
-        f"the clock of {_where([rank], hosts)} is {abs(ahead):.0f} s {'ahead' if ahead > 0 else 'behind'}"
+    details = [
+        f"the clock of {_describe_ranks([rank], hosts)} is {abs(ahead):.0f} s {'ahead' if ahead > 0 else 'behind'}"
         for rank, ahead in wrong.items()
     ]
-    return Difference("clock", f"{_first(there)}: set it by NTP (chronyc makestep)", frozenset(wrong))
+    return Difference(
+        "clock", f"{_join_first(details)}: synchronise it with NTP (chronyc makestep)", frozenset(wrong)
+    )
 
 
-def _where(ranks: Sequence[int], hosts: Sequence[str]) -> str:
-    """Names of hosts; ranks of a host where its others are not meant."""
-    meant, all_ranks = Counter(hosts[rank] for rank in ranks), Counter(hosts)
+def _describe_ranks(ranks: Sequence[int], hosts: Sequence[str]) -> str:
+    """Describes `ranks` by their host names, or one by one if they are only some of the ranks of a host."""
+    selected, all_ranks = Counter(hosts[rank] for rank in ranks), Counter(hosts)
     places = [
-        hosts[rank] if meant[hosts[rank]] == all_ranks[hosts[rank]] else f"rank {rank} of {hosts[rank]}"
+        hosts[rank] if selected[hosts[rank]] == all_ranks[hosts[rank]] else f"rank {rank} of {hosts[rank]}"
         for rank in ranks
     ]
-    return _first(list(dict.fromkeys(places)))
+    return _join_first(list(dict.fromkeys(places)))
 
 
-def _first(texts: Sequence[str], separator: str = ", ") -> str:
-    more = len(texts) - _MOST_NAMED
-    return separator.join(texts[:_MOST_NAMED]) + (f" and {more} more" if more > 0 else "")
+def _join_first(texts: Sequence[str], separator: str = ", ") -> str:
+    more = len(texts) - _MAX_LISTED
+    return separator.join(texts[:_MAX_LISTED]) + (f" and {more} more" if more > 0 else "")

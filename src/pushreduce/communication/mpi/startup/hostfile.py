@@ -1,11 +1,11 @@
-"""Hostfiles: the hosts of a job and how many ranks each may have.
+"""Reads and writes hostfiles, which list the hosts of a job and the number of ranks that each may run.
 
-    # comment              lines may end in one, too
-    node01 slots=4         Open MPI's form
-    node02:2               MPICH's form
+    # comment              a comment may also end a line
+    node01 slots=4         Open MPI's syntax
+    node02:2               MPICH's syntax
     node03                 one slot
 
-Owns reading and writing the format; imports nothing of MPI or torch.
+This module imports neither MPI nor torch.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ class Host:
     name: str
     slots: int
     line: int
-    """Number in the file, from 1."""
+    """The line number, starting at 1."""
 
 
 def parse(text: str, path: str) -> list[Host]:
-    """The hosts of a hostfile in order.
+    """Returns the hosts of a hostfile, in order.
 
     Raises:
-        ValueError: one line `path:number: what is wrong and what to write`.
+        ValueError: if the file is invalid. The one-line message starts with `path:line:` and gives the remedy.
     """
     hosts: list[Host] = []
-    for number, whole in enumerate(text.splitlines(), start=1):
-        line = whole.split("#", 1)[0].strip()
+    for number, raw_line in enumerate(text.splitlines(), start=1):
+        line = raw_line.split("#", 1)[0].strip()
         if not line:
             continue
         match = _LINE.fullmatch(line)
@@ -44,11 +44,13 @@ def parse(text: str, path: str) -> list[Host]:
         given = match["colon"] if match["colon"] is not None else match["slots"]
         slots = 1 if given is None else int(given) if re.fullmatch("[0-9]+", given) else 0
         if slots < 1:
-            raise ValueError(f"{path}:{number}: {given!r} slots; a host needs a whole number of at least 1")
+            raise ValueError(
+                f"{path}:{number}: {given!r} slots is not valid; give a whole number of at least 1"
+            )
         for other in hosts:
             if other.name == match["name"]:
                 raise ValueError(
-                    f"{path}:{number}: {other.name} was named on line {other.line}; add the slots up there"
+                    f"{path}:{number}: {other.name} is already named on line {other.line}; give its total slots there"
                 )
         hosts.append(Host(match["name"], slots, number))
     if not hosts:
@@ -57,5 +59,5 @@ def parse(text: str, path: str) -> list[Host]:
 
 
 def host_list(hosts: list[Host]) -> str:
-    """`node01:4,node02:2`, as both MPICH's `-hosts` and Open MPI's `--host` take it."""
+    """Formats the hosts as `node01:4,node02:2`, which MPICH's `-hosts` and Open MPI's `--host` both accept."""
     return ",".join(f"{host.name}:{host.slots}" for host in hosts)
