@@ -1,25 +1,30 @@
-"""Decentralised SGD on Horovod and MPI: LASGD and Stochastic Gradient Push.
+"""Trains one PyTorch model on several machines whose network is slower than their accelerators.
 
-What a user's own loop needs is here, and imported when it is first used; so `import pushreduce` is quick and starts
-nothing:
+To use it in your own training loop, call `init()` and wrap your optimizer in a `DistributedOptimizer`. The names
+below are imported on first use, so `import pushreduce` is fast and does not start MPI.
 
-    init, rank, size, local_rank, mean   this process's place among the ranks
-    allreduce, broadcast, barrier, ...   further collective calls, under Horovod's names
-    DistributedOptimizer                 a torch optimizer whose step is an algorithm's
-    integrations                         Lightning and Transformers
+- `init`, `rank`, `size`, `local_rank` and `local_size` start the ranks and identify this process.
+- `DistributedOptimizer` wraps a torch optimizer and synchronises the model with the algorithm that you choose.
+- `mean` averages a number or a tensor over all ranks, for example a loss that you want to log.
+- `allreduce`, `allgather`, `broadcast`, `barrier` and their variants are collective calls with Horovod's names.
 
-The rooms, lowest first; a room knows those above it in this list, and import-linter holds that (`pyproject.toml`):
+The subpackages form layers. Each may import only those that are listed before it, which import-linter checks.
 
-    settings       reading, checking and saving settings (no torch, no MPI)
-    communication  what an algorithm may ask of a cluster, and its two forms: real, and virtual in one process
-    algorithms     the catalogue; one folder an algorithm: page, settings, oracle, time line
-    workloads      the catalogue; one folder a kind of workload: data, model, loss, what is measured
-    training       the loop and what surrounds it: schedule, evaluation, checkpoints, records, views
-    simulation     calibration, prediction, and the oracle along a recorded run
-    integrations   other people's loops and trainers
-    programs       what `scripts/` and `src/train.py` start
+| Package | Contents |
+| --- | --- |
+| `settings` | Reading, validating and saving settings, without torch or MPI |
+| `communication` | The `Communicator` interface, and its implementations for MPI and for a simulated cluster |
+| `compression` | Wire formats and low-rank compression with error feedback |
+| `algorithms` | The registry, and for each algorithm its implementation, settings, oracle and cost model |
+| `workloads` | The data, models, losses and metrics of the built-in tasks |
+| `training` | The training loop, with its schedules, evaluation, checkpointing and reporting |
+| `simulation` | Calibration, prediction of training time, and the replay of recorded runs |
+| `integrations` | Support for your own training loop, Lightning, Transformers and Accelerate |
+| `cluster` | The launcher, the supervisor, the cluster check and the emulated cluster |
+| `cli` | The `pushreduce` command |
 
-`_compat` keeps the import paths and the stored runs of earlier releases working.
+`recipes` holds ready-made settings files. `_compat` keeps the import paths and stored runs of earlier releases
+working.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Support for other people's training loops and trainers. Our own programs use none of it.
+"""Support for users' own training loops and for third-party trainers. `pushreduce train` does not depend on it.
 
-process, optimizer       what `import pushreduce` offers
-collectives/             the collective calls of a script or a trainer, which must not disturb an algorithm
-worker/                  what stands between a script and its algorithm, so that neither overrides the other
-rendezvous               where the ranks of a trainer evaluate, save and end together
-lightning, transformers  what those trainers need in particular
+- `process`, `optimizer` and `horovod_style` define the names that `import pushreduce` exports.
+- `lightning`, `transformers` and `accelerate` adapt those libraries.
+- `rendezvous` lets the trainers of all ranks evaluate, save and stop together.
+- `collectives` runs the collective calls of a script or trainer without disturbing the algorithm.
+- `worker` keeps a script and its algorithm from overwriting each other's changes to the model.
 """

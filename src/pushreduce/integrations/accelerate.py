@@ -1,4 +1,4 @@
-"""Accelerate: checks the set-up of an `Accelerator` that trains with a `DistributedOptimizer`.
+"""Checks the set-up of an Accelerate `Accelerator` that trains with a `DistributedOptimizer`.
 
 Accelerate runs its usual multi-process code on the process group of `pushreduce.init()`. Scripts need not import this
 module, because `trainers.py` loads it.
@@ -29,14 +29,14 @@ with_own_data: WeakSet[Any] = WeakSet()
 
 
 def distributed_optimizer_in(optimizer: Any) -> DistributedOptimizer | None:
-    """The optimizer itself or the one inside Accelerate's wrappers, if that is a `DistributedOptimizer`."""
+    """Returns `optimizer`, without Accelerate's wrappers, if it is a `DistributedOptimizer`, and otherwise None."""
     while isinstance(optimizer, torch.optim.Optimizer) and not isinstance(optimizer, DistributedOptimizer):
         optimizer = getattr(optimizer, "optimizer", None)
     return optimizer if isinstance(optimizer, DistributedOptimizer) else None
 
 
 def check_accelerator(accelerator: Any, num_ranks: int) -> None:
-    """Raises UsageError if the accelerator shards the model, or does not share the data out among all ranks."""
+    """Raises UsageError if the accelerator shards the model, or does not split the data among all ranks."""
     if problem := _problem_of(accelerator, num_ranks):
         raise UsageError(problem)
 
@@ -89,7 +89,7 @@ def _check_in_backward() -> None:
 
 
 def _clip_with_torch() -> None:
-    """Accelerate clips by code of its own, which would miss the algorithms that clip the mean gradient later."""
+    """Makes Accelerate clip with torch's function, which `clipping.py` intercepts to clip the mean gradient later."""
     original = Accelerator.clip_grad_norm_
 
     @functools.wraps(original)
@@ -105,7 +105,7 @@ def _clip_with_torch() -> None:
 
 
 def _stay_alone_if_told() -> None:
-    """A script keeps Accelerate on one process by removing MPI's variables. The ones that we set must not undo that."""
+    """Keeps Accelerate on one process if the script has removed MPI's variables, although `init()` sets torchrun's."""
     original = PartialState._prepare_backend
 
     @functools.wraps(original)

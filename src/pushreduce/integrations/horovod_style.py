@@ -1,7 +1,7 @@
-"""Collective calls under Horovod's names, so that a script can say `import pushreduce as hvd`.
+"""Collective calls with Horovod's names, so that a Horovod script can use `import pushreduce as hvd`.
 
-All ranks must make each of these calls, at any point of a step. None of them disturbs an algorithm. The `name`
-arguments are accepted for Horovod's sake and are not needed.
+All ranks must make the same calls in the same order, after `init()`. A call may come at any point of a training step
+and does not disturb the algorithm. `allreduce` (mean and sum), `allgather` and `broadcast` are differentiable.
 """
 
 from __future__ import annotations
@@ -28,7 +28,17 @@ Average, Sum, Min, Max, Product = "mean", "sum", "min", "max", "product"
 def allreduce(
     tensor: torch.Tensor, average: bool | None = None, name: str | None = None, *, op: str = Average
 ) -> torch.Tensor:
-    """A new tensor with the mean over ranks, or the result of `op`. `average=False` sums."""
+    """Reduces a tensor over all ranks.
+
+    Args:
+        tensor: This rank's tensor, which is not modified. Its shape and dtype must be the same on all ranks.
+        average: If it is False, the tensors are summed and `op` is ignored.
+        name: Ignored. It is accepted for compatibility with Horovod.
+        op: The reduction: `Average`, `Sum`, `Min`, `Max` or `Product`.
+
+    Returns:
+        A new tensor with the shape, dtype and device of `tensor`.
+    """
     op = Sum if average is False else op
 
     def reduce(own: torch.Tensor) -> torch.Tensor:
@@ -38,7 +48,15 @@ def allreduce(
 
 
 def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
-    """All ranks' tensors, concatenated along the first dimension, in which they may differ."""
+    """Concatenates the tensors of all ranks along the first dimension, in rank order.
+
+    Args:
+        tensor: This rank's tensor. Only its first dimension may differ between ranks.
+        name: Ignored. It is accepted for compatibility with Horovod.
+
+    Returns:
+        The concatenated tensor, on the device of `tensor`.
+    """
     lengths: list[int] = []
 
     def gather(own: torch.Tensor) -> torch.Tensor:
@@ -52,7 +70,16 @@ def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
 
 
 def broadcast(tensor: torch.Tensor, root_rank: int = 0, name: str | None = None) -> torch.Tensor:
-    """A copy of the tensor of rank `root_rank`."""
+    """Sends one rank's tensor to all ranks.
+
+    Args:
+        tensor: The tensor to send. The other ranks pass one of the same shape and dtype, which is not modified.
+        root_rank: The rank that sends.
+        name: Ignored. It is accepted for compatibility with Horovod.
+
+    Returns:
+        A copy of the root rank's tensor, on the device of `tensor`.
+    """
     return _Linear.apply(
         tensor,
         lambda own: tensors.broadcast(_coordinator(), "broadcast()", own, root_rank),
@@ -61,26 +88,52 @@ def broadcast(tensor: torch.Tensor, root_rank: int = 0, name: str | None = None)
 
 
 def allgather_object(obj: T, name: str | None = None) -> list[T]:
-    """Every rank's object, in rank order. It must be picklable."""
+    """Gathers one Python object from every rank.
+
+    Args:
+        obj: This rank's object, which must be picklable.
+        name: Ignored. It is accepted for compatibility with Horovod.
+
+    Returns:
+        The objects of all ranks, in rank order.
+    """
     return _coordinator().meet("allgather_object()", obj)
 
 
 def broadcast_object(obj: T, root_rank: int = 0, name: str | None = None) -> T:
-    """The object of rank `root_rank`. It must be picklable."""
+    """Sends one rank's Python object to all ranks.
+
+    Args:
+        obj: The object to send, which must be picklable. It is ignored on the other ranks.
+        root_rank: The rank that sends.
+        name: Ignored. It is accepted for compatibility with Horovod.
+
+    Returns:
+        A copy of the root rank's object.
+    """
     tensors.check_root(_coordinator(), "broadcast_object()", root_rank)
     own = obj if process.rank() == root_rank else None
     return _coordinator().meet(f"broadcast_object() from rank {root_rank}", own)[root_rank]
 
 
 def barrier() -> None:
-    """Returns when all ranks have called it."""
+    """Waits until all ranks have called this function."""
     _coordinator().meet("barrier()")
 
 
 def broadcast_parameters(
     params: Mapping[str, torch.Tensor] | Iterable[tuple[str, torch.Tensor]], root_rank: int = 0
 ) -> None:
-    """Overwrites a model's `state_dict()` or `named_parameters()` with those of rank 0."""
+    """Overwrites a model's tensors, in place, with those of rank 0.
+
+    If a `DistributedOptimizer` synchronises these tensors, its algorithm restarts from them at the next step. You do
+    not
+    need this call before training, because the constructor of `DistributedOptimizer` broadcasts the model.
+
+    Args:
+        params: The model's `state_dict()` or `named_parameters()`.
+        root_rank: The rank that sends. Only 0 is supported.
+    """
     _meet_for_rank_0("broadcast_parameters()", root_rank)
     values = list(dict(params).values())
     broadcast_tensors(process.own_communicator(), values, "user.parameters")
@@ -91,7 +144,12 @@ def broadcast_parameters(
 
 
 def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int = 0) -> None:
-    """Overwrites an optimizer's state and learning rates with those of rank 0."""
+    """Overwrites an optimizer's state and hyperparameters, such as its learning rates, with those of rank 0.
+
+    Args:
+        optimizer: A torch optimizer. If it is a `DistributedOptimizer`, its algorithm restarts at the next step.
+        root_rank: The rank that sends. Only 0 is supported.
+    """
     _meet_for_rank_0("broadcast_optimizer_state()", root_rank)
     initial_state.broadcast_optimizer_state(process.own_communicator(), optimizer, always=True)
     if isinstance(optimizer, DistributedOptimizer):
@@ -105,7 +163,7 @@ def _meet_for_rank_0(name: str, root_rank: int) -> None:
 
 
 class _Linear(torch.autograd.Function):
-    """A collective call with a gradient, as Horovod's have. Contrastive losses rely on that."""
+    """Makes a collective call differentiable, as it is in Horovod. Contrastive losses rely on that."""
 
     @staticmethod
     def forward(

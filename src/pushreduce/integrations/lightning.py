@@ -1,7 +1,7 @@
-"""Lightning: a strategy for a `Trainer` a rank, all of which train one model by `DistributedOptimizer`.
+"""A Lightning strategy that trains one model on all ranks with a `DistributedOptimizer`.
 
-Owns what Lightning asks a strategy: who this rank is, what to do together, and what is evaluated and saved, which is
-the consensus model. What a step does is the optimizer's. Lightning starts no processes, and libraries such as
+Every rank runs its own `Trainer`. The strategy tells Lightning the rank of the process, implements its collective
+calls, and makes it validate and save the consensus model. Lightning does not start any processes. Libraries such as
 torchmetrics use the process group of `pushreduce.init()`.
 """
 
@@ -27,7 +27,7 @@ from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
 
 
 class _Ranks(ClusterEnvironment):
-    """The ranks that are there, of which every one is a node with one device to Lightning."""
+    """Describes the running ranks to Lightning, each as a node with one device."""
 
     @property
     def creates_processes_externally(self) -> bool:
@@ -35,7 +35,7 @@ class _Ranks(ClusterEnvironment):
 
     @property
     def main_address(self) -> str:
-        raise NotImplementedError  # only for starting a process group
+        raise NotImplementedError  # Lightning needs it only to start a process group.
 
     @property
     def main_port(self) -> int:
@@ -65,26 +65,36 @@ class _Ranks(ClusterEnvironment):
 
 
 class _EndOfEpoch(Callback):
-    """Keeps a rank with fewer batches from going on to the next epoch, or ending, while others still train."""
+    """Keeps a rank with fewer batches from starting the next epoch, or stopping, while other ranks still train."""
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         trainer.strategy.end_epoch()
 
 
 class PushReduceStrategy(ParallelStrategy):
-    """`Trainer(strategy=PushReduceStrategy(algorithm="lasgd"))`, in place of `strategy="ddp"`.
+    """A Lightning strategy that replaces `strategy="ddp"`.
 
-    Collective, as `pushreduce.init()`, which it calls. Each rank's loaders get its share of the data, as under DDP,
-    unless `use_distributed_sampler=False`. Validation and checkpoints are of the consensus model, and so is what the
-    module holds after `fit`; rank 0 alone writes. Numbers that decide (early stopping, the best checkpoint,
-    ReduceLROnPlateau) are those of all ranks where they are logged with `sync_dist=True`. A rank that comes to its end
-    has the others stop.
+    Create it on every rank. The constructor calls `pushreduce.init()`.
+
+    - Each rank's data loaders get their share of the data as under DDP, unless you set `use_distributed_sampler=False`.
+    - Validation and checkpoints use the consensus model, and the module holds that model after `fit`.
+    - Only rank 0 writes checkpoints.
+    - When one rank stops training, the others stop too.
+
+    Log with `sync_dist=True` every metric that drives a decision, such as early stopping, the choice of the best
+    checkpoint or `ReduceLROnPlateau`, so that all ranks decide from the same value.
+
+    Example:
+        ```python
+        trainer = Trainer(strategy=PushReduceStrategy(algorithm="lasgd"))
+        ```
 
     Args:
-        worker: as for `pushreduce.init`.
-        checkpoint_io: Lightning's.
-        arguments: of `DistributedOptimizer`, such as `algorithm` and its settings. The strategy wraps the module's
-            optimizers with them, unless the module returns `DistributedOptimizer`s itself.
+        worker: With "process", every rank is a worker of the algorithm. With "host", the ranks of a host form one.
+        checkpoint_io: The Lightning plugin that reads and writes checkpoints. If it is None, the default is used.
+        **arguments: Keyword arguments for `DistributedOptimizer`, such as `algorithm` and `staleness`. The strategy
+            wraps the module's optimizers with them. Pass none if `configure_optimizers` returns a
+            `DistributedOptimizer`.
     """
 
     model: Any
@@ -96,11 +106,11 @@ class PushReduceStrategy(ParallelStrategy):
         self._worker, self._arguments = worker, arguments
         process.init(worker=worker)
         super().__init__(cluster_environment=_Ranks(), checkpoint_io=checkpoint_io)
-        rank_zero_only.rank = process.rank()  # loggers ask there
+        rank_zero_only.rank = process.rank()  # Loggers read the rank from here.
         self._is_fitting = self._has_failed = False
         self._rendezvous = Rendezvous(process.own_communicator())
 
-    # -- who is who ------------------------------------------------------------------------------------------------
+    # -- ranks and set-up ------------------------------------------------------------------------------------------
 
     @property
     def is_distributed(self) -> bool:
@@ -124,7 +134,7 @@ class PushReduceStrategy(ParallelStrategy):
         if self._is_fitting and self._layer_sync is not None:  # sync_batchnorm=True
             self.model = self._layer_sync.apply(self.model)
         super().setup(trainer)
-        if not self._is_fitting:  # those of an earlier fit are closed
+        if not self._is_fitting:  # The optimizers of an earlier fit are closed.
             return
         self.optimizers = [self._wrap(optimizer) for optimizer in self.optimizers]
         self._rendezvous = Rendezvous(process.own_communicator(), self.optimizers)
@@ -145,11 +155,12 @@ class PushReduceStrategy(ParallelStrategy):
         wrapper = DistributedOptimizer(
             optimizer, self.lightning_module, worker=self._worker, **self._arguments
         )
-        vars(wrapper)["optimizer"] = optimizer  # LearningRateMonitor names its metrics after this one's class
+        vars(wrapper)["optimizer"] = optimizer  # LearningRateMonitor names its metrics after this class.
         return wrapper
 
     def _let_lightning_unscale(self) -> None:
-        """Lightning refuses to clip if an optimizer says that it handles overflows, so only the scaler is told."""
+        """Tells only the scaler that the optimizer handles overflows, because Lightning would otherwise refuse to clip.
+        """
         for optimizer in self.optimizers:
             optimizer.trainer_unscales = True
         scaler = getattr(self.precision_plugin, "scaler", None)
@@ -167,16 +178,17 @@ class PushReduceStrategy(ParallelStrategy):
 
     @contextmanager
     def block_backward_sync(self) -> Iterator[None]:
-        """Surrounds the backward passes that only accumulate gradients."""
+        """Turns off gradient averaging during the backward passes that only accumulate gradients."""
         with ExitStack() as stack:
             for optimizer in self.optimizers:
                 stack.enter_context(optimizer.no_sync())
             yield
 
-    # -- together --------------------------------------------------------------------------------------------------
+    # -- collective calls ------------------------------------------------------------------------------------------
 
     def _gather(self, purpose: str, value: Any = None, *, needs_all: bool = True) -> list[Any]:
-        """Every rank's value; this rank's alone where others have ended, and then training is to stop here, too."""
+        """Returns every rank's value. If another rank has finished, stops training and returns only this rank's value.
+        """
         told = self._rendezvous.meet(purpose, value, needs_all=needs_all)
         if told is None:
             self.lightning_module.trainer.should_stop = True
@@ -208,7 +220,7 @@ class PushReduceStrategy(ParallelStrategy):
             case "mean" | "avg" | "none":
                 return (told if told.is_floating_point() else told.double()).mean(0)
             case other:
-                raise ValueError(f"PushReduceStrategy does not reduce by {other}: use mean, sum, max or min")
+                raise ValueError(f"PushReduceStrategy cannot reduce by {other}: use mean, sum, max or min")
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # Lightning's name
         told = self._gather("decision", bool(decision))
@@ -227,7 +239,7 @@ class PushReduceStrategy(ParallelStrategy):
         if self._is_fitting and self._rendezvous.meet(VALIDATION) is not None:
             self._rendezvous.enter_consensus()
 
-    def on_validation_end(self) -> None:  # after the callbacks', of which some save
+    def on_validation_end(self) -> None:  # It runs after the callbacks, which may save a checkpoint.
         self._rendezvous.leave_consensus()
 
     def on_train_end(self) -> None:
@@ -236,7 +248,7 @@ class PushReduceStrategy(ParallelStrategy):
         self._rendezvous.keep(self.lightning_module)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        """The consensus model's. Collective while training."""
+        """Returns the state dictionary of the consensus model. During training, all ranks must call it."""
         model: nn.Module = self.lightning_module
         if (
             not self._is_fitting
@@ -251,22 +263,24 @@ class PushReduceStrategy(ParallelStrategy):
             self._rendezvous.leave_consensus()
 
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
-        own = getattr(optimizer, "_optimizer", optimizer)  # Lightning's wrapper
+        own = getattr(optimizer, "_optimizer", optimizer)  # Removes Lightning's wrapper.
         return own.consensus_state_dict()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        if not self._rendezvous.others_ended:  # then it is this rank's model: that of all comes at the end
+        # Once another rank has finished, the checkpoint would hold this rank's model instead of the consensus model.
+        if not self._rendezvous.others_ended:
             super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
 
     def on_exception(self, exception: BaseException) -> None:
         self._has_failed = True
 
     def teardown(self) -> None:
-        if self._is_fitting and not self._has_failed:  # after a failure the others would not come
+        # After a failure, the other ranks would not join close().
+        if self._is_fitting and not self._has_failed:
             for optimizer in self.optimizers:
                 optimizer.close()
             if self._layer_sync is not None:
                 self.model = self._layer_sync.revert(self.model)
         self._is_fitting = False
-        self._rendezvous = Rendezvous(process.own_communicator())  # nothing is under way any more
+        self._rendezvous = Rendezvous(process.own_communicator())  # No messages are in flight at this point.
         super().teardown()

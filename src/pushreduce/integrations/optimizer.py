@@ -1,7 +1,7 @@
-"""An algorithm in the form that every trainer knows: a torch optimizer, whose step is the algorithm's.
+"""`DistributedOptimizer`, which presents an algorithm to a training loop as a torch optimizer.
 
-This file handles what a trainer does with an optimizer: closures, overflows that `GradScaler` finds, groups, hooks and
-state. The algorithm and the checks around it are in `worker/`.
+This module handles the optimizer interface that trainers rely on: closures, `GradScaler` overflows, parameter groups,
+hooks and state dictionaries. The code that runs the algorithm, and the checks around it, are in `worker/`.
 """
 
 from __future__ import annotations
@@ -35,29 +35,55 @@ __all__ = ["DistributedOptimizer", "without_autograd"]
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
-    """`optimizer`, stepping together with the other ranks' by an algorithm. The constructor is collective.
+    """Wraps a torch optimizer so that all ranks train one model together. It replaces `DistributedDataParallel`.
 
-    Groups, state, defaults and any further attributes are those of `optimizer`. All ranks begin with rank 0's model and
-    optimizer state. Make it after `model.to(device)`, because the parameters move into one flat buffer.
+    Create it on every rank, after `init()` and after `model.to(device)`, because it moves the parameters into one flat
+    buffer. All ranks start from the model and optimizer state of rank 0. `param_groups`, `state`, `defaults` and all
+    other public attributes are those of the wrapped optimizer, so learning-rate schedulers work as usual.
 
-    Under all-reduce SGD, gradients are averaged when `backward()` ends, as under DDP. Under the other algorithms they
-    are the rank's own until `step()`, and a step that `GradScaler` skips is skipped on this rank only.
+    Under all-reduce SGD, the gradients are averaged when `backward()` ends, as under DDP. Under the other algorithms,
+    `.grad` holds this rank's own gradients until `step()`, and an overflow that `GradScaler` finds skips the step on
+    this
+    rank only. Under most algorithms the ranks' weights differ during training, so evaluate and save inside
+    `consensus()`.
+
+    Example:
+        ```python
+        pushreduce.init()
+        optimizer = pushreduce.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model, "lasgd")
+        for inputs, targets in loader:
+            optimizer.zero_grad()
+            loss_function(model(inputs), targets).backward()
+            optimizer.step()
+        with optimizer.consensus():
+            if pushreduce.rank() == 0:
+                torch.save(model.state_dict(), "model.pt")
+        ```
 
     Args:
-        optimizer: any torch optimizer over parameters of `model`, or a list of optimizers that share them out.
-        model: its trainable parameters are synchronised.
-        algorithm: a name of `--algorithm`.
-        samples_per_step: what a step counts as where `step` is not told; 1: progress is counted in steps.
-        worker: "process", or "host" after `init(worker="host")`.
-        seed: of what the algorithm draws at random; the same on all ranks.
-        max_grad_norm: clip the gradient of an update, averaged where the algorithm averages gradients, to this L2 norm.
-        skip_non_finite: leave out the update of a step whose gradient is not finite; default: end all ranks.
-        communicator: among whom; None: all ranks, after `init()`.
-        settings: the algorithm's own, by their names on the command line (`tau_max=5`).
+        optimizer: A torch optimizer over parameters of `model`, or a list of optimizers with disjoint parameters.
+        model: The model whose trainable parameters are synchronised. Do not wrap it in DDP.
+        algorithm: The name of the algorithm, as for `pushreduce train --algorithm`.
+        samples_per_step: The number of samples that a step counts as if `step` is not given `num_samples`. With the
+            default of 1, progress is counted in steps.
+        worker: With "process", every rank is a worker of the algorithm. With "host", the ranks of a host form one
+            worker, which requires `init(worker="host")`.
+        seed: The seed for the algorithm's random choices. It must be the same on all ranks.
+        max_grad_norm: If it is given, the gradient is clipped to this L2 norm before each update. Algorithms that
+            average gradients clip the mean gradient, and the others clip this rank's gradient.
+        skip_non_finite: If it is True, an update whose gradient contains NaN or infinity is skipped. By default, such
+            a gradient ends all ranks with an error.
+        communicator: The ranks that train together. If it is None, all ranks that `init()` connected take part.
+        **settings: The algorithm's settings, named like its command-line flags, with underscores. Several algorithms
+            share the following ones. `staleness` is the number of steps that training may continue while a message is
+            in flight. `compression_rank` is the rank of the low-rank approximation that is sent.
+            `allreduce_warmup_steps` is the number of initial steps that average over all workers. `residual` ("late" or
+            "feedback") says whether the part of a gradient that compression leaves out is applied one step late or is
+            added to the next gradient. A setting that the chosen algorithm does not have is an error.
 
     Raises:
-        ValueError: in one line, on all ranks alike: settings that are wrong, settings or models that differ between
-            ranks, a sharded model, or as for `Algorithm`.
+        ValueError: On all ranks, if a setting is invalid, if the arguments or models differ between ranks, if the
+            model is sharded, or if the algorithm does not support the model or the optimizer.
     """
 
     def __init__(
@@ -83,9 +109,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         def choose() -> tuple[Any, ...]:
             if any(isinstance(each, DistributedOptimizer) for each in parts_of(wrapped)):
-                raise ValueError("the optimizer is a DistributedOptimizer already: wrap its own, once")
+                raise ValueError("the optimizer is a DistributedOptimizer already: pass a plain torch optimizer")
             if samples_per_step < 1:
-                raise ValueError(f"samples_per_step is {samples_per_step}: a step has at least one")
+                raise ValueError(f"samples_per_step is {samples_per_step}: it must be at least 1")
             refuse_sharded(model, *parts_of(wrapped))
             layout = hashlib.sha256(repr(layout_of(model, wrapped)).encode()).digest()
             return (
@@ -100,20 +126,21 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         chosen = agree(ranks, choose)
         if any(each[1:] != chosen[0][1:] for each in chosen):
-            raise UsageError("DistributedOptimizer's arguments differ between ranks: give all the same")
+            raise UsageError("DistributedOptimizer's arguments differ between ranks: pass the same on all ranks")
         if any(each[0] != chosen[0][0] for each in chosen):
             raise UsageError(
                 "the ranks' models or optimizers differ in their tensors' shapes, types or requires_grad, or in their "
                 "groups: build the same on all ranks"
             )
-        # Torch's constructor makes hooks and names. It also sets groups, state and defaults, which are thrown away.
+        # Torch's constructor sets up the hooks. It also assigns groups, state and defaults, which this placeholder
+        # absorbs.
         self.wrapped = cast(torch.optim.Optimizer, SimpleNamespace())
         super().__init__([{"params": []}], {})
         self.wrapped = wrapped
         self.samples_per_step = samples_per_step
         self.name = algorithm
         self.trainer_unscales = False
-        """A trainer sets this while it unscales gradients by itself, to be told that this optimizer does not."""
+        """Set by a trainer while it unscales the gradients itself, so that this optimizer does not claim to do so."""
 
         def build(parameters: list[nn.Parameter]) -> Algorithm:
             return algorithms.build(
@@ -135,7 +162,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     @property
     def algorithm(self) -> Algorithm:
-        """The algorithm, with its `progress` and `stats`."""
+        """The running algorithm, which provides `progress` and `stats`."""
         return self._worker.algorithm
 
     @property
@@ -143,11 +170,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Whether `close()` has been called."""
         return self._worker.is_closed
 
-    # -- what is the wrapped optimizer's ---------------------------------------------------------------------------
+    # -- attributes of the wrapped optimizer -----------------------------------------------------------------------
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        """The wrapped optimizer's groups; schedulers change their rates in place."""
+        """The wrapped optimizer's parameter groups. Schedulers change their learning rates in place."""
         return self.wrapped.param_groups
 
     @param_groups.setter
@@ -156,7 +183,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     @property
     def state(self) -> defaultdict[torch.Tensor, Any]:
-        """The wrapped optimizer's state, which stays local."""
+        """The wrapped optimizer's state, such as its momentum. It is not exchanged during training."""
         return self.wrapped.state
 
     @state.setter
@@ -173,24 +200,24 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.wrapped.defaults = defaults
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """As the wrapped optimizer does it."""
+        """Resets the gradients by calling `zero_grad` of the wrapped optimizer."""
         self.wrapped.zero_grad(set_to_none)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Refused, because the communication buffer was laid out when this optimizer was made.
+        """Raises an error, because the layout of the communication buffer is fixed when this optimizer is created.
 
         Raises:
-            ValueError: always.
+            ValueError: Always. Add all groups to the optimizer before you wrap it.
         """
-        if "_worker" in vars(self):  # else it is torch's constructor that calls
+        if "_worker" in vars(self):  # Otherwise the caller is torch's constructor.
             raise UsageError(
-                "add_param_group after DistributedOptimizer was made: the new parameters would not travel; give the "
-                "wrapped optimizer all groups before, or call finish() and close() and make another "
-                "DistributedOptimizer"
+                "add_param_group() was called on a DistributedOptimizer, so the new parameters would not be "
+                "synchronised: add all groups before wrapping the optimizer, or call finish() and close() and create "
+                "a new DistributedOptimizer"
             )
 
     def __getattr__(self, name: str) -> Any:
-        """Further public methods and attributes are the wrapped optimizer's."""
+        """Forwards all other public methods and attributes to the wrapped optimizer."""
         if name.startswith("_") or name in ("wrapped", "found_inf", "grad_scale"):
             raise AttributeError(f"DistributedOptimizer has no attribute {name!r}")
         value = getattr(self.wrapped, name)
@@ -212,20 +239,22 @@ class DistributedOptimizer(torch.optim.Optimizer):
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def step(self, closure: Callable[[], Any] | None = None, *, num_samples: int | None = None) -> Any:
-        """A step of the algorithm with the gradients as they are in `.grad`.
+        """Takes one step of the algorithm with the gradients in `.grad`.
 
         Args:
-            closure: computes the loss and the gradients; called once, before.
-            num_samples: samples that the gradients are the mean of; None: `samples_per_step`.
+            closure: A function that computes the loss and the gradients. It is called once, before the step.
+            num_samples: The number of samples that the gradients were averaged over. If it is None, `samples_per_step`
+                is used.
 
         Returns:
-            What the closure returned.
+            The result of `closure`, or None if there is no closure.
         """
         loss = None
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        for each in parts_of(self.wrapped):  # else its scheduler warns when an update comes a step later
+        # Without this, a scheduler warns about the order of calls if the first update is delayed.
+        for each in parts_of(self.wrapped):
             each._opt_called = True  # type: ignore[attr-defined]
         if self._overflows():
             for parameter in parameters_of(self):
@@ -236,15 +265,22 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return loss
 
     def no_sync(self) -> AbstractContextManager[None]:
-        """As DDP's: inside it, `backward()` sends nothing. It saves time under all-reduce SGD, and is never needed."""
+        """Returns a context in which `backward()` does not communicate, like `no_sync()` of DDP.
+
+        It makes gradient accumulation faster under all-reduce SGD. It is never needed for correctness.
+        """
         return self._worker.no_sync()
 
     def synchronize(self) -> None:
-        """As Horovod's: under all-reduce SGD, `.grad` holds the mean over ranks afterwards. Collective."""
+        """Averages `.grad` over all ranks under all-reduce SGD, as in Horovod. All ranks must call it.
+
+        It does nothing if the gradients are already averaged, or if the algorithm does not average them before
+        `step()`.
+        """
         self._worker.average_gradients()
 
     def skip_synchronize(self) -> AbstractContextManager[None]:
-        """Horovod scripts call `step()` inside it. It does nothing, since gradients are not averaged twice anyway."""
+        """Returns a context that does nothing, for Horovod scripts. `step()` never averages gradients a second time."""
         return nullcontext()
 
     @property
@@ -254,7 +290,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return not self.trainer_unscales and not (early is not None and early.is_averaged)
 
     def _overflows(self) -> bool:
-        """Whether `GradScaler`, which calls `step`, found an overflow; divides by its scale if that is to be done."""
+        """Returns whether `GradScaler` found an overflow. If it found none, unscales gradients that are still scaled.
+        """
         found, scale = getattr(self, "found_inf", None), getattr(self, "grad_scale", None)
         if found is not None and found.item():
             return True
@@ -270,44 +307,57 @@ class DistributedOptimizer(torch.optim.Optimizer):
     # -- collective calls ------------------------------------------------------------------------------------------
 
     def consensus(self) -> AbstractContextManager[None]:
-        """Inside it the model is the mean of all workers', and afterwards the worker's own. Collective; drains first.
+        """Returns a context in which the model holds the consensus weights, for evaluation or saving.
 
-        If the parameters are changed inside, as by `load_state_dict`, they stay as they are.
+        The consensus model is the mean of all workers' models, and is identical on all ranks. All ranks must enter the
+        context, even if only one of them uses the model. On entry, all communication in flight is completed. On exit,
+        each
+        worker gets its own weights back, unless you changed the parameters inside the context, for example with
+        `load_state_dict`. In that case training continues from the changed parameters.
         """
         return consensus(self._worker)
 
     def finish(self) -> None:
-        """Drains all that is in flight, answering ranks that still step. Collective, idempotent; `step` may follow."""
+        """Completes all communication that is in flight. All ranks must call it.
+
+        Ranks may call it after different numbers of steps: a rank that is done keeps serving those that are still
+        training.
+        A second call does nothing, and training may continue afterwards.
+        """
         self._worker.finish()
 
     def drain(self) -> None:
-        """`finish`, or nothing inside `consensus()`, where nothing is in flight."""
+        """Calls `finish()`, except inside `consensus()`, where no communication is in flight."""
         if not self._worker.is_in_consensus:
             self.finish()
 
     def reset(self) -> None:
-        """Restarts the algorithm at the next step, from the parameters as they are then. All ranks call it."""
+        """Restarts the algorithm at the next step, from the parameters as they are then. All ranks must call it."""
         self._worker.request_restart()
 
     def close(self) -> None:
-        """Gives back what the algorithm holds of the cluster, after `finish()`. Collective, idempotent.
+        """Releases the algorithm's communication resources. All ranks must call it, after `finish()`.
 
-        Only a process that goes on needs it: the end of the process does so, too.
+        You need it only if the process continues with other work, because the resources are also released at exit. A
+        second call does nothing.
         """
         self._worker.close()
 
     # -- state -----------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """The wrapped optimizer's state, and the algorithm's. Local, and allowed at any time.
+        """Returns the state of the wrapped optimizer and of the algorithm. It does not communicate.
 
-        Straight after `finish()` it includes this rank's own state: if every rank saves it beside its own model, the
-        run resumes exactly. At any other time one rank's is enough, and all ranks resume from the model saved with it.
+        Directly after `finish()`, the result includes this rank's own algorithm state. If every rank saves it with its
+        own
+        model, the run resumes exactly. At any other time it is enough to save the state and the model of one rank, and
+        all
+        ranks then resume from that model.
         """
         return self._state_dict(with_own=not self._worker.is_in_consensus)
 
     def consensus_state_dict(self) -> dict[str, Any]:
-        """What `state_dict` gives inside `consensus()`. Local."""
+        """Returns the state without this rank's own algorithm state, as `state_dict()` does inside `consensus()`."""
         return self._state_dict(with_own=False)
 
     def _state_dict(self, *, with_own: bool) -> dict[str, Any]:
@@ -315,19 +365,22 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return {**self.wrapped.state_dict(), algorithm_state.KEY: part}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restores `state_dict()`, or a state of the wrapped optimizer alone. Local; load on all ranks.
+        """Loads a saved state. It does not communicate, but every rank must load one.
 
-        The model may be loaded before or after it: the algorithm restarts at the next step, from the model as it is.
+        You may load the model before or after this call, because the algorithm restarts only at the next step.
+
+        Args:
+            state_dict: The result of `state_dict()`, or the state of a plain optimizer like the wrapped one.
 
         Raises:
-            ValueError: a rank's own state under another algorithm, or a state from a later release.
+            ValueError: If the state includes a rank's own state for a different algorithm, or is from a later release.
         """
         algorithm_state.load(self._worker, self.name, state_dict.get(algorithm_state.KEY))
         self.wrapped.load_state_dict(
             {key: each for key, each in state_dict.items() if key != algorithm_state.KEY}
         )
 
-    # Their hooks get the wrapped optimizer, which saves and loads.
+    # These hooks are registered on the wrapped optimizer, which does the saving and loading.
 
     def register_state_dict_pre_hook(self, hook: Any, prepend: bool = False) -> RemovableHandle:
         return self.wrapped.register_state_dict_pre_hook(hook, prepend)

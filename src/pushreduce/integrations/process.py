@@ -1,4 +1,4 @@
-"""This process's place among the ranks, for scripts that use one communicator: all ranks, over Horovod and MPI."""
+"""Starts MPI and Horovod for a user's script, and holds the communicator that connects all ranks."""
 
 from __future__ import annotations
 
@@ -22,28 +22,32 @@ _worker = "process"
 
 
 class Drains(Protocol):
-    """Something other than a `DistributedOptimizer` that may have messages in flight."""
+    """An object other than a `DistributedOptimizer` that may have messages in flight."""
 
     communicator: Communicator
 
     def drain(self) -> None:
-        """Waits until nothing is in flight. Collective."""
+        """Waits until no messages are in flight. All ranks must call it."""
 
 
 _in_use: list[Drains] = []
 
 
 def init(*, worker: Literal["process", "host"] = "process", process_group: bool = True) -> None:
-    """Starts MPI and Horovod. Collective; a second call does nothing. Afterwards an uncaught exception ends all ranks.
+    """Starts MPI and Horovod, and connects this process to the other ranks.
+
+    Call it on every rank before any other function of this package. A second call with the same `worker` does nothing.
+    After this call, an uncaught exception on one rank ends all ranks, so that the job does not hang.
 
     Args:
-        worker: "host" where hosts are to be an algorithm's workers (`DistributedOptimizer(..., worker="host")`).
-        process_group: also start torch.distributed's default process group, and set RANK, WORLD_SIZE and
-            LOCAL_RANK as torchrun does, so that trainers and libraries see all ranks.
+        worker: The unit that the algorithm treats as one worker. With "process", every rank is a worker. With "host",
+            the ranks of a host train one replica together. Pass the same value to `DistributedOptimizer`.
+        process_group: Whether to also start the default process group of `torch.distributed`, and to set `RANK`,
+            `WORLD_SIZE` and `LOCAL_RANK` as torchrun does. Trainers and libraries need this to see all ranks.
 
     Raises:
-        ValueError: started already with another `worker`.
-        SystemExit: the ranks cannot be started; on all, with one line and exit code 2.
+        ValueError: If `init` was already called with a different `worker`.
+        SystemExit: If the ranks cannot be started. The cause is printed in one line, and all ranks exit with code 2.
     """
     global _communicator, _worker
     if _communicator is None:
@@ -57,14 +61,14 @@ def init(*, worker: Literal["process", "host"] = "process", process_group: bool 
         ddp.watch_wrappers()
         trainers.load_support()
     elif worker != _worker:
-        raise ValueError(f"init() was called with worker={_worker!r} before: call it once, with {worker!r}")
+        raise ValueError(f"init() was called with worker={_worker!r} before: call it only once, with worker={worker!r}")
 
 
 def own_communicator() -> Communicator:
-    """The communicator of all ranks.
+    """Returns the communicator that connects all ranks.
 
     Raises:
-        RuntimeError: before `init()`.
+        RuntimeError: If `init()` has not been called.
     """
     if _communicator is None:
         raise RuntimeError("the ranks have not been started: call pushreduce.init() first")
@@ -72,37 +76,39 @@ def own_communicator() -> Communicator:
 
 
 def rank() -> int:
-    """This process's number, from 0. RuntimeError before `init()`, as below."""
+    """Returns the rank of this process, from 0 to `size() - 1`. Call `init()` first."""
     return own_communicator().rank
 
 
 def size() -> int:
-    """Number of ranks."""
+    """Returns the number of ranks. Call `init()` first."""
     return own_communicator().size
 
 
 def local_rank() -> int:
-    """This process's number among those of its host, from 0: the device to take."""
+    """Returns the index of this process on its host, counted from 0. Use it to choose a GPU. Call `init()` first."""
     return own_communicator().local_rank
 
 
 def local_size() -> int:
-    """Number of ranks on this host."""
+    """Returns the number of ranks on this host. Call `init()` first."""
     return own_communicator().local_size
 
 
 def mean(value: N, *, communicator: Communicator | None = None) -> N:
-    """The mean of `value` over ranks, the same on all. Collective: all ranks call it equally often, in one order.
+    """Averages a number or a tensor over all ranks, for example a loss or a metric.
 
-    It may be called at any point of a step, and does not affect training. Only if the ranks have taken different
-    numbers of steps does it drain their algorithms first, as `finish()` does.
+    All ranks must call it equally often and in the same order. It may be called at any point of a step and does not
+    affect training, with one exception: if the ranks have taken different numbers of steps, it first completes all
+    communication that is in flight, as `DistributedOptimizer.finish` does.
 
     Args:
-        value: a number, or a tensor of one shape on all ranks; integers become float64.
-        communicator: among whom; None: all ranks.
+        value: A number, or a tensor that has the same shape on all ranks. Integers are converted to float64.
+        communicator: The ranks to average over. If it is None, all ranks take part.
 
     Returns:
-        A float for a number; for a tensor one of its shape and device, without a gradient.
+        The mean, which is identical on all ranks. It is a float if `value` is a number. Otherwise it is a tensor with
+            the shape and device of `value`, without a gradient.
     """
     coordinator = coordinator_of(communicator or own_communicator())
     _drain_others(coordinator.communicator)
@@ -116,7 +122,7 @@ def mean(value: N, *, communicator: Communicator | None = None) -> N:
 
 
 def drain_all(communicator: Communicator) -> None:
-    """`finish()` of all distributed optimizers on `communicator`, except those inside `consensus()`. Collective."""
+    """Finishes every distributed optimizer on `communicator` that is not inside `consensus()`. It is collective."""
     coordinator = coordinator_of(communicator)
     numbers = [number for number, member in coordinator.members.items() if not member.is_in_consensus]
     coordinator.meet("finish()", drains=numbers)
@@ -124,12 +130,12 @@ def drain_all(communicator: Communicator) -> None:
 
 
 def use(user: Drains) -> None:
-    """From now on `mean` and `drain_all` drain `user` first. All ranks call it in the same order."""
+    """Registers `user`, so that `mean` and `drain_all` drain it. All ranks must register in the same order."""
     _in_use.append(user)
 
 
 def release(user: Any) -> None:
-    """Undoes `use`. A second call does nothing."""
+    """Unregisters an object that was passed to `use`. A second call does nothing."""
     _in_use[:] = [each for each in _in_use if each is not user]
 
 

@@ -1,8 +1,8 @@
-"""Where ranks come together whose trainers each run a loop of their own and know nothing of each other.
+"""Synchronisation points for trainers that each run their own loop and are unaware of the other ranks.
 
-A trainer evaluates, saves and ends by its own counts. Before any of it the ranks meet here and say what they have come
-for: so that ranks which would wait for each other in different places are told of it instead, and one that has ended is
-not waited for.
+A trainer decides from its own counters when to evaluate, save and stop. Before each of these actions, the ranks meet
+here and exchange the action that they are about to take. If the actions differ, the ranks raise an error instead of
+deadlocking. If one rank has finished training, the others learn that and stop too.
 """
 
 from __future__ import annotations
@@ -25,28 +25,35 @@ _AFTER_LAST_BATCH = (_END_OF_EPOCH, VALIDATION)
 
 
 class Rendezvous:
-    """One rank's side of it; the same calls on all ranks, but for the end, to which a rank may come early.
+    """One rank's side of the synchronisation points of a trainer.
+
+    All ranks must make the same calls, except that a rank may call `end` earlier than the others.
 
     Args:
-        communicator: of the ranks that meet.
-        optimizers: of this trainer, in one order on all ranks.
+        communicator: Connects the ranks that meet.
+        optimizers: The trainer's optimizers, in the same order on all ranks.
     """
 
     def __init__(self, communicator: Communicator, optimizers: Sequence[DistributedOptimizer] = ()) -> None:
         self.communicator, self._optimizers = communicator, optimizers
         self._visit: ExitStack | None = None
         self.others_ended = False
-        """Another rank has come to its end, so this one is to stop training; until it does it meets nobody."""
+        """Whether another rank has finished training. This rank must then stop, and `meet` does not wait until it has.
+        """
 
     def meet(self, purpose: str, value: Any = None, *, needs_all: bool = True) -> list[Any] | None:
-        """Every rank's `value`, once all have come for the same; None: others have ended. Collective.
+        """Waits until all ranks have called it with the same purpose, and exchanges their values.
 
         Args:
-            value: anything that can be pickled.
-            needs_all: False leaves out the ranks that have used up their data, which is not an error then.
+            purpose: The action that this rank is about to take. It appears in error messages.
+            value: Any picklable object.
+            needs_all: If it is False, ranks that have run out of data are left out instead of causing an error.
+
+        Returns:
+            The values in rank order, or None if another rank has finished training.
 
         Raises:
-            RuntimeError: on all ranks alike, which have come for different things and would wait for ever.
+            RuntimeError: On all ranks, if their purposes differ in a way that would cause a deadlock.
         """
         if self.others_ended:
             return None
@@ -70,7 +77,7 @@ class Rendezvous:
         self.meet(_END_OF_EPOCH)
 
     def end(self) -> None:
-        """Waits until all ranks are at their end, telling those that still train. Collective."""
+        """Tells the ranks that are still training to stop, and waits until all ranks have called it."""
         self.others_ended = False
         while self.meet(_END) is None:
             pass
@@ -80,21 +87,22 @@ class Rendezvous:
         return self._visit is not None
 
     def enter_consensus(self) -> None:
-        """Puts the consensus model in place of the worker's own, until `leave_consensus`. Collective, after `meet`."""
+        """Replaces the worker's model with the consensus model until `leave_consensus`. All ranks call it after `meet`.
+        """
         self._visit = ExitStack()
         for optimizer in self._optimizers:
             self._visit.enter_context(optimizer.consensus())
 
     def leave_consensus(self) -> None:
-        """The worker's own model again, if it was not. Local."""
+        """Restores the worker's own model if the consensus model is in place. It does not communicate."""
         if self._visit is not None:
             visit, self._visit = self._visit, None
             visit.close()
 
     def keep(self, model: nn.Module) -> None:
-        """Leaves the consensus, but keeps what `model` is now on rank 0, on all ranks. Collective.
+        """Leaves the consensus context, and gives all ranks the current weights of rank 0. All ranks must call it.
 
-        That is the consensus model, or what a trainer has loaded since, such as the best one that it saved.
+        These are the weights of the consensus model, unless the trainer has since loaded others, such as its best ones.
         """
         with without_autograd():
             tensors = [*model.named_parameters(), *model.named_buffers()]
@@ -109,7 +117,7 @@ class Rendezvous:
 
 def _different_points(purposes: Sequence[str]) -> CoordinationError:
     came = "; ".join(f"rank {purposes.index(each)}: {each}" for each in dict.fromkeys(purposes))
-    remedy = "give all the same intervals"
+    remedy = "use the same evaluation and checkpoint intervals on all ranks"
     if _END_OF_EPOCH in purposes:
         remedy = "give all ranks the same number of batches, or validate and save only at the end of an epoch"
-    return CoordinationError(f"the ranks' trainers have come to different points ({came}): {remedy}")
+    return CoordinationError(f"the ranks' trainers have reached different points ({came}): {remedy}")

@@ -1,7 +1,7 @@
-"""Loads the support for Accelerate and Transformers if a script uses them, without importing either by itself.
+"""Loads the support for Accelerate and Transformers if a script uses them, without importing either library.
 
-A script can hand a `DistributedOptimizer` to those libraries without importing anything else of ours. Their set-up
-must be checked in that case, too.
+A script can pass a `DistributedOptimizer` to those libraries without importing anything else from this package. Their
+set-up must be checked in that case too.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ optimizers: WeakSet[torch.optim.Optimizer] = WeakSet()
 
 
 def register(optimizer: torch.optim.Optimizer) -> None:
-    """Makes a new distributed optimizer known to the checks, and loads them."""
+    """Registers a new distributed optimizer with the set-up checks, and loads those checks."""
     optimizers.add(optimizer)
     load_support()
 

@@ -1,11 +1,12 @@
-"""Transformers: lets a `Trainer` on every rank train one model with a `DistributedOptimizer`.
+"""Trains one model with a Transformers `Trainer` on every rank, using a `DistributedOptimizer` instead of DDP.
 
-There are two forms, which differ in the class of the trainer's arguments:
+Call `pushreduce.init()`, create the trainer, and call `distribute(trainer)` before `trainer.train()`. The class of the
+trainer's arguments decides how the data is split:
 
-    transformers.TrainingArguments   The trainer runs its usual multi-process code on the process group of
-                                     `pushreduce.init()`: it shards the data and gathers the metrics.
-    TrainingArguments of this file   The trainer sees one process, and the script shards the data. Ranks may take
-                                     different numbers of steps, and the callback averages their metrics.
+- With `transformers.TrainingArguments`, the trainer runs its usual multi-process code on the process group of
+  `pushreduce.init()`. It shards the data and gathers the metrics.
+- With this module's `TrainingArguments`, the trainer sees one process, and your script shards the data. The ranks may
+  take different numbers of steps, and `PushReduceCallback` averages their metrics.
 """
 
 from __future__ import annotations
@@ -35,20 +36,22 @@ from pushreduce.integrations.rendezvous import Rendezvous
 __all__ = ["PushReduceCallback", "TrainingArguments", "distribute"]
 
 _LAUNCHER_VARIABLES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE", "WORLD_SIZE", "LOCAL_RANK")
-"""Accelerate concludes from these that it is one of several processes."""
+"""The environment variables from which Accelerate concludes that it is one of several processes."""
 
 
 def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings: Any) -> None:
-    """Makes `trainer.train()` use an algorithm in place of DDP. All ranks call it, after the trainer is made.
+    """Makes `trainer.train()` use a pushreduce algorithm instead of DDP. All ranks must call it.
 
-    Each `train()` wraps the trainer's optimizer in a `DistributedOptimizer`, and closes that at its end.
+    Each call of `train()` wraps the trainer's optimizer in a `DistributedOptimizer`, and closes it when training ends.
+    This function also adds a `PushReduceCallback` if the trainer has none.
 
     Args:
-        algorithm: a name of `--algorithm`.
-        settings: further arguments of `DistributedOptimizer`, such as `tau_max=5`.
+        trainer: A `Trainer`, or a subclass such as `SFTTrainer`, that was created after `pushreduce.init()`.
+        algorithm: The name of the algorithm, as for `pushreduce train --algorithm`.
+        **settings: Further keyword arguments for `DistributedOptimizer`, such as `staleness=5`.
 
     Raises:
-        UsageError: the trainer does not see all ranks, shards the model, or is distributed already.
+        UsageError: If the trainer does not see all ranks, shards the model, or is already distributed.
     """
     _check_trainer(trainer)
     callback = _callback_of(trainer.callback_handler)
@@ -58,7 +61,8 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
         )
     if callback is None:
         callback = PushReduceCallback()
-        trainer.callback_handler.callbacks.insert(1, callback)  # behind the one that schedules evaluations
+        # It must follow the callback that schedules evaluations.
+        trainer.callback_handler.callbacks.insert(1, callback)
     callback.closes_optimizer = True
     create = trainer.create_optimizer
     previous: DistributedOptimizer | None = None
@@ -100,16 +104,17 @@ def _alone() -> Iterator[None]:
 
 
 class TrainingArguments(transformers.TrainingArguments):
-    """Arguments for trainers that each get their own share of the data from the script. Only rank 0 writes files.
+    """Training arguments for scripts that give each rank its own share of the data.
 
-    Make them after `pushreduce.init()`.
+    The class takes the same arguments as `transformers.TrainingArguments`. Create it after `pushreduce.init()`. The
+    trainer then sees a single process and does not shard the data. Only rank 0 writes files.
     """
 
     def __post_init__(self) -> None:
-        process.own_communicator()  # says so if init() is missing
+        process.own_communicator()  # Raises an error if init() has not been called.
         with _alone():
             super().__post_init__()
-        if process.rank() > 0:  # rank 0 saves and loads, and sends the result to the others
+        if process.rank() > 0:  # Rank 0 saves and loads, and sends the result to the other ranks.
             self.save_only_model, self.load_best_model_at_end = True, False
 
     @property
@@ -127,13 +132,20 @@ class TrainingArguments(transformers.TrainingArguments):
 
 
 class PushReduceCallback(transformers.TrainerCallback):
-    """The first of `Trainer(..., callbacks=[PushReduceCallback(), ...], optimizers=(DistributedOptimizer(...), None))`.
+    """Makes a `Trainer` evaluate and save the consensus model.
 
-    Evaluations and checkpoints use the consensus model. After `train()` all ranks hold that model, or the best one
-    with `load_best_model_at_end`. `distribute` adds this callback by itself.
+    `distribute` adds this callback for you. If you create the `DistributedOptimizer` yourself, pass the callback as the
+    first one. After `train()`, all ranks hold the consensus model, or the best model if `load_best_model_at_end` is
+    set.
 
-    With this file's `TrainingArguments`, it also replaces metrics by their means over all ranks' evaluation samples,
-    so that later callbacks decide alike, and it stops the other ranks when one has ended.
+    With this module's `TrainingArguments`, the callback also replaces each metric with its mean over the evaluation
+    samples of all ranks, so that later callbacks make the same decision everywhere. It stops all ranks when one stops.
+
+    Example:
+        ```python
+        optimizer = pushreduce.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model, "lasgd")
+        trainer = Trainer(model, arguments, callbacks=[PushReduceCallback()], optimizers=(optimizer, None))
+        ```
     """
 
     def __init__(self) -> None:
@@ -158,7 +170,7 @@ class PushReduceCallback(transformers.TrainerCallback):
         self._wrap(trainer, "_maybe_log_save_evaluate", _Run.in_consensus_if_due)
         self._wrap(handler, "on_epoch_end", _Run.in_consensus_if_replicas_differ)
         handler.callbacks.remove(self)
-        handler.callbacks.insert(0, self)  # loggers that upload the final model come later
+        handler.callbacks.insert(0, self)  # Loggers that upload the final model must run later.
 
     def _wrap(self, owner: Any, name: str, around: Callable[[_Run, Callable[[], Any]], Any]) -> None:
         method = getattr(owner, name)
@@ -213,7 +225,7 @@ class PushReduceCallback(transformers.TrainerCallback):
 
 
 class _Run:
-    """One rank's side of one `train()`. The methods that take `call` run a method of the trainer through it."""
+    """One rank's state during one `train()`. A method that takes `call` wraps that call of a trainer's method."""
 
     def __init__(self, trainer: Trainer, optimizer: DistributedOptimizer) -> None:
         self._trainer, self.optimizer = trainer, optimizer
@@ -237,7 +249,7 @@ class _Run:
             self.rendezvous.enter_consensus()
         return call()
 
-    # -- where the trainer sees all ranks --------------------------------------------------------------------------
+    # -- when the trainer sees all ranks ---------------------------------------------------------------------------
 
     def in_consensus(self, call: Callable[[], Any], *, is_needed: bool = True) -> Any:
         context: AbstractContextManager[None] = self.optimizer.consensus() if is_needed else nullcontext()
@@ -251,10 +263,10 @@ class _Run:
     def in_consensus_if_replicas_differ(self, call: Callable[[], Any]) -> Any:
         return self.in_consensus(call, is_needed=not self.optimizer.algorithm.replicas_are_identical)
 
-    # -- where the script shards the data --------------------------------------------------------------------------
+    # -- when the script shards the data ---------------------------------------------------------------------------
 
     def meet_for_consensus(self, control: Any) -> None:
-        """Lets the ranks evaluate and save one model. If another rank has ended, this one ends without either."""
+        """Enters the consensus model to evaluate or save it. If another rank has finished, stops training instead."""
         self.rendezvous.leave_consensus()
         self._wait_for_steps_of_others()
         if self.rendezvous.meet("an evaluation or a checkpoint") is None:
@@ -274,7 +286,7 @@ class _Run:
                 metrics[name] = sum(each * others[name] for each, others in told) / total
 
     def with_mean_token_count(self, call: Callable[[], Any]) -> tuple[Any, Any]:
-        """If every rank divides its loss by the mean count, the mean of the gradients weights all tokens alike."""
+        """Replaces the token count with its mean over ranks, so that the mean gradient weights all tokens equally."""
         batches, count = call()
         if count is None or not self._counts_tokens or self.rendezvous.others_ended:
             return batches, count
@@ -284,7 +296,7 @@ class _Run:
         return batches, torch.full_like(count, sum(counts) / len(counts))
 
     def _wait_for_steps_of_others(self) -> None:
-        """Ranks with more data still count their tokens in every step, and need this rank's answer."""
+        """Answers the ranks that have more data, which still exchange their token counts in every step."""
         while self._counts_tokens and not self.rendezvous.others_ended and self._exchange_counts(None):
             pass
 
@@ -294,7 +306,7 @@ class _Run:
 
 
 def _changing_part(model: nn.Module) -> nn.Module:
-    """The model without the frozen weights under an adapter, which are too large to be copied and sent needlessly."""
+    """Returns the model without the frozen weights under an adapter, which are large and need not be sent."""
     if not hasattr(model, "peft_config"):
         return model
     part = nn.ParameterList(each for each in model.parameters() if each.requires_grad)
@@ -317,7 +329,7 @@ def _check_trainer(trainer: Trainer) -> None:
     name = getattr(trainer.args.optim, "value", trainer.args.optim)
     if name.endswith(("lomo", "layerwise")):
         raise UsageError(
-            f"optim={name!r} updates weights during backward(), without the algorithm: choose another"
+            f"optim={name!r} updates weights during backward(), without the algorithm: choose another optimizer"
         )
 
 

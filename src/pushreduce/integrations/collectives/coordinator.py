@@ -1,14 +1,15 @@
 """Lets a script make collective calls while algorithms have messages in flight.
 
 Every call begins with an all-gather of small headers on the side channel. The headers show whether all ranks make the
-same call, and whether they have taken the same number of steps. There are three cases:
+same call, and whether they have taken the same number of steps. To drain an algorithm means to complete all of its
+communication that is in flight. There are three cases:
 
-    equal steps             Nothing is drained. A rank that waits assists the others if their algorithm needs that
-                            (`algorithms/base/assisting.py`). A background thread does the same while the script waits in a
-                            collective of another library.
-    unequal steps           The ranks that are ahead need the others' messages, so all ranks drain their algorithms. A
-                            waiting rank begins as soon as a status shows that another rank is ahead or draining.
-    finish(), consensus()   The call itself asks for a drain.
+- The ranks have taken the same number of steps. Nothing is drained. A waiting rank assists the others if their
+  algorithm needs that (`algorithms/base/assisting.py`). A background thread does the same while the script waits in a
+  collective call of another library.
+- The ranks have taken different numbers of steps. Those that are ahead need the others' messages, so all ranks drain
+  their algorithms. A waiting rank begins as soon as a status shows that another rank is ahead or draining.
+- The call itself asks for a drain, as `finish()` and `consensus()` do.
 """
 
 from __future__ import annotations
@@ -48,23 +49,24 @@ def without_autograd() -> Iterator[None]:
 
 
 class Member(Protocol):
-    """An algorithm, with what has to happen around a drain."""
+    """An algorithm, together with the hooks that run before and after it is drained."""
 
     algorithm: Algorithm
     is_in_consensus: bool
 
     def draining(self, *, may_defer: bool) -> AbstractContextManager[None]:
-        """Surrounds the algorithm's finish. With `may_defer`, `after_drain` may be told to defer its changes."""
+        """Returns a context for the drain. If `may_defer` is set, `after_drain` may be asked to defer its changes."""
 
     def report(self) -> Any:
-        """What the other ranks need to know after a drain."""
+        """Returns the information that the other ranks need after a drain."""
 
     def after_drain(self, reports: Sequence[Any], steps_behind: int, *, defers: bool) -> None:
-        """Takes every rank's report. Collective.
+        """Handles the reports of all ranks after a drain. All ranks must call it.
 
         Args:
-            steps_behind: how many more steps other ranks took before they joined this rank's `RESTART`.
-            defers: the parameters must not change until the next step.
+            reports: The result of `report` on each rank.
+            steps_behind: How many more steps other ranks took before they joined this rank's `RESTART`.
+            defers: If it is True, the parameters must not change until the next step.
         """
 
 
@@ -72,7 +74,7 @@ class _Activity(NamedTuple):
     """A step or a call in progress."""
 
     report_at: float
-    """When it has lasted so long that the other ranks should be told."""
+    """The time after which the activity is reported to the other ranks."""
     algorithm: Algorithm | None = None
     call: str = ""
     is_draining: bool = False
@@ -86,7 +88,8 @@ class Coordinator:
         self._algorithm_group = group_of(communicator)
         self.lock = self._algorithm_group.lock
         self.members: dict[int, Member] = {}
-        """By the algorithms' numbers. They are held strongly, since ranks collect garbage at different times."""
+        """The members by algorithm number. The references are strong, since ranks collect garbage at different times.
+        """
         self._position = Position()
         self._activity: _Activity | None = None
         self._status, self._status_at, self._was_urgent = Status(), -math.inf, False
@@ -107,7 +110,8 @@ class Coordinator:
             begin, steps, number = self._clock.now(), self._position.steps, algorithm.number
             if self._left_step_at is not None:
                 self._seconds_between_steps.append(begin - self._left_step_at)
-                # Not the longest, which may have been an evaluation, nor the one between backward() and step().
+                # Takes the second longest interval. The longest may have been an evaluation, and the short ones may lie
+                # between backward() and step().
                 self._usual_seconds = sorted(self._seconds_between_steps)[-2:][0]
             self._position = self._position._replace(steps={**steps, number: steps.get(number, 0) + 1})
             # A status costs a message to every rank, so a wait of the usual length is not reported.
@@ -127,7 +131,8 @@ class Coordinator:
                 self._step_seconds = self._left_step_at - begin
 
     def restart_is_requested(self) -> bool:
-        """Whether a rank waits in `RESTART`. One that is ahead is not joined yet, since this rank may load, too."""
+        """Returns whether a rank waits in `RESTART`. One that is ahead does not count yet, as this rank may load too.
+        """
         own = self._position
         return any(
             status.wants_restart
@@ -141,16 +146,16 @@ class Coordinator:
     def meet(
         self, name: str, value: Any = None, *, drains: Collection[int] = (), detail: str = ""
     ) -> list[Any]:
-        """Every rank's `value` in rank order, once all ranks have made the same call. Collective.
+        """Waits until all ranks have made the same call, and returns their values in rank order.
 
         Args:
-            name: identifies the call, with all arguments that must agree.
-            value: anything that can be pickled.
-            drains: the numbers of the algorithms to drain, together with all that have taken steps.
-            detail: describes the call in error messages; the default is its name and its place in the script.
+            name: Identifies the call. It includes all arguments that must agree between ranks.
+            value: Any picklable object.
+            drains: The numbers of the algorithms to drain. If any are given, all that have taken steps are drained too.
+            detail: Describes the call in error messages. The default is its name and its place in the script.
 
         Raises:
-            CoordinationError: the ranks make different calls, or one does not come.
+            CoordinationError: If the ranks make different calls, or if one rank never makes the call.
         """
         pickled = pickle.dumps(value)
         inline = pickled if len(pickled) <= _MAX_INLINE_BYTES else None
@@ -210,9 +215,11 @@ class Coordinator:
         return False
 
     def _ranks_in_need(self) -> list[Position]:
-        """The ranks that have taken more steps and not entered this rank's call, or that have begun to drain in it.
+        """Returns the positions of the ranks that need this rank to drain.
 
-        A rank that drains serves those that still step, and for that it needs the control counters of all ranks.
+        Such a rank has taken more steps and not yet entered this call, or has begun to drain in it. A draining rank
+        serves
+        those that still take steps, and for that it needs the control counters of all ranks.
         """
         own = self._position
         return [
@@ -225,7 +232,7 @@ class Coordinator:
         ]
 
     def _is_ahead(self, gathering: Gathering, own: Header) -> bool:
-        """Whether no rank has taken more steps than this one, or asks for a drain, as far as is known."""
+        """Returns whether no rank is known to have taken more steps than this one, or to have asked for a drain."""
         if not gathering.done():
             return not any(each.is_ahead_of(self._position) for each in self._ranks_in_need())
         return not any(
@@ -234,7 +241,7 @@ class Coordinator:
         )
 
     def _drain(self, gathering: Gathering, own: Header) -> None:
-        """Finishes the algorithms that any rank has stepped or asks for. Not all of them may be known yet."""
+        """Drains the algorithms that any rank has stepped or asks for. That set may grow until all headers arrive."""
         drained: dict[int, Member] = {}
         final: list[set[int]] = []
         # A rank that is ahead drains only to release the others. It may be between its forward and backward pass.
@@ -275,7 +282,7 @@ class Coordinator:
             steps_behind = most_steps - own.steps.get(number, 0) if own.name == RESTART else 0
             drained[number].after_drain([each[number] for each in reports], steps_behind, defers=defers)
 
-    # -- what other ranks see, and need ----------------------------------------------------------------------------
+    # -- status reports and assistance to other ranks --------------------------------------------------------------
 
     def _own_status(self) -> Status:
         now, activity = self._clock.now(), self._activity
@@ -293,7 +300,7 @@ class Coordinator:
         return self._status
 
     def _to_assist(self) -> Algorithm | None:
-        """An algorithm in which a rank that is not ahead waits for this one."""
+        """Returns an algorithm in which a rank that is not ahead waits for this rank, or None."""
         for status in self._channel.statuses().values():
             if status.awaited is not None and self._position.has_reached(status.position):
                 number, mark = status.awaited
@@ -303,14 +310,16 @@ class Coordinator:
         return None
 
     def _in_background(self) -> float:
-        """Returns the pause until the next call. Each costs CPU time, so there are only a few per step."""
+        """Assists other ranks, and returns the pause until the next call. Calls cost CPU time, so a step has only a
+        few.
+        """
         self._assist_if_idle()
         if (activity := self._activity) is not None and activity.call:
             return _SHORTEST_PAUSE_SECONDS
         return min(max(self._usual_seconds / 4, _SHORTEST_PAUSE_SECONDS), _LONGEST_PAUSE_SECONDS)
 
     def _assist_if_idle(self) -> None:
-        """A script that has not stepped for unusually long may be waiting for other ranks."""
+        """Assists other ranks if the script has not stepped for unusually long, since it may be waiting for them."""
         if self._left_step_at is None or not self.lock.acquire(blocking=False):
             return
         try:
@@ -329,8 +338,8 @@ class Coordinator:
 
 
 def coordinator_of(communicator: Communicator) -> Coordinator:
-    """The coordinator of a communicator. The first call is collective."""
-    attributes = vars(communicator)  # kept there, so that both are freed together
+    """Returns the coordinator of a communicator. The first call is collective."""
+    attributes = vars(communicator)  # It is stored there so that both are freed together.
     if "_coordinator" not in attributes:
         attributes["_coordinator"] = Coordinator(communicator)
     return attributes["_coordinator"]

@@ -1,4 +1,4 @@
-"""What ranks tell each other about their collective calls, and the errors when these calls do not match."""
+"""The messages in which ranks describe their collective calls, and the errors for calls that do not match."""
 
 from __future__ import annotations
 
@@ -21,31 +21,31 @@ _SAME_CALLS = (
 
 
 class Position(NamedTuple):
-    """How far a rank is. It is replaced as a whole, because a background thread reads it."""
+    """A rank's progress. It is replaced as a whole, because a background thread reads it."""
 
     num_calls: int = 0
-    """The collective calls that the rank has entered."""
+    """The number of collective calls that the rank has entered."""
     num_drains: int = 0
     steps: dict[int, int] = {}  # noqa: RUF012  # it is never changed in place
-    """For each algorithm, by its number: the steps and gradient averages begun since the last drain."""
+    """The number of steps and gradient averages begun since the last drain, by algorithm number."""
 
     def is_ahead_of(self, other: Position) -> bool:
-        """Whether this rank has begun a step that the other has not."""
+        """Returns whether this rank has begun a step that the other has not."""
         return self.num_drains == other.num_drains and any(
             count > other.steps.get(number, 0) for number, count in self.steps.items()
         )
 
     def has_reached(self, other: Position) -> bool:
-        """Whether this rank has begun every step that the other has."""
+        """Returns whether this rank has begun every step that the other has."""
         return self.num_drains == other.num_drains and not other.is_ahead_of(self)
 
 
 class Status(NamedTuple):
-    """What a rank publishes, so that others learn why they are waiting for it."""
+    """The status that a rank publishes, so that other ranks learn why they are waiting for it."""
 
     position: Position = Position()
     awaited: tuple[int, int] | None = None
-    """If a step is waiting: the algorithm's number, and its `awaited`."""
+    """The algorithm's number and its `awaited` value while a step is waiting, and otherwise None."""
     call: str = ""
     """The collective call in which the rank is waiting, in words."""
     wants_restart: bool = False
@@ -53,21 +53,21 @@ class Status(NamedTuple):
 
 
 class Header(NamedTuple):
-    """What a rank sends when it enters a collective call."""
+    """The message that a rank sends when it enters a collective call."""
 
     name: str
-    """It must be the same on all ranks."""
+    """The name of the call, which must be the same on all ranks."""
     description: str
     """The call and its place in the script, for error messages."""
     steps: dict[int, int]
     drains: frozenset[int]
     """The numbers of the algorithms that the call drains."""
     value: bytes | None
-    """The pickled value; None if it is too large, and follows in a second message."""
+    """The pickled value. It is None if the value is too large, in which case a second message carries it."""
 
 
 def call_site() -> str:
-    """The file and line from which the script or trainer has called us."""
+    """Returns the file and line of the script or trainer that made the current call."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         path = frame.f_code.co_filename
@@ -78,19 +78,19 @@ def call_site() -> str:
 
 
 def different_calls(headers: Sequence[Header]) -> CoordinationError:
-    """The error for calls that do not match. It names the first rank of each kind of call."""
+    """Returns the error for calls that do not match. It names the first rank that made each call."""
     first_ranks = {header.name: rank for rank, header in reversed(list(enumerate(headers)))}
     calls = "; ".join(f"rank {rank}: {headers[rank].description}" for rank in sorted(first_ranks.values()))
     return CoordinationError(f"the ranks have made different collective calls ({calls}): {_remedy(calls)}")
 
 
 def left_alone(rank: int, call: str, what_others_did: str) -> CoordinationError:
-    """The error for a call that the other ranks will never make."""
+    """Returns the error for a call that the other ranks will never make."""
     return CoordinationError(f"rank {rank} waits in {call}, but {what_others_did}: {_remedy(call)}")
 
 
 def ended_without(rank: int, call: str) -> str:
-    """What a rank says at its end, if `rank` is waiting for it in `call`."""
+    """Returns the message of a rank that exits while `rank` is waiting for it in `call`."""
     return f"has ended, but rank {rank} waits for it in {call}: {_remedy(call)}"
 
 

@@ -1,8 +1,8 @@
-"""torch.distributed's default process group, carried by MPI.
+"""A default process group for torch.distributed that communicates over MPI.
 
-Trainers, torchmetrics, `DistributedSampler` and a script's own `dist.all_reduce` then work as they do under DDP. It
-opens no port, and its calls go through the coordinator, so they are checked and do not disturb an algorithm. Every
-operation has ended when it returns.
+With it, trainers, torchmetrics, `DistributedSampler` and a script's own `dist.all_reduce` work as they do under DDP.
+It opens no port. Its calls go through the coordinator, so they are checked and do not disturb an algorithm. Every
+operation is complete when it returns.
 """
 
 from __future__ import annotations
@@ -127,10 +127,10 @@ class ProcessGroupOverMPI(_Base):
 
 
 def start(coordinator: Coordinator) -> None:
-    """Makes this the default process group unless there is one, and sets torchrun's variables. Collective.
+    """Makes this the default process group unless there is one, and sets torchrun's variables. It is collective.
 
-    A later `init_process_group` that names a place to meet replaces this group with torch's own. One that does not is
-    a line left over from a DDP script, and does nothing.
+    A later `init_process_group` that specifies a store, an address or `MASTER_PORT` replaces this group with torch's
+    own. Any other call is taken to be left over from a DDP script, and does nothing.
     """
     ranks = coordinator.communicator
     variables = {
@@ -179,7 +179,7 @@ def _fill(outputs: _Tensors, results: _Tensors) -> Any:
                 f"a collective call returns {list(result.shape)} into a tensor of {list(output.shape)}: give the "
                 "tensors the same shape on all ranks"
             )
-        # Through `.data`, as torch's own back ends write: autograd does not see it.
+        # Writing through `.data` hides the change from autograd, as torch's own back ends do.
         output.data.copy_(result.to_sparse() if output.is_sparse else result.reshape(output.shape))
     return _done(outputs)
 

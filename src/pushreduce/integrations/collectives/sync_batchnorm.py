@@ -1,4 +1,4 @@
-"""`nn.SyncBatchNorm` where torch's own cannot synchronise: on CPUs, and without a process group."""
+"""An `nn.SyncBatchNorm` for the cases that torch does not support: on CPUs, and without a process group."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ class SyncBatchNorm(nn.SyncBatchNorm):
         coordinator = _coordinators.get(self)
         if not self.training:
             return super().forward(input)
-        if coordinator is None:  # a copy of the model, which belongs to one rank
+        if coordinator is None:  # The layer is in a copy of the model, which only this rank uses.
             return nn.modules.batchnorm._BatchNorm.forward(self, input)
         self._check_input_dim(input)
         others = [0, *range(2, input.dim())]
-        wide = input.double()  # a variance is a difference of nearly equal numbers
+        wide = input.double()  # The variance is a difference of nearly equal numbers.
         count = wide.new_full((self.num_features,), input.numel() // self.num_features)
         own = torch.stack([count, wide.sum(others), wide.square().sum(others)])
         count, total, squares = _SumOverRanks.apply(own, coordinator)

@@ -26,10 +26,10 @@ _COMBINE: dict[str, Callable[[torch.Tensor, torch.Tensor], torch.Tensor]] = {
 
 
 def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation: str) -> torch.Tensor:
-    """A new tensor with the result of `operation` over all ranks, bit for bit the same on each.
+    """Returns a new tensor with the result of `operation` over all ranks, which is bitwise identical on each.
 
     Args:
-        name: of the call, for error messages.
+        name: The name of the call, for error messages.
         operation: "sum", "mean", "product", "max", "min", "band", "bor" or "bxor".
     """
     if operation not in _COMBINE:
@@ -49,12 +49,12 @@ def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation:
 
 
 def gather(coordinator: Coordinator, name: str, tensor: torch.Tensor) -> list[torch.Tensor]:
-    """Every rank's tensor in rank order, on this rank's device. Their shapes may differ."""
+    """Returns every rank's tensor in rank order, on this rank's device. The shapes may differ."""
     return [_unpack(each).to(tensor.device) for each in coordinator.meet(name, _pack(tensor))]
 
 
 def broadcast(coordinator: Coordinator, name: str, tensor: torch.Tensor, root: int) -> torch.Tensor:
-    """A copy of the tensor of rank `root`, on this rank's device."""
+    """Returns a copy of the tensor of rank `root`, on this rank's device."""
     check_root(coordinator, name, root)
     own = _pack(tensor) if coordinator.communicator.rank == root else None
     packed = coordinator.meet(f"{name} of {_describe(tensor)} from rank {root}", own)[root]
@@ -69,7 +69,7 @@ def check_root(coordinator: Coordinator, name: str, root: int) -> None:
 
 
 def _pack(tensor: torch.Tensor) -> tuple[torch.dtype, tuple[int, ...], bytes]:
-    """A pickled tensor would carry all of its storage, and be loaded onto the sender's device."""
+    """Converts a tensor to bytes. A pickled tensor would carry its whole storage and load onto the sender's device."""
     dense = tensor.detach().to_dense().cpu().clone(memory_format=torch.contiguous_format)
     data = dense.view(-1).view(torch.uint8).numpy().tobytes() if dense.numel() > 0 else b""
     return dense.dtype, tuple(dense.shape), data

@@ -1,5 +1,5 @@
-"""What stands between a user's script and its algorithm, behind `DistributedOptimizer`.
+"""The code behind `DistributedOptimizer` that mediates between a user's script and its algorithm.
 
-A script may write parameters, load states and clip gradients, and its optimizer may keep weights of its own. The
-modules here make each of these take effect as it would under DDP, or refuse it in one line.
+A script may write parameters, load states and clip gradients, and its optimizer may keep its own copy of the weights.
+These modules either make each such action take effect as it would under DDP, or reject it with a one-line error.
 """

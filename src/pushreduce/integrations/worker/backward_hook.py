@@ -15,9 +15,9 @@ class BackwardHook:
     """Watches the backward passes that reach `parameters`.
 
     Args:
-        order: where a pass reaches the parameters of several hooks, their `at_end` runs in this order on all ranks.
-        before_gradient: is called before a gradient changes. If it returns True, `at_end` is called in any case.
-        at_end: is called before `backward()` returns, if the pass has added to `.grad`.
+        order: If a pass reaches the parameters of several hooks, their `at_end` runs in this order on all ranks.
+        before_gradient: Called before a gradient changes. If it returns True, `at_end` is called in any case.
+        at_end: Called before `backward()` returns, if the pass has added to `.grad`.
     """
 
     def __init__(

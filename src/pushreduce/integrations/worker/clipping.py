@@ -1,8 +1,8 @@
-"""`clip_grad_norm_` under algorithms whose mean gradient exists only later, inside `step()`.
+"""Defers `clip_grad_norm_` for algorithms that compute the mean gradient only later, inside `step()`.
 
-Under DDP that function clips the mean gradient. Pipe-SGD, PowerSGD and all-reduce SGD with rounded gradients update
-with a mean gradient, too, so a call on exactly their parameters does not clip this rank's gradients: it sets the
-limit for the mean instead.
+Under DDP that function clips the mean gradient. Pipe-SGD, PowerSGD and all-reduce SGD with rounded gradients also
+update with a mean gradient. A call on exactly their parameters therefore leaves this rank's gradients unchanged, and
+sets the limit for the mean instead.
 """
 
 from __future__ import annotations

@@ -15,17 +15,17 @@ _FURTHER = "further_entries"
 
 
 class CombinedOptimizer(torch.optim.Optimizer):
-    """Its groups are those of `optimizers`, in order, and its step takes a step of each.
+    """An optimizer that has the parameter groups of all `optimizers`, in order, and steps each of them.
 
     Raises:
-        UsageError: there is no optimizer, or two of them train the same parameter.
+        UsageError: If there is no optimizer, or if two of them train the same parameter.
     """
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         if not optimizers:
             raise UsageError("the list of optimizers is empty: give DistributedOptimizer at least one")
         self.optimizers: list[torch.optim.Optimizer] = []
-        super().__init__([{"params": []}], {})  # for its hooks
+        super().__init__([{"params": []}], {})  # This sets up the hooks.
         self.optimizers = list(optimizers)
         owners: dict[torch.Tensor, torch.optim.Optimizer] = {
             each: optimizer for optimizer in optimizers for each in parameters_of(optimizer)
@@ -59,7 +59,7 @@ class CombinedOptimizer(torch.optim.Optimizer):
             optimizer.step()
 
     def state_dict(self) -> dict[str, Any]:
-        """In torch's format, with the parameters numbered through all optimizers."""
+        """Returns the state in torch's format, with the parameters numbered consecutively across all optimizers."""
         joint: dict[str, Any] = {"state": {}, "param_groups": [], _FURTHER: []}
         first = 0
         for optimizer in self.optimizers:
@@ -117,7 +117,7 @@ class _JointState(MutableMapping[torch.Tensor, Any]):
 
 
 def parts_of(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
-    """The optimizers that `optimizer` combines, or itself."""
+    """Returns the optimizers that `optimizer` combines, or a list that holds only `optimizer`."""
     return optimizer.optimizers if isinstance(optimizer, CombinedOptimizer) else [optimizer]
 
 

@@ -1,4 +1,5 @@
-"""The consensus model in a user's script: it is the same on all ranks, and what the script writes into it stays."""
+"""Implements `DistributedOptimizer.consensus()`, which gives all ranks one model and keeps the script's writes to it.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +14,9 @@ from pushreduce.integrations.worker.worker import Worker
 
 @contextmanager
 def consensus(worker: Worker) -> Iterator[None]:
-    """Puts the consensus model in place of the worker's own. Collective, except inside itself, where it does nothing.
+    """Replaces the worker's model with the consensus model. All ranks must enter it. A nested use does nothing.
 
-    It also covers the other workers of the same model, which hold the rest of its parameters.
+    It also covers the other workers of the same model, which hold its remaining parameters.
     """
     worker.refuse_closed()
     workers = [each for each in worker.of_same_model() if not each.is_in_consensus]
@@ -54,7 +55,7 @@ def _visit(worker: Worker) -> Iterator[None]:
                 tensor.copy_(value)
         if is_written and checksum is not None and not worker.has_loaded_state:
             warnings.warn(
-                "parameters were changed inside consensus(), so training goes on from them, as it would under DDP: "
+                "parameters were changed inside consensus(), so training continues from them, as it would under DDP: "
                 "if they were meant only for an evaluation, restore them before the block ends",
                 stacklevel=1,
             )
@@ -72,7 +73,11 @@ def _make_replicas_equal(worker: Worker) -> None:
 
 
 def _enter_with_equal_buffers(worker: Worker, stack: ExitStack) -> None:
-    """The algorithm pools floating-point buffers, and the others are rank 0's. All-reduce SGD takes all from rank 0."""
+    """Enters the consensus with equal buffers on all ranks.
+
+    The algorithm pools the floating-point buffers, and the others come from rank 0. All-reduce SGD takes all from rank
+    0.
+    """
     algorithm = worker.algorithm
     saved = algorithm.model.state_dict().keys()
     of_rank_0 = [

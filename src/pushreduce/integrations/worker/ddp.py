@@ -1,7 +1,7 @@
-"""A `DistributedDataParallel` wrapper around a model that a `DistributedOptimizer` already synchronises.
+"""Handles a `DistributedDataParallel` wrapper around a model that a `DistributedOptimizer` already synchronises.
 
-Accelerate and Transformers add that wrapper by themselves, and it would all-reduce the gradients in every step. If it
-is made after the optimizer, it becomes a wrapper that only calls the model. If it was there before, the user is warned.
+Accelerate and Transformers add that wrapper automatically, and it would all-reduce the gradients in every step. A
+wrapper that is created after the optimizer becomes passive and only calls the model. An earlier one causes a warning.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from pushreduce.communication.interface.errors import UsageError
 
 
 class Synchroniser(Protocol):
-    """What synchronises some parameters in place of DDP."""
+    """An object that synchronises some parameters instead of DDP."""
 
     @property
     def parameters(self) -> list[nn.Parameter]: ...
@@ -36,7 +36,7 @@ _active_wrappers: WeakSet[DistributedDataParallel] = WeakSet()
 
 
 class PassiveDDP(DistributedDataParallel):
-    """Has the attributes of DDP, on which trainers rely, but no reducer, and sends nothing."""
+    """A wrapper that has the attributes of DDP, on which trainers rely, but has no reducer and sends nothing."""
 
     def forward(self, *inputs: Any, **keywords: Any) -> Any:
         if self.device_ids:
@@ -53,11 +53,11 @@ class PassiveDDP(DistributedDataParallel):
 
     @contextmanager
     def join(self, *_: Any, **__: Any) -> Iterator[None]:
-        """Ranks may always take different numbers of steps."""
+        """Does nothing, because ranks may always take different numbers of steps."""
         yield
 
     def join_hook(self, **_: Any) -> JoinHook:
-        """For torch's `Join`, which Accelerate's `join_uneven_inputs` uses. There are no all-reduces to answer."""
+        """Returns an empty hook for torch's `Join`, which Accelerate uses. There are no all-reduces to shadow."""
         return JoinHook()
 
     def register_comm_hook(self, *_: Any, **__: Any) -> NoReturn:
@@ -67,17 +67,17 @@ class PassiveDDP(DistributedDataParallel):
         )
 
     def _build_params_for_reducer(self) -> tuple[list[nn.Parameter], list[bool]]:
-        """DDP compares the shapes of these between ranks, and crashes if there is none."""
+        """Returns one parameter, because DDP compares their shapes between ranks and crashes if there is none."""
         return [next(self.module.parameters())], [False]
 
     def _build_debug_param_to_name_mapping(self, *_: Any) -> dict[int, str]:
         return {}
 
     def _ddp_init_helper(self, *_: Any, **__: Any) -> None:
-        """This is where DDP makes its reducer."""
+        """Does nothing. DDP would create its reducer here."""
 
     def _set_static_graph(self) -> None:
-        """Only the reducer needs to know."""
+        """Does nothing, because the setting affects only the reducer."""
 
     def __getstate__(self) -> dict[str, Any]:
         return {name: value for name, value in vars(self).items() if name != "process_group"}
@@ -88,7 +88,7 @@ class PassiveDDP(DistributedDataParallel):
 
 @cache
 def watch_wrappers() -> None:
-    """From now on, every DDP wrapper is looked at when it takes its model."""
+    """Installs a hook that inspects every later DDP wrapper when it registers its model."""
 
     def on_registration(parent: nn.Module, name: str, model: nn.Module | None) -> None:
         if name != "module" or model is None or not isinstance(parent, DistributedDataParallel):

@@ -1,4 +1,4 @@
-"""Hides what a drain does to the parameters until the next step, because autograd may still need their old values."""
+"""Defers a drain's change to the parameters until the next step, because autograd may still need their old values."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pushreduce.communication.interface.flat import FlatParameters
 
 
 class DeferredChange:
-    """Make it before the change, call `take_back` after it, and `apply` when the parameters may change."""
+    """A deferred change. Create it before the change, call `take_back` after it, and call `apply` when it is safe."""
 
     def __init__(self, flat: FlatParameters) -> None:
         self._flat = flat

@@ -1,7 +1,7 @@
-"""Detects replicas that differ, under algorithms that average only gradients and so could never bring them together.
+"""Detects replicas that have diverged under algorithms that average only gradients, and so cannot correct that.
 
-Now and then all ranks average a sample of their parameters and of its squares, without waiting for the result. That
-gives every rank the same variance over ranks, so all of them stop or warn at the same update.
+At intervals, all ranks asynchronously average a sample of their parameters and of its squares. Every rank thus gets
+the same variance over ranks, so all of them stop or warn at the same update.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ _EVERY_UPDATES = 32
 _READ_AFTER_UPDATES = 4
 _WARN_ABOVE = 1e-4
 _STOP_ABOVE = 2e-2
-"""Of the growth between two checks. Different CPUs or GPUs round differently, but that adds up only slowly."""
+"""The limit on the growth between two checks. Different CPUs or GPUs round differently, but that adds up slowly."""
 
 
 class DriftCheck:
-    """One rank's part. Distances are standard deviations over ranks, relative to the size of a parameter's values.
+    """One rank's side of the check. A distance is a standard deviation over ranks, relative to the parameter's values.
 
     Args:
-        name: of the averages.
-        describe: names a parameter in a message.
+        name: The name under which the averages are posted.
+        describe: Returns the name of a parameter for a message.
     """
 
     def __init__(
@@ -47,10 +47,10 @@ class DriftCheck:
         self._distance, self._has_warned = 0.0, False
 
     def before_update(self) -> None:
-        """All ranks call it equally often.
+        """Starts or evaluates a check if one is due. All ranks must call it equally often.
 
         Raises:
-            UsageError: on all ranks, if the replicas have suddenly moved apart.
+            UsageError: On all ranks, if the replicas have suddenly diverged.
         """
         if self._num_updates - self._posted_at >= _READ_AFTER_UPDATES:
             self.settle()
@@ -60,7 +60,7 @@ class DriftCheck:
         self._num_updates += 1
 
     def check_now(self) -> None:
-        """Checks the present parameters, and the next updates often again. Collective."""
+        """Checks the current parameters, and returns to frequent checks for the next updates. It is collective."""
         self._post()
         self.settle()
         self._num_updates = 0
@@ -79,13 +79,13 @@ class DriftCheck:
         if self._distance - before > _STOP_ABOVE:
             raise UsageError(
                 f"{what} by {100 * self._distance:.2g} %, and this algorithm averages only gradients: load and change "
-                "weights on all ranks alike, use one learning rate, and give DistributedOptimizer every optimizer"
+                "weights equally on all ranks, use one learning rate, and give DistributedOptimizer every optimizer"
             )
         if self._distance > _WARN_ABOVE and not self._has_warned and self._communicator.rank == 0:
             self._has_warned = True
             logger.warning(
                 "%s by %.2g %%, although all ranks should hold the same model: check that they change weights and "
-                "learning rates alike; consensus() makes them equal again",
+                "learning rates in the same way; consensus() makes them equal again",
                 what,
                 100 * self._distance,
             )

@@ -23,12 +23,12 @@ class _Placeholder:
 def broadcast_optimizer_state(
     communicator: Communicator, optimizer: torch.optim.Optimizer, *, always: bool
 ) -> None:
-    """Copies rank 0's state, and the options of its groups such as the learning rate. Collective.
+    """Copies rank 0's optimizer state, and its group options such as the learning rate, to all ranks. It is collective.
 
-    It does not use `load_state_dict`, which would round float32 master weights to the type of the parameters.
+    It does not use `load_state_dict`, which would round float32 master weights to the dtype of the parameters.
 
     Args:
-        always: copy the options even if rank 0 has no state yet.
+        always: Whether to copy the options even if rank 0 has no state yet.
     """
     if communicator.size == 1:
         return
@@ -65,7 +65,7 @@ def broadcast_optimizer_state(
 
 
 def _plain_options(group: dict[str, Any]) -> dict[str, Any]:
-    """The options that are numbers, texts or tensors. Others, such as functions, may not be picklable."""
+    """Returns the options that are numbers, strings or tensors. Others, such as functions, may not be picklable."""
     plain = (bool, int, float, str, type(None), torch.Tensor)
     return {
         key: value

@@ -21,10 +21,10 @@ _NUM_TESTED = 16
 
 
 class MasterWeights:
-    """Runs the updates of an optimizer that is not one of torch's own, none of which keeps such a copy.
+    """Runs the updates of a third-party optimizer. Torch's own optimizers keep no copy of the weights.
 
     Args:
-        is_vital: the algorithm averages weights, so an optimizer with a hidden copy must be refused.
+        is_vital: Whether the algorithm averages weights, in which case an optimizer with a hidden copy is rejected.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, *, is_vital: bool) -> None:
@@ -39,7 +39,7 @@ class MasterWeights:
         """Calls `step`, which runs the optimizer.
 
         Raises:
-            UsageError: the optimizer keeps a copy that is not in its state.
+            UsageError: If the optimizer keeps a copy of the weights outside its state.
         """
         self._follow(masters_only=False)
         self._num_updates += 1
@@ -59,14 +59,15 @@ class MasterWeights:
         self._follow(masters_only=True)
 
     def after_loading(self) -> None:
-        """A loaded state belongs to the loaded parameters."""
+        """Forgets the recorded parameters, because a loaded state already matches the loaded parameters."""
         self._left.clear()
 
     @torch.no_grad()
     def _follow(self, *, masters_only: bool) -> None:
         copies = [(parameter, copy) for parameter, copy in self._copies() if parameter in self._left]
         if masters_only and any(copy.dtype == parameter.dtype for parameter, copy in copies):
-            return  # schedule-free optimizers, for one, are saved with other weights in the model than they train
+            # Schedule-free optimizers, for example, save different weights from those that they train.
+            return
         for parameter, copy in copies:
             copy.add_((parameter.to(copy.dtype) - self._left[parameter].to(copy.dtype)).to(copy.device))
         if masters_only:
@@ -74,7 +75,7 @@ class MasterWeights:
                 left.copy_(parameter)
 
     def _examine(self, step: Callable[[], object]) -> None:
-        """One of the first updates: looks for copies afterwards, and in the last one tests for hidden ones."""
+        """Runs one of the first updates and then looks for copies. The last of these also tests for hidden copies."""
         trained = [
             each for each in parameters_of(self._optimizer) if each.grad is not None and each.numel() > 0
         ]
@@ -107,7 +108,7 @@ class MasterWeights:
 
     @torch.no_grad()
     def _sums(self) -> dict[str | None, float]:
-        """The sum of each state over all parameters that have a gradient, and under None their own sum."""
+        """Returns the sum of each state over the parameters with a gradient. The key None holds the parameters' sum."""
         sums: dict[str | None, float] = {None: 0.0}
         for parameter in parameters_of(self._optimizer):
             if parameter.grad is not None:

@@ -1,4 +1,4 @@
-"""Which parameters an optimizer trains, and which models and optimizers cannot be synchronised at all."""
+"""Lists the parameters of an optimizer, and rejects models and optimizers that cannot be synchronised."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from torch import nn
 
 from pushreduce.communication.interface.errors import UsageError
 
-# By class name, so that none of these libraries has to be imported.
+# The classes are matched by name, so that none of these libraries has to be imported.
 _SHARDING = {
     "FullyShardedDataParallel": "FSDP",
     "FSDPModule": "FSDP",
@@ -22,7 +22,7 @@ _SHARDING = {
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
-    """The parameters of all groups, in order."""
+    """Returns the parameters of all groups, in order."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
@@ -43,7 +43,7 @@ def refuse_sharded(model: nn.Module, *optimizers: torch.optim.Optimizer) -> None
 
 
 def layout_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[object]:
-    """What must be the same on all ranks for their tensors to match."""
+    """Returns the shapes, dtypes, `requires_grad` flags and group sizes, which must be the same on all ranks."""
     tensors = [*model.parameters(), *model.buffers()]
     groups = [len(group["params"]) for group in optimizer.param_groups]
     return [[(tuple(each.shape), str(each.dtype), each.requires_grad) for each in tensors], groups]

@@ -19,13 +19,13 @@ from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.integrations.worker.sample import ParameterSample
 
 _TIMES_THE_USUAL = 4.0
-"""A clamp moves the weights back by at most the last step, so it stays below this."""
+"""A change counts as a replacement above this multiple of the usual one. A clamp undoes at most one step."""
 _MEMORY = 0.9
 _in_use: WeakSet[ReplacedWeights] = WeakSet()
 
 
 class ReplacedWeights:
-    """Compares a sample of the parameters with what the algorithm left there."""
+    """Compares a sample of the parameters with the values that the algorithm last wrote."""
 
     def __init__(self, flat: FlatParameters) -> None:
         self._parameters, self._sample = set(flat.parameters), ParameterSample(flat)
@@ -36,15 +36,16 @@ class ReplacedWeights:
         _in_use.add(self)
 
     def are_loaded(self) -> bool:
-        """Whether `load_state_dict` has set the present weights. Weights that were swapped in and out do not count."""
+        """Returns whether `load_state_dict` set the current weights. Weights that were swapped in and out do not count.
+        """
         return self._has_loaded and (self.are_changed() or not self._load_has_changed_them)
 
     def are_replaced(self) -> bool:
-        """Whether the weights were loaded, or have moved much farther since `accept` than they usually do."""
+        """Returns whether the weights were loaded, or have moved much farther since `accept` than they usually do."""
         return self.are_loaded() or self._distance() > _TIMES_THE_USUAL * self._usual
 
     def are_changed(self) -> bool:
-        """Whether any sampled value has changed since `accept`."""
+        """Returns whether any sampled value has changed since `accept`."""
         return self._distance() > 0
 
     def note_write(self) -> None:
@@ -53,7 +54,8 @@ class ReplacedWeights:
         self.accept()
 
     def note_step(self) -> None:
-        """Likewise after a step. One that jumps towards another rank's loaded weights must not count as usual."""
+        """Takes the values after a step as the reference. A jump to another rank's loaded weights is not a usual step.
+        """
         distance = min(self._distance(), 2 * self._usual or math.inf)
         self._usual = max(_MEMORY * self._usual, distance)
         self.accept()
@@ -74,7 +76,7 @@ class ReplacedWeights:
 
 @functools.cache
 def _watch_loads() -> None:
-    """A hook on the model would miss loads into its submodules, and would be pickled with it."""
+    """Patches `load_state_dict`. A hook on the model would miss loads into submodules, and be pickled with it."""
     original = nn.Module.load_state_dict
 
     @functools.wraps(original)

@@ -15,31 +15,31 @@ class LoadedState(NamedTuple):
     """The algorithm's part of a state that was loaded. It takes effect when the model has been loaded as well."""
 
     samples: int | None = None
-    """None: go on counting from the algorithm's present progress."""
+    """The number of samples to resume from. If it is None, the algorithm keeps its current count."""
     own: dict[str, Any] | None = None
-    """This very rank's state, from which it can resume exactly."""
+    """This rank's own algorithm state, from which it can resume exactly."""
 
 
 class Report(NamedTuple):
-    """What a rank whose script has replaced its weights, or loaded a state, tells the others."""
+    """The report that a rank sends to the others after its script has replaced the weights or loaded a state."""
 
     checksum: int
-    """Of its weights."""
+    """The checksum of the rank's weights."""
     is_deliberate: bool
-    """It has loaded something, or training has not begun. Otherwise it has only seen an unusually large write."""
+    """True if the rank loaded something or has not begun training. False if it only saw an unusually large write."""
     has_state: bool
     samples: int | None
     has_own_state: bool
 
 
 def is_needed(algorithm: Algorithm, reports: Sequence[Report | None]) -> bool:
-    """Whether to restart. If not, what some ranks have written is an ordinary local update.
+    """Returns whether the algorithm must restart. If not, the ranks' writes count as ordinary local updates.
 
     Args:
-        reports: by rank; None for a rank that has changed nothing.
+        reports: One entry for each rank, which is None if the rank has changed nothing.
 
     Raises:
-        UsageError: on all ranks, if their replicas must be identical and only some have loaded an optimizer state.
+        UsageError: On all ranks, if their replicas must be identical and only some have loaded an optimizer state.
     """
     has_state = [report is not None and report.has_state for report in reports]
     if algorithm.replicas_are_identical and any(has_state) and not all(has_state):
@@ -53,11 +53,11 @@ def is_needed(algorithm: Algorithm, reports: Sequence[Report | None]) -> bool:
 
 
 def restart(algorithm: Algorithm, reports: Sequence[Report | None], loaded: LoadedState | None) -> None:
-    """Makes the drained `algorithm` go on from the parameters as they are. Collective.
+    """Restarts the drained `algorithm` from the current parameters. All ranks must call it.
 
     Args:
-        reports: as for `is_needed`. A rank without one takes the mean of the others' weights.
-        loaded: this rank's state, if it has loaded one.
+        reports: The same as for `is_needed`. A rank without a report takes the mean of the reporting ranks' weights.
+        loaded: This rank's state, if it has loaded one.
     """
     communicator, flat = algorithm.communicator, algorithm.parameters
     loaders = {rank: report for rank, report in enumerate(reports) if report is not None}

@@ -1,4 +1,4 @@
-"""A few elements of every parameter. Checks that run in every step look at these, and not at the whole model."""
+"""A sample of a few elements of every parameter, for checks that run in every step and must be cheap."""
 
 from __future__ import annotations
 
@@ -26,6 +26,6 @@ class ParameterSample:
             self.parameters += own
 
     def take(self) -> torch.Tensor:
-        """A copy [parameters, elements] of the present values, on the parameters' device."""
+        """Returns a copy of the current values, of shape [parameters, elements], on the parameters' device."""
         pairs = zip(self._flat.buffers, self._indices, strict=True)
         return torch.cat([buffer[index].to(self._flat.payload_dtype) for buffer, index in pairs])

@@ -15,10 +15,10 @@ KEY = "pushreduce"
 
 
 def save(worker: Worker, algorithm_name: str, *, with_own: bool) -> dict[str, Any]:
-    """The algorithm's part. Local.
+    """Returns the algorithm's part of the state. It does not communicate.
 
     Args:
-        with_own: include this rank's own state, if nothing is in flight.
+        with_own: Whether to include this rank's own state, which is possible only if no messages are in flight.
     """
     algorithm = worker.algorithm
     for each in worker.updates.master_weights:
@@ -40,10 +40,10 @@ def save(worker: Worker, algorithm_name: str, *, with_own: bool) -> dict[str, An
 
 
 def load(worker: Worker, algorithm_name: str, part: dict[str, Any] | None) -> None:
-    """Takes what `save` returned, or None for the state of a plain optimizer. It takes effect at the next step.
+    """Loads a result of `save`, or None for the state of a plain optimizer. It takes effect at the next step.
 
     Raises:
-        ValueError: it is a rank's own state under another algorithm, or it comes from a later release.
+        ValueError: If `part` holds a rank's own state for a different algorithm, or is from a later release.
     """
     part = part or {"samples": 0, "own": None}
     check_format(part, "the optimizer's state")
@@ -51,7 +51,7 @@ def load(worker: Worker, algorithm_name: str, part: dict[str, Any] | None) -> No
     place = algorithm.communicator.rank, algorithm.communicator.size
     if own is not None and part["algorithm"] != algorithm_name:
         raise UsageError(
-            f"a rank's own state of {part['algorithm']} does not fit {algorithm_name}: load a state that was taken "
+            f"a rank's own state of {part['algorithm']} does not fit {algorithm_name}: load a state that was saved "
             "inside consensus()"
         )
     # Before the first step, the own state holds only copies of initial weights, which the script may yet replace.

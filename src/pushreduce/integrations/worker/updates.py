@@ -19,11 +19,11 @@ from pushreduce.integrations.worker.parameters import parameters_of
 
 
 class Updates:
-    """Becomes the algorithm's `step_optimizer`.
+    """Installs itself as the algorithm's `step_optimizer`.
 
     Args:
-        drift: is told of every update.
-        is_averaged_in_backward: gradients are averaged before the optimizer sees them, whoever calls it.
+        drift: The check to notify before every update.
+        is_averaged_in_backward: Whether `backward()` averages the gradients, so that a direct `step()` is harmless.
     """
 
     def __init__(
@@ -49,7 +49,8 @@ class Updates:
         algorithm.active_updater.step_optimizer = self._update
 
     def guarded(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-        """A method of the wrapped optimizer, or a refusal if it is one of SAM's, which update by themselves."""
+        """Returns `method`, or a function that raises an error if it is one of SAM's methods that update the weights.
+        """
         if name not in ("first_step", "second_step") or not self._needs_the_algorithm:
             return method
 
@@ -69,7 +70,7 @@ class Updates:
         if self._drift is not None:
             self._drift.before_update()
         for part in self._parts:
-            if isinstance(part, torch.optim.SparseAdam):  # its gradients were averaged as dense ones
+            if isinstance(part, torch.optim.SparseAdam):  # Its gradients were averaged as dense tensors.
                 for parameter in parameters_of(part):
                     if parameter.grad is not None and not parameter.grad.is_sparse:
                         parameter.grad = parameter.grad.to_sparse(1)

@@ -31,7 +31,7 @@ class Worker:
     """Builds an algorithm and runs its steps. The constructor is collective.
 
     Args:
-        build: makes the algorithm that synchronises the given parameters.
+        build: Creates the algorithm that synchronises the given parameters.
     """
 
     def __init__(
@@ -77,15 +77,15 @@ class Worker:
         return self.loaded is not None
 
     def of_same_model(self) -> list[Worker]:
-        """This worker, and the others that were made for the same model."""
+        """Returns this worker and the others that were created for the same model."""
         return [each for each in workers_of(self.coordinator) if each._model is self._model]
 
     # -- the start and the end -------------------------------------------------------------------------------------
 
     def _claim_parameters(self) -> list[nn.Parameter]:
-        """The model's trainable parameters, less those that stay with earlier workers.
+        """Returns the model's trainable parameters, except those that stay with earlier workers.
 
-        The first worker of a model takes all of them. A later one, with a second optimizer, takes its own from it.
+        The first worker of a model takes all of them. A later worker takes its optimizer's parameters from the first.
         """
         own, of_others = set(parameters_of(self._optimizer)), set()
         for other in workers_of(self.coordinator):
@@ -142,7 +142,7 @@ class Worker:
             self._clipping.close()
 
     def close(self) -> None:
-        """Collective and idempotent."""
+        """Releases the algorithm's resources. All ranks must call it, and a second call does nothing."""
         if not self.is_closed:
             with self.coordinator.lock:
                 self.coordinator.meet("close()")
@@ -158,7 +158,7 @@ class Worker:
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def step(self, num_samples: int | None) -> None:
-        """A step of the algorithm; with None, one without a gradient."""
+        """Takes a step of the algorithm. If `num_samples` is None, the step has no gradient."""
         self.refuse_closed()
         with self.coordinator.lock:
             if not self._has_stepped:
@@ -191,7 +191,7 @@ class Worker:
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Inside it, `backward()` only adds to this rank's gradients."""
+        """Returns a context in which `backward()` only accumulates this rank's gradients."""
         before, self._syncs_after_backward = self._syncs_after_backward, False
         try:
             yield
@@ -212,19 +212,19 @@ class Worker:
             warnings.warn(
                 f"{self.algorithm.name_of(uncovered[0])} requires a gradient but is in no wrapped optimizer "
                 f"({len(uncovered)} in all): pass every optimizer, as in DistributedOptimizer([muon, adamw], model), "
-                "or freeze what is not trained",
+                "or freeze the parameters that are not trained",
                 stacklevel=5,
             )
 
     # -- drains ----------------------------------------------------------------------------------------------------
 
     def finish(self) -> None:
-        """Drains the algorithm. Collective."""
+        """Drains the algorithm. All ranks must call it."""
         if self._is_superseded:
             return
         self.refuse_closed()
         if self.is_in_consensus:
-            raise RuntimeError("the consensus model is in place of the worker's own: leave consensus() first")
+            raise RuntimeError("finish() was called inside consensus(): leave consensus() first")
         self.coordinator.meet("finish()", drains=[self.algorithm.number])
 
     def request_restart(self) -> None:
@@ -239,7 +239,8 @@ class Worker:
     def _must_restart(self) -> bool:
         if self._is_superseded:
             return False
-        self.algorithm.parameters.reclaim()  # after `parameter.data = ...`, which `model.to()` does as well
+        # The script may have assigned `parameter.data`, as `model.to()` does.
+        self.algorithm.parameters.reclaim()
         self._apply_deferred_change()
         return self.loaded is not None or (self._replaced is not None and self._replaced.are_replaced())
 
@@ -296,7 +297,7 @@ class Worker:
                 buffer.copy_(values)
             restart(self.algorithm, reports, loaded)
             if not all(reports) and steps_behind > 0:
-                # Else this rank would stay behind, and train its last steps on its own data alone.
+                # Otherwise this rank would stay behind, and take its last steps on its own data alone.
                 self._steps_to_skip = steps_behind
                 warnings.warn(
                     f"only some ranks have loaded weights, and the others took them {steps_behind} steps later, so "
@@ -314,5 +315,5 @@ class Worker:
 
 
 def workers_of(coordinator: Coordinator) -> list[Worker]:
-    """The workers that are open, in the order in which they were made."""
+    """Returns the open workers, in the order in which they were created."""
     return [each for each in coordinator.members.values() if isinstance(each, Worker)]
