@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# Every test that this machine and its MPI allow, after the set-up where that is needed.
+# Runs every test that this machine and its MPI support, after setting up the environment if necessary.
 #
-#   scripts/test.sh             this checkout's environment (.venv)
-#   scripts/test.sh --fast      what fails most often, in three minutes: formatting, types, import rules, unit and simulated
-#                               tests but the slow ones, and two real ranks
-#   scripts/test.sh --mpi all   builds and tests mpich, openmpi and, where there is one, the system's MPI, each in an
-#                               environment of its own; the log goes to experiments/mpi_matrix/
+#   scripts/test.sh             runs all tests in this checkout's environment (.venv)
+#   scripts/test.sh --fast      runs the checks that fail most often, in about three minutes: formatting, types, import rules,
+#                               the unit and simulated tests that are not slow, and tests on two real ranks
+#   scripts/test.sh --mpi all   builds and tests mpich, openmpi and the system's MPI if there is one, each in its own
+#                               environment, and writes the log to experiments/mpi_matrix/
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=scripts/environment.sh
 source "$root/scripts/environment.sh"
 cd "$root"
-# Containers often set it, and every process that a test starts would compile the package anew.
+# Containers often set this variable, which would make every process that a test starts recompile the package.
 unset PYTHONDONTWRITEBYTECODE
 
 fast=
@@ -26,7 +26,7 @@ case "${*:-}" in
     (PATH=$(path_without_environments) && command -v mpicxx && command -v mpirun) >/dev/null && mpis+=(system)
     for mpi in "${mpis[@]}"; do
       venv=.venv-$mpi
-      # The first that is set up on this checkout becomes .venv.
+      # The first environment that is set up in this checkout becomes .venv.
       [ -n "$first_mpi" ] || first_mpi=$mpi
       [ "$first_mpi" != "$mpi" ] || venv=.venv
       echo "=== $mpi, commit $(git describe --always --dirty 2>/dev/null || echo unknown), $(date -u +%FT%TZ)"
@@ -59,7 +59,7 @@ trap clean_up EXIT
 # The results are collected in a file, because some parts run in a background shell.
 summary=$logs/summary
 
-# part NAME COMMAND...: runs it, says how it went, goes on.
+# part NAME COMMAND...: runs the command and records its result. A failure does not stop the script.
 part() {
   local name=$1 started=$SECONDS
   shift
@@ -99,8 +99,9 @@ yielding() {
   MPIR_CVAR_CH4_PROGRESS_THROTTLE=1 MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT=100 MPIR_CVAR_ENABLE_HEAVY_YIELD=1 "$@"
 }
 
-# on_ranks NUM_RANKS PYTEST_ARGUMENTS...: each rank's output in a file of its own; rank 0's is shown, another's where the
-# part fails. The time limit only ends a job that hangs inside MPI, where the time limit of a single test cannot interrupt it.
+# on_ranks NUM_RANKS PYTEST_ARGUMENTS...: runs pytest on that many ranks. It shows rank 0's output, and the others' output
+# only after a failure.
+# The time limit only ends a job that hangs inside MPI, where the time limit of a single test cannot interrupt it.
 # shellcheck disable=SC2317
 on_ranks() {
   local ranks=$1 code=0
@@ -129,7 +130,7 @@ on_ranks_of_other_mpi() {
   )
 }
 
-# Tests of one process, two at a time: they share nothing but the processors.
+# Runs single-process tests two at a time, which is safe because they share only the CPUs.
 # shellcheck disable=SC2317
 in_processes() { OMP_NUM_THREADS=1 python -m pytest -n 2 --dist worksteal "$@"; }
 
@@ -152,7 +153,7 @@ if [ -n "$fast" ]; then
   part "mypy" mypy
   part "unit and simulated tests" in_processes tests/unit tests/parallel --fast -m "not slow" --hypothesis-profile fast
   part "every algorithm, 2 ranks" on_ranks 2 tests/parallel/test_every_algorithm.py \
-    tests/parallel/test_at_random_times.py --cluster real
+    tests/parallel/test_random_delays.py --cluster real
   finish
 fi
 
@@ -170,14 +171,14 @@ parts_that_compute() {
 # These parts spend much of their time waiting for other ranks, slow links and time-outs. They run one at a time. The largest
 # jobs come first, so that they share the machine with mypy and the unit tests rather than with other jobs of several ranks.
 parts_that_wait() {
-  # Each graph and each overlap at least once.
+  # The -k expression selects each graph and each overlap at least once.
   part "SGP against its oracle, 8 ranks" yielding on_ranks 8 tests/parallel/test_every_algorithm.py --cluster real \
     -k "equals and (sgp-0 or sgp-1 or ring or sgp-tau) and not (patience or num_peers or biased)"
   part "parallel tests, 4 ranks" yielding on_ranks 4 tests/parallel --cluster real --default-settings
   part "parallel tests, 2 ranks" yielding on_ranks 2 tests/parallel --cluster real
   part "parallel tests, 1 rank" on_ranks 1 tests/parallel --cluster real --default-settings
-  part "mailbox tests, 4 ranks" yielding on_ranks 4 tests/mailbox # two: between hosts, below
-  # The other MPI, too, in an environment of its own without torch and Horovod. In the matrix every MPI has its turn anyway.
+  part "mailbox tests, 4 ranks" yielding on_ranks 4 tests/mailbox # The multi-host tests cover two ranks.
+  # Also tests the other MPI, in a separate environment without torch and Horovod. With --mpi all, that is unnecessary.
   if [ -z "${PUSHREDUCE_TEST_ENVIRONMENT-}" ]; then
     other_mpi=mpich
     if mpirun --version | grep -q HYDRA; then other_mpi=openmpi; fi

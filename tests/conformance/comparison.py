@@ -14,7 +14,7 @@ TIMEOUT_SECONDS = 900.0
 
 
 def scenarios(program: str, decorator: str) -> list[str]:
-    """The names of the program's functions with that decorator. The program is not imported."""
+    """Returns the names of the program's functions that have the given decorator, without importing the program."""
     tree = ast.parse((PROGRAMS / program).read_text())
     return [
         node.name
@@ -24,7 +24,7 @@ def scenarios(program: str, decorator: str) -> list[str]:
 
 
 def run(program: str, num_ranks: int, folder: Path, chosen: list[str]) -> list[dict]:
-    """What each rank saved."""
+    """Runs the program, and returns the results that each rank saved."""
     finished = run_command(
         launched(num_ranks, python(str(PROGRAMS / program), *chosen)),
         cwd=folder,
@@ -56,7 +56,7 @@ def assert_equal_up_to_rounding(ours, theirs, where: str, tolerance: float = 2e-
 
 
 def tests_of(program: str):
-    """A fixture and two tests, for a test module to bind. Scenarios without DDP run on 2 ranks only."""
+    """Returns a fixture and two tests for a test module to bind. Scenarios without DDP run on 2 ranks only."""
     compared, only_ours = scenarios(program, "compared"), scenarios(program, "only_pushreduce")
 
     @pytest.fixture(scope="module")

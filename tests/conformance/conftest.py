@@ -1,4 +1,4 @@
-"""The same scripts under PyTorch DDP and under pushreduce. They are launched as the end-to-end tests are."""
+"""Runs the same scripts under PyTorch DDP and under pushreduce. They are launched like the end-to-end tests."""
 
 import sys
 from pathlib import Path

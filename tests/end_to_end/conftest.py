@@ -1,4 +1,4 @@
-"""The end-to-end tests start programs: they need Horovod and an MPI, but not in their own process."""
+"""The end-to-end tests start programs that need Horovod and MPI. The test process itself uses neither."""
 
 from __future__ import annotations
 

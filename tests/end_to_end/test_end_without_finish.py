@@ -1,4 +1,7 @@
-"""A user's own loop that ends without `finish()`: in order where nobody needs more of it, else one line and code 2."""
+"""Tests a user's loop that exits without `finish()`.
+
+The job ends cleanly if no other rank still needs the exiting one. Otherwise it prints one line and exits with code 2.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ main()
 
 
 @pytest.mark.parametrize(("name", "num_ranks"), [("allreduce", 3), ("lasgd", 2), ("sgp", 3)])
-def test_who_ends_while_others_need_it_says_so(name, num_ranks, tmp_path):
+def test_a_rank_that_exits_while_others_need_it_reports_an_error(name, num_ranks, tmp_path):
     finished = run(tmp_path, num_ranks, UNEQUAL_STEPS.format(name=name))
     assert finished.exit_code == 2, finished.output
     assert finished.error_lines == [
@@ -79,7 +82,7 @@ train(algorithm, 1)
 """
 
 
-def test_equal_steps_end_in_order_however_late_a_rank_is(tmp_path):
+def test_ranks_with_equal_steps_exit_cleanly_however_late_one_is(tmp_path):
     finished = run(tmp_path, 3, EQUAL_STEPS)
     assert finished.exit_code == 0, finished.output
     assert "error" not in finished.output.lower()
@@ -180,7 +183,7 @@ if rank == 0:
 """
 
 
-def test_of_several_one_says_it(tmp_path):
+def test_only_one_of_several_algorithms_reports_the_error(tmp_path):
     finished = run(tmp_path, 4, SEVERAL)
     assert finished.exit_code == 2, finished.output
     assert finished.error_lines == ["error: rank 1 is rank 1"]

@@ -1,4 +1,4 @@
-"""One worker, from the command line to model.pt, is a plain PyTorch loop, bit for bit."""
+"""With one worker, training from the command line writes the same model.pt as a plain PyTorch loop, bit for bit."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ARGUMENTS = (
 
 
 def learning_rate(schedule: str, samples: int, num_samples: int) -> float:
-    """Warm-up from 0.06 to 0.06 x 48 / 32 in half an epoch, then as `schedule` says to the end at two epochs."""
+    """Warms up from 0.06 to 0.06 x 48 / 32 in half an epoch, and then follows `schedule` until two epochs are done."""
     peak, epoch = 0.06 * 48 / 32, samples / num_samples
     if epoch < 0.5:
         return 0.06 + (peak - 0.06) * epoch / 0.5
@@ -33,7 +33,7 @@ def learning_rate(schedule: str, samples: int, num_samples: int) -> float:
 
 @pytest.fixture(autouse=True)
 def _one_thread() -> Iterator[None]:
-    """As the program has it: more threads sum in another order."""
+    """Uses one thread as the program does, because more threads would sum in a different order."""
     number = torch.get_num_threads()
     torch.set_num_threads(1)
     yield

@@ -1,4 +1,4 @@
-"""A program cannot tell a warm start from a cold one, nor can who started it."""
+"""Neither a program nor its parent process can tell a warm start from a cold one."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if os.environ.get("PMI_RANK", os.environ.get("OMPI_COMM_WORLD_RANK", "0")) == "0
 
 
 @pytest.mark.parametrize("num_ranks", [1, 2])
-def test_a_program_finds_what_it_would_find_after_a_cold_start(num_ranks, tmp_path):
+def test_a_program_sees_the_same_environment_as_after_a_cold_start(num_ranks, tmp_path):
     (tmp_path / "real").mkdir()
     (tmp_path / "real" / "look.py").write_text(LOOK)
     (tmp_path / "linked").symlink_to("real")
@@ -46,14 +46,15 @@ def test_a_program_finds_what_it_would_find_after_a_cold_start(num_ranks, tmp_pa
     (seen_cold, _), (seen, loaded) = json.loads(cold.output), json.loads(warmed.output)
     files_cold, files = (set(of.pop("files")) for of in (seen_cold, seen))
     assert seen == seen_cold
-    assert {"0", "1", "2"} <= files <= files_cold  # MPICH's launcher leaves more open than it tells of
+    # MPICH's launcher leaves open more files than it announces.
+    assert {"0", "1", "2"} <= files <= files_cold
     assert loaded == []
 
 
 @pytest.mark.parametrize(
     "end", ["sys.exit(3)", "raise KeyError('mine')", "os.kill(os.getpid(), 9)", "print('last')"]
 )
-def test_it_ends_as_the_program_does(end, tmp_path):
+def test_a_warm_start_exits_as_the_program_does(end, tmp_path):
     (tmp_path / "end.py").write_text(f"import atexit, os, sys\natexit.register(print, 'at exit')\n{end}\n")
     cold, warmed = (
         run_command(command, cwd=tmp_path) for command in (["python", "end.py"], warm(["end.py"]))
@@ -63,7 +64,7 @@ def test_it_ends_as_the_program_does(end, tmp_path):
     assert "mine" not in end or "KeyError: 'mine'" in warmed.output
 
 
-def test_a_shell_s_python_is_warm_where_it_runs_a_file(tmp_path):
+def test_python_in_a_shell_starts_warm_when_it_runs_a_file(tmp_path):
     (tmp_path / "mine.py").write_text("import sys; print('torch' in sys.modules)\n")
     for command, is_warm in (
         ("python mine.py", True),

@@ -1,4 +1,4 @@
-"""An emulated cluster for the tests: they need root and iproute2, and say so where they cannot run."""
+"""Provides an emulated cluster. The tests need root and iproute2, and are skipped with a reason otherwise."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from emulated import Emulated
 
 NUM_HOSTS = 4
 RATE_BITS_PER_SECOND = 100e6
-MAILBOX_RATE = "1gbit"  # its messages of 20 MB would take minutes otherwise
+MAILBOX_RATE = "1gbit"  # At the usual rate, its 20 MB messages would take minutes.
 
 
-def why_not() -> str | None:
-    """What keeps these tests from running here."""
+def skip_reason() -> str | None:
+    """Returns the reason why these tests cannot run on this machine, if there is one."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     missing = [program for program in ("ip", "tc", "nsenter", "setpriv") if not shutil.which(program)]
@@ -31,14 +31,14 @@ def why_not() -> str | None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     here, reason = Path(__file__).parent, None
     own = [item for item in items if here in item.path.parents]
-    if own and (reason := why_not()) is not None:
+    if own and (reason := skip_reason()) is not None:
         for item in own:
             item.add_marker(pytest.mark.skip(reason=reason))
 
 
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[Emulated]:
-    """Four hosts at 100 Mbit/s, which no test changes."""
+    """A cluster of four hosts at 100 Mbit/s, which no test may change."""
     emulated = Emulated("shared")
     emulated.up("--hosts", str(NUM_HOSTS), "--rate", f"{RATE_BITS_PER_SECOND / 1e6:g}mbit")
     try:
@@ -49,7 +49,7 @@ def cluster() -> Iterator[Emulated]:
 
 @pytest.fixture
 def own() -> Iterator[Emulated]:
-    """A name of a cluster that the test builds and breaks itself."""
+    """A separate cluster, which the test creates itself and may break."""
     emulated = Emulated("own")
     try:
         yield emulated

@@ -1,4 +1,4 @@
-"""scripts/check_cluster on hosts that are fit, and on such as are not: what it says, where, and its exit code."""
+"""Tests the report and the exit code of the cluster check, on healthy and on faulty hosts."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ def check(cluster: Emulated, hostfile: Path) -> subprocess.CompletedProcess[str]
     )
 
 
-def test_faults_are_named_and_a_sound_cluster_is_measured(own, tmp_path):
+def test_faults_are_reported_and_a_healthy_cluster_is_measured(own, tmp_path):
     own.up("--hosts", "4", "--rate", RATE)
-    page = Path(pushreduce.__file__).parent / "algorithms/lasgd/algorithm.py"
+    source_file = Path(pushreduce.__file__).parent / "algorithms/lasgd/algorithm.py"
     numpy = importlib.metadata.distribution("numpy").locate_file(
         f"numpy-{importlib.metadata.version('numpy')}.dist-info/METADATA"
     )
     (tmp_path / "algorithm.py").write_text("# an older one\n")
     (tmp_path / "METADATA").write_text("Metadata-Version: 2.1\nName: numpy\nVersion: 1.0.0\n")
     # Hosts share this machine's files, but each has its own mounts.
-    own.output("mount", "--bind", str(tmp_path / "algorithm.py"), str(page), host=1)
+    own.output("mount", "--bind", str(tmp_path / "algorithm.py"), str(source_file), host=1)
     own.output("mount", "--bind", str(tmp_path / "METADATA"), str(numpy), host=1)
     own.output("mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", "/dev/shm", host=2)
     (tmp_path / "hosts").write_text("node0\nnode1\nnode2\nnode9\n")
@@ -50,7 +50,7 @@ def test_faults_are_named_and_a_sound_cluster_is_measured(own, tmp_path):
         (
             "host node9 (line 4): the name node9 does not resolve",
             "numpy is 1.0.0 on node1, but",
-            "pushreduce/algorithms/lasgd/page.py is another file on node1",
+            "pushreduce/algorithms/lasgd/algorithm.py is another file on node1",
             "node2 has 0.0 GB left in /dev/shm",
         ),
         strict=True,

@@ -1,6 +1,6 @@
-"""Hosts that are slow, hold several ranks or lose their network for a while, and time that is stretched.
+"""Tests emulated hosts that are slow, have several ranks or lose their network for a while, and stretched time.
 
-Of times only lower bounds are asserted, where the program sleeps: a loaded machine makes a step longer, never shorter.
+Only lower bounds on times are asserted, and only where the program sleeps, because load can only make a step longer.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ NUM_DATAGRAMS = 2000
 
 
 def status(cluster) -> str:
-    """The cluster's part of what `status` says."""
+    """Returns the part of the output of `status` that describes this cluster."""
     command = [str(ROOT / "scripts" / "emulated_cluster"), "status"]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -36,7 +36,7 @@ def status(cluster) -> str:
 
 
 def is_cut(cluster, host: str) -> bool:
-    """Whether the kernel has this host's port outside the bridge."""
+    """Returns whether the kernel has detached this host's port from the bridge."""
     command = ["ip", "-j", "-n", f"pushreduce-{cluster.name}-switch", "link", "show", host]
     return (
         "master"
@@ -45,7 +45,7 @@ def is_cut(cluster, host: str) -> bool:
 
 
 def num_datagrams(cluster, host: str) -> int:
-    """UDP datagrams that have reached a host on which nobody waits for them."""
+    """Returns the number of UDP datagrams that have reached the host on a port without a listener."""
     names, values = (
         line.split()
         for line in Path(f"/proc/{cluster.holder(host)}/net/snmp").read_text().splitlines()
@@ -55,12 +55,12 @@ def num_datagrams(cluster, host: str) -> int:
 
 
 def steps(run: Path, rank: int) -> list[dict]:
-    """The records of a rank's steps."""
+    """Returns the records of a rank's steps."""
     return [record for record in read_records(run / f"metrics.rank{rank}.jsonl") if record["kind"] == "step"]
 
 
 def test_training_survives_a_slower_network_and_an_outage(own, tmp_path):
-    """On hosts of two ranks, the second host slow, in stretched time; the oracle finds nothing lost."""
+    """Each host has two ranks, the second host is slow, and time is stretched. The oracle must find no lost update."""
     own.up(
         *f"--hosts 2 --ranks-per-host 2 --rate 100mbit --slow-host 1:{SLOWNESS} --stretch {STRETCH}".split()
     )
@@ -110,7 +110,7 @@ def test_mpirun_fills_the_slots_of_every_host(own):
     assert Counter(said.split()) == {"node0": 2, "node1": 2}
 
 
-def test_an_outage_lets_nothing_through_and_ends_with_its_command_or_without_it(own):
+def test_an_outage_blocks_all_traffic_and_ends_even_if_its_command_is_killed(own):
     own.up("--hosts", "2", "--rate", "1mbit")
     address = own.output("getent", "hosts", "node1").split()[0]
     sender = own.start("run", "--", "python", "-c", SENDS, address)
@@ -136,7 +136,7 @@ def test_an_outage_lets_nothing_through_and_ends_with_its_command_or_without_it(
     sender.communicate(timeout=60)
 
 
-def test_a_link_loses_its_share_of_packets_and_can_be_mended(own):
+def test_a_link_loses_its_share_of_packets_and_can_be_repaired(own):
     own.up("--hosts", "2", "--rate", "unlimited")
     address = own.output("getent", "hosts", "node1").split()[0]
 
@@ -146,18 +146,19 @@ def test_a_link_loses_its_share_of_packets_and_can_be_mended(own):
         return num_datagrams(own, "node1") - before
 
     assert num_arrived() == NUM_DATAGRAMS
-    # The kernel asks for it anew after some 15 s, and where its questions are lost, too, nothing is sent.
+    # The kernel repeats its address lookup after about 15 s, and sends nothing if those requests are lost too.
     own.output("ip", "neigh", "change", address, "dev", plan.INTERFACE, "nud", "permanent")
     for percent in (50, 20, 0):
         changed = own.call("change", "--loss-percent", str(percent), "--host", "1")
         assert changed.returncode == 0, changed.stderr
         assert ("losing packets: node1" in status(own)) == (percent > 0)
         share = 1 - percent / 100
-        tolerance = 6 * math.sqrt(NUM_DATAGRAMS * share * (1 - share))  # once in 500 million times
+        # It is exceeded once in 500 million runs.
+        tolerance = 6 * math.sqrt(NUM_DATAGRAMS * share * (1 - share))
         assert abs(num_arrived() - NUM_DATAGRAMS * share) <= tolerance
 
 
-def test_a_cluster_goes_down_also_during_an_outage(own):
+def test_a_cluster_can_be_removed_during_an_outage(own):
     own.up("--hosts", "2")
     cut = own.start("change", "--outage-seconds", "1000")
     wait_until(lambda: is_cut(own, "node1"))
@@ -172,7 +173,7 @@ def test_a_cluster_goes_down_also_during_an_outage(own):
         assert len(gone.stderr.splitlines()) == 1
 
 
-def test_links_can_be_freed_and_shaped_again(own):
+def test_links_can_be_unshaped_and_shaped_again(own):
     own.up("--hosts", "2", "--rate", "unlimited")
     for rate, host in (("2.5gbit", "0"), ("unlimited", "0"), ("unlimited", "1")):
         done = own.call("change", "--rate", rate, "--host", host)

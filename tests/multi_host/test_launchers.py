@@ -1,4 +1,4 @@
-"""A plain mpirun and a plain horovodrun over several hosts, and what they rely on: names, ssh and the environment."""
+"""Tests plain mpirun and horovodrun on several hosts, and the host names, ssh and environment that they rely on."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ TRAINING = "--epochs 1 --checkpoint-every-epochs 1 --trace --dtype float64 --run
 
 @cache
 def mpirun_hosts(directory: str) -> list[str]:
-    """How this environment's mpirun is given its hosts."""
+    """Returns the options that pass the hosts to this environment's mpirun."""
     version = subprocess.run(
         ["mpirun", "--version"], env=environment(), capture_output=True, text=True
     ).stdout
     if launcher_is_open_mpi(version):
-        # By slot: the tests' policy, which permits more ranks than cores, would put all on the first host.
+        # Maps by slot, because the tests' policy permits more ranks than cores and would put all on the first host.
         return ["--map-by", "slot", "--hostfile", f"{directory}/hostfile"]
     return ["-machinefile", f"{directory}/machinefile"]
 
 
-@pytest.mark.parametrize(  # of each kind of communication one: `test_speed_trial.py` trains all algorithms on two hosts
+@pytest.mark.parametrize(  # One algorithm per kind of communication. test_speed_trial.py trains them all.
     ("launcher", "options"),
     [
         ("mpirun", "--algorithm lasgd"),
@@ -44,7 +44,7 @@ def mpirun_hosts(directory: str) -> list[str]:
         ("mpirun", "--algorithm adpsgd"),
     ],
 )
-def test_training_over_all_hosts_is_what_the_oracle_says(cluster, tmp_path, launcher, options):
+def test_training_on_all_hosts_matches_the_oracle(cluster, tmp_path, launcher, options):
     command = [*on_all_hosts(cluster, launcher), *warm_training(*TRAINING, *options.split())]
     machines = train_and_replay(cluster, command, tmp_path)
     assert [machine["name"] for machine in machines] == HOSTS
@@ -62,8 +62,8 @@ MPI.COMM_WORLD.Barrier()
 LAUNCHERS = {"mpirun", "mpiexec.hydra", "hydra_pmi_proxy", "prterun", "prted", "orted", "sshd"}
 
 
-def test_nothing_listens_but_mpi_and_its_launcher_nor_is_a_host_named_in_results(cluster, tmp_path):
-    """While SGP, which uses all of MPI, trains over all hosts as the oracle says."""
+def test_only_mpi_and_its_launcher_listen_and_results_name_no_host(cluster, tmp_path):
+    """The check runs while SGP, which uses all features of MPI, trains on all hosts and matches its oracle."""
     bare = cluster.output(*on_all_hosts(cluster, "mpirun"), "python", "-c", COUNT_OWN_LISTENERS)
     (num_of_mpi,) = set(map(int, re.findall(r"listens to (\d+)", bare)))
     of_rank = defaultdict(set)
@@ -74,7 +74,8 @@ def test_nothing_listens_but_mpi_and_its_launcher_nor_is_a_host_named_in_results
             sockets = subprocess.run(command, capture_output=True, text=True, check=True).stdout
             for line in sockets.splitlines():
                 holders = re.findall(r'"([^"]+)",pid=(\d+)', line)
-                if holders and not LAUNCHERS & {name for name, _ in holders}:  # which ranks may inherit
+                # Ranks may inherit the launcher's sockets.
+                if holders and not LAUNCHERS & {name for name, _ in holders}:
                     of_rank[min(int(pid) for _, pid in holders)].add(line.split()[4])
 
     options = "--algorithm sgp --tau 1 --slot-patience-seconds 0".split()
@@ -91,15 +92,15 @@ def test_nothing_listens_but_mpi_and_its_launcher_nor_is_a_host_named_in_results
 
 
 def on_all_hosts(cluster, launcher: str) -> list[str]:
-    """The launcher and its options, for a rank on each host."""
+    """Returns the launcher and its options for one rank on each host."""
     hosts = ["--hostfile", f"{cluster.directory}/hostfile"]
     if launcher == "mpirun":
         hosts = mpirun_hosts(str(cluster.directory))
     return [launcher, "-np", str(NUM_HOSTS), *hosts]
 
 
-def test_two_hosts_as_workers_are_what_the_oracle_says(cluster, tmp_path):
-    """With gradients averaged over the leaders by Horovod first, then messages through the leaders' windows."""
+def test_two_hosts_as_workers_match_the_oracle(cluster, tmp_path):
+    """The hosts' leaders first average gradients through Horovod, and then exchange messages through their windows."""
     command = ["horovodrun", "-np", "4", "-H", "node0:2,node1:2", *warm_training(*TRAINING)]
     options = "--worker host --algorithm sgp --tau 1 --average-rounds 2"
     machines = train_and_replay(cluster, [*command, *options.split()], tmp_path)
@@ -111,10 +112,10 @@ def test_two_hosts_as_workers_are_what_the_oracle_says(cluster, tmp_path):
 def train_and_replay(
     cluster, command: list[str], cwd: Path, meanwhile: Callable[[], None] | None = None
 ) -> list[dict]:
-    """The hosts in the run's environment.json, once the oracle has found the run to be right.
+    """Trains, checks the run against the oracle, and returns the hosts in its environment.json.
 
     Args:
-        meanwhile: called again and again while the command runs.
+        meanwhile: A function that is called repeatedly while the command runs.
     """
     process = cluster.start("run", "--", *command, cwd=cwd)
     while meanwhile and process.poll() is None:
@@ -168,7 +169,7 @@ def test_ssh_keeps_the_path_when_no_shell_has_called_it(cluster):
     assert found == f"{sys.prefix}/bin/python"
 
 
-def test_run_hands_on_the_working_directory_and_the_exit_code(cluster, tmp_path):
+def test_run_passes_on_the_working_directory_and_the_exit_code(cluster, tmp_path):
     process = cluster.start("run", "--", "sh", "-c", "pwd; exit 5", cwd=tmp_path)
     assert process.communicate(timeout=60)[0].strip() == str(tmp_path)
     assert process.returncode == 5

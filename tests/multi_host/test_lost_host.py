@@ -1,4 +1,4 @@
-"""A host that vanishes from a job, for a moment and for good: its own programs and the others' are told of nothing."""
+"""A host disappears from a job, first briefly and then permanently, without any process being notified."""
 
 from __future__ import annotations
 

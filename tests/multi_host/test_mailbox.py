@@ -1,4 +1,4 @@
-"""The mailbox's own tests, with every rank on a host of its own: windows over TCP instead of shared memory."""
+"""Runs the mailbox tests with every rank on its own host, so that the windows use TCP instead of shared memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The links are as slow as they were asked to be, in both directions. An upper bound of speed: load cannot break it."""
+"""Links are no faster than requested, in both directions. Load on the machine cannot break such an upper bound."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from conftest import RATE_BITS_PER_SECOND
 
 NUM_BYTES = 6_000_000
 TOLERANCE = 1.1
-"""For the bucket that is full at the beginning."""
+"""It allows for the token bucket, which is full at the start."""
 
 # The clock is the machine's, so the two ends' times can be compared. All bytes cross after `start` and before `end`.
 SEND = """
@@ -37,7 +37,7 @@ print(json.dumps({"end": time.monotonic(), "num_bytes": num_bytes}))
 
 
 def bits_per_second(cluster, pairs) -> float:
-    """Of all transfers together, each from one host to another at the same time."""
+    """Returns the total rate of simultaneous transfers, each from one host to another."""
     processes = []
     for index, (sender, receiver) in enumerate(pairs):
         port = str(5000 + index)
@@ -72,6 +72,7 @@ def test_a_fair_link_has_a_queue_for_each_host_and_none_for_acknowledgements(own
 
     assert bytes_by_queue(0) == pytest.approx([NUM_BYTES] * 2, rel=0.2)  # with headers
     first = re.search(r"direct_packets_stat (\d+)", own.output("tc", "qdisc", "show", "dev", "eth0", host=1))
-    assert int(first[1]) > NUM_BYTES / 2**17  # one for two segments of the largest size, at least
+    # There is at least one for every two segments of the largest size.
+    assert int(first[1]) > NUM_BYTES / 2**17
     refused = own.call("change", "--rate", "unlimited")
     assert (refused.returncode, refused.stderr.count("\n")) == (2, 1)

@@ -1,16 +1,16 @@
-"""The same tests on simulated and on real ranks.
+"""Runs the same tests on simulated and on real ranks.
 
     pytest tests/parallel                                         simulated clusters of 1, 2, 3 and 4 ranks
     mpirun -np 4 python -m pytest tests/parallel --cluster real   this launcher's ranks, over Horovod and MPI
 
-A test asks for `ranks` and calls `ranks.run(body)`: `body(communicator)` runs on every rank, and what the bodies return
-comes back as a list in rank order, on every rank.
+A test requests the `ranks` fixture and calls `ranks.run(body)`. That runs `body(communicator)` on every rank, and gives
+every rank the list of all results in rank order.
 
-What holds of every algorithm runs with its default settings everywhere. With further ones (`catalogue.MORE`) it runs
-on simulated clusters of 1 and 3 ranks, and on the launcher's unless `--default-settings` is given; equality with the
-oracle runs with all settings everywhere.
+Tests that apply to every algorithm run with its default settings on all clusters. They run with
+`variants.EXTRA_SETTINGS` on simulated clusters of 1 and 3 ranks, and on real ranks unless `--default-settings` is
+given. The comparison with the oracle runs with all settings on all clusters.
 
-A test that neither asks for `ranks` nor is marked `real` does not need a launcher, and runs under plain pytest only.
+A test that neither requests `ranks` nor is marked `real` does not need a launcher, and runs under plain pytest only.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def pytest_unconfigure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    elsewhere = [item for item in items if _is_for_elsewhere(config, item)]
+    elsewhere = [item for item in items if _is_for_another_cluster(config, item)]
     config.hook.pytest_deselected(items=elsewhere)
     not_here = set(elsewhere)
     items[:] = [item for item in items if item not in not_here]
@@ -62,8 +62,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(pytest.mark.skip(reason="needs real ranks: mpirun ... --cluster real"))
 
 
-def _is_for_elsewhere(config: pytest.Config, item: pytest.Item) -> bool:
-    """Whether a test runs on other clusters than these."""
+def _is_for_another_cluster(config: pytest.Config, item: pytest.Item) -> bool:
+    """Returns whether a test is meant for a different cluster than the current one."""
     needs_cluster = "ranks" in item.fixturenames or item.get_closest_marker("real")  # type: ignore[attr-defined]
     if not needs_cluster and config.getoption("--cluster") == "real":
         return True  # Every rank would only repeat what plain pytest has checked.
@@ -77,7 +77,7 @@ def _is_for_elsewhere(config: pytest.Config, item: pytest.Item) -> bool:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    # The other ranks would wait for this one in their next collective: a failure ends all of them.
+    # The other ranks would wait for this one in their next collective call, so a failure ends all of them.
     if report.failed and "mpi4py.MPI" in sys.modules:
         from mpi4py import MPI
 
@@ -104,9 +104,10 @@ class Ranks:
         jitter: float = 3.0,
         ranks_per_host: int = 1,
     ) -> list[Any]:
-        """What `body(communicator)` returned on each rank. `seed` and `jitter` decide simulated interleavings.
+        """Returns the result of `body(communicator)` on each rank. `seed` and `jitter` choose the simulated
+        interleaving.
 
-        Simulated hosts have `ranks_per_host`, the last one those that remain; all real ranks are on one host.
+        Each simulated host has `ranks_per_host` ranks, and the last has the remainder. All real ranks are on one host.
         """
         if self._communicator is not None:
             return self._communicator.allgather(body(self._communicator))

@@ -1,6 +1,6 @@
-"""A least-squares problem that every rank has its own data of, in PyTorch for the algorithms, in NumPy for the oracle.
+"""A least-squares problem with different data on every rank, in PyTorch for the algorithms and NumPy for the oracle.
 
-The gradient of mean((A x - y)^2) is 2/b A^T (A x - y); nothing of it passes through the code under test.
+The gradient of mean((A x - y)^2) is 2/b A^T (A x - y). The NumPy version does not use the code under test.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ NUM_FEATURES = 7
 
 
 def batch(rank: int, step: int, num_samples: int = 5) -> tuple[np.ndarray, np.ndarray]:
-    """Features [num_samples, NUM_FEATURES] and targets [num_samples] of one step of one rank, float64."""
+    """Returns the float64 features [num_samples, NUM_FEATURES] and targets [num_samples] for one step of one rank."""
     random = np.random.default_rng([rank, step])
     features = random.standard_normal((num_samples, NUM_FEATURES))
     return features, features @ np.arange(NUM_FEATURES) / NUM_FEATURES + 0.1 * rank
@@ -39,14 +39,14 @@ def loss(linear: nn.Linear, rank: int, step: int, num_samples: int = 5) -> torch
 
 
 def backward(linear: nn.Linear, rank: int, step: int, num_samples: int = 5) -> torch.Tensor:
-    """Leaves the gradient of one step in `.grad`; returns the loss."""
+    """Computes the gradient of one step into `.grad`, and returns the loss."""
     value = loss(linear, rank, step, num_samples)
     value.backward()
     return value.detach()
 
 
 def train_plainly(num_steps: int, **sgd: float) -> np.ndarray:
-    """Where rank 0's data alone leads torch's own SGD: what every algorithm must do with one worker."""
+    """Trains with torch's SGD on rank 0's data. Every algorithm must give the same result with one worker."""
     linear = model()
     optimizer = torch.optim.SGD(linear.parameters(), **sgd)
     for step in range(num_steps):

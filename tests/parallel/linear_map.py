@@ -1,4 +1,4 @@
-"""Least squares with several outputs: a gradient that is a matrix worth two factors, unlike `least_squares.py`."""
+"""Least squares with several outputs, so that the gradient is a matrix that low-rank compression makes smaller."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 
 
 def linear(dtype: torch.dtype = torch.float64) -> nn.Linear:
-    """A matrix and a bias, of which the second is averaged in full."""
+    """Returns a model with a weight matrix and a bias. The bias is averaged without compression."""
     torch.manual_seed(3)
     return nn.Linear(NUM_INPUTS, NUM_OUTPUTS, dtype=dtype)
 
@@ -31,7 +31,7 @@ def batch(rank: int, step: int, num_samples: int) -> tuple[np.ndarray, np.ndarra
 
 
 def gradient(rank: int, step: int, x: np.ndarray, num_samples: int) -> np.ndarray:
-    """Of the mean over samples of |W a + c - y|^2 / 2, W [outputs, inputs] before c in x."""
+    """Returns the gradient of the mean of |W a + c - y|^2 / 2 over samples. `x` holds W [outputs, inputs] and then c."""
     inputs, targets = batch(rank, step, num_samples)
     weight, bias = x[:-NUM_OUTPUTS].reshape(NUM_OUTPUTS, NUM_INPUTS), x[-NUM_OUTPUTS:]
     errors = (inputs @ weight.T + bias - targets) / num_samples

@@ -1,4 +1,4 @@
-"""An algorithm around the least-squares model, and steps with it as a user's loop takes them."""
+"""Builds an algorithm around the least-squares model, and takes steps with it as a user's loop would."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import least_squares
 import numpy as np
 import torch
-from catalogue import Trial
+from variants import Trial
 
 from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm, Recorder
@@ -36,7 +36,7 @@ def build(
 def train(
     algorithm: Algorithm, steps: Iterable[int], *, seconds: float = 0.0, left_out: Collection[int] = ()
 ) -> None:
-    """Steps of the rank's own data, each after a random time of that mean; those `left_out` without a gradient."""
+    """Takes steps on the rank's own data, each after a random delay. The steps in `left_out` have no gradient."""
     random = np.random.default_rng(algorithm.communicator.rank)
     for step in steps:
         algorithm.optimizer.zero_grad()
@@ -50,7 +50,7 @@ def train(
 
 
 def step_along(algorithm: Algorithm, gradient: float) -> None:
-    """A step whose gradient has that value everywhere."""
+    """Takes a step whose gradient has the same given value in every element."""
     for parameter in algorithm.parameters.parameters:
         parameter.grad = torch.full_like(parameter, gradient)
     algorithm.step(5)

@@ -1,20 +1,20 @@
-"""What AD-PSGD promises beyond what every algorithm does."""
+"""Tests that are specific to AD-PSGD."""
 
 from __future__ import annotations
 
 import least_squares
 import numpy as np
-from catalogue import ADPSGD_AT_ONCE
 from steps import build, step_along
+from variants import ADPSGD_BLOCKING
 
 from pushreduce import algorithms
 
 
-def test_workers_agree_where_nothing_moves_them(ranks):
-    """Exchanges alone bring workers that begin apart together: so every worker meets every other one's weights."""
+def test_workers_converge_without_gradients(ranks):
+    """Exchanges alone make different workers converge, which shows that every worker's weights reach all others."""
 
     def body(communicator):
-        algorithm = build(communicator, (algorithms.spec("adpsgd"), ADPSGD_AT_ONCE), {"lr": 0.25})
+        algorithm = build(communicator, (algorithms.spec("adpsgd"), ADPSGD_BLOCKING), {"lr": 0.25})
         step_along(algorithm, float(communicator.rank))
         for _ in range(200):
             step_along(algorithm, 0.0)

@@ -1,4 +1,4 @@
-"""SGD-AR against the oracle, plain SGD at n = 1, and PyTorch DDP, on simulated and real ranks."""
+"""Compares SGD-AR with its oracle, with plain SGD on one rank, and with PyTorch DDP."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def expected(results, num_samples_of_rank):
     ("num_steps_of_rank", "num_samples_of_rank"),
     [
         (lambda rank: 12, lambda rank: 5),
-        (lambda rank: 12, lambda rank: 3 + 2 * rank),  # unequal batches: weighted by samples
+        (lambda rank: 12, lambda rank: 3 + 2 * rank),  # Unequal batches are weighted by their samples.
         (lambda rank: 4 + 9 * rank, lambda rank: 5),  # ranks that run out of data contribute nothing
         (lambda rank: 15 - 3 * rank, lambda rank: 1 + rank),
     ],
@@ -66,7 +66,7 @@ def test_one_rank_is_plain_sgd(ranks):
 
 
 def test_ranks_out_of_data_follow_the_others_schedule(ranks):
-    """Replicas stay equal although the learning rate falls on those that still have data only."""
+    """Replicas stay equal although only the ranks that still have data lower their learning rate."""
 
     def body(communicator):
         model = least_squares.model()
@@ -122,7 +122,7 @@ class _TwoHeads(nn.Module):
 
 
 def test_gradients_that_are_none_on_some_ranks(ranks):
-    """Head 0 is used everywhere, head 1 by rank 0 only, head 2 nowhere: that one must not even decay."""
+    """All ranks use head 0, only rank 0 uses head 1, and no rank uses head 2, which must not even decay."""
 
     def body(communicator):
         torch.manual_seed(5)
@@ -148,7 +148,7 @@ def test_gradients_that_are_none_on_some_ranks(ranks):
 
 @pytest.mark.real
 def test_equals_pytorch_ddp(ranks, tmp_path_factory):
-    """The same data, seed and optimizer through DistributedDataParallel (gloo)."""
+    """Trains with the same data, seed and optimizer under DistributedDataParallel with gloo."""
     from mpi4py import MPI
 
     def network():
@@ -190,7 +190,7 @@ def test_equals_pytorch_ddp(ranks, tmp_path_factory):
 
 
 def test_a_model_trains_on_after_its_algorithm_is_closed(ranks):
-    """By torch alone: no hook sends its gradients any more."""
+    """After `close()`, plain torch trains the model, and no hook sends its gradients."""
 
     def body(communicator):
         model = least_squares.model()

@@ -1,4 +1,4 @@
-"""The contract of Communicator, on both of its forms."""
+"""Tests the `Communicator` interface on its MPI and simulated implementations."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ LONGER_THAN_A_SEGMENT = 5_000_000  # float32: 20 MB
 
 
 def vector(rank: int, num_elements: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
-    """Small whole numbers: their sum is exact in every type, in any order."""
+    """Returns small integers, whose sum is exact in every dtype and in any order."""
     generator = torch.Generator().manual_seed(rank)
     return torch.randint(-8, 8, (num_elements,), generator=generator).to(dtype)
 
@@ -21,7 +21,7 @@ def mean(size: int, num_elements: int, dtype: torch.dtype) -> torch.Tensor:
 
 @pytest.mark.parametrize(
     "num_elements",
-    [1, 1000, pytest.param(LONGER_THAN_A_SEGMENT, marks=pytest.mark.real)],  # simulated ones have no segments
+    [1, 1000, pytest.param(LONGER_THAN_A_SEGMENT, marks=pytest.mark.real)],  # Only MPI has segments.
 )
 @pytest.mark.parametrize("where", ["new", "out", "in place"])
 def test_average(ranks, num_elements, where):
@@ -53,7 +53,7 @@ def test_average_of_every_floating_type(ranks, dtype):
     assert all(ranks.run(body))
 
 
-def test_average_of_another_memory_order(ranks):
+def test_average_of_a_tensor_with_a_different_memory_layout(ranks):
     def body(communicator):
         image = vector(communicator.rank, 2 * 3 * 4 * 5).view(2, 3, 4, 5)
         result = communicator.average(image.to(memory_format=torch.channels_last), "image")
@@ -75,7 +75,7 @@ def test_averages_match_by_name_in_any_order_of_posting(ranks):
         assert result == {"a": [0.0] * 3, "b": [1.0] * 3, "c": [2.0] * 3, "d": [3.0] * 3}
 
 
-def test_a_name_under_way_is_refused(ranks):
+def test_a_name_that_is_in_flight_is_refused(ranks):
     if ranks.size == 1 and ranks.real:
         pytest.skip("one real rank's average is done at once")
 
@@ -89,13 +89,13 @@ def test_a_name_under_way_is_refused(ranks):
     assert all(result == [1.0, 1.0] for result in ranks.run(body))
 
 
-def test_broadcast_allgather_and_places(ranks):
+def test_broadcast_allgather_and_rank_numbers(ranks):
     def body(communicator):
         for dtype in (torch.float32, torch.bfloat16, torch.int64, torch.bool):
             buffer = torch.full((2, 3), communicator.rank == 0).to(dtype)
             communicator.broadcast(buffer, "buffer")
             assert bool((buffer == 1).all())
-        if ranks.real:  # simulated ones have no segments
+        if ranks.real:  # Only MPI has segments.
             long = vector(communicator.rank, LONGER_THAN_A_SEGMENT)
             communicator.broadcast(long, "long")
             assert torch.equal(long, vector(0, LONGER_THAN_A_SEGMENT))
@@ -114,7 +114,7 @@ def test_broadcast_allgather_and_places(ranks):
         assert [len(each["text"]) for each in gathered] == [1000 * rank for rank in range(ranks.size)]
 
 
-def test_the_clock_and_waiting_until(ranks):
+def test_the_clock_and_wait_until(ranks):
     def body(communicator):
         start = communicator.clock.now()
         communicator.clock.sleep(0.01)
@@ -131,7 +131,7 @@ def test_the_clock_and_waiting_until(ranks):
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize("num_elements", [1, 1000])
 def test_a_rounded_average_loses_nothing(ranks, dtype, num_elements, monkeypatch):
-    """What the ranks have kept and what the mean has add up to what there was; and all have the same mean."""
+    """The mean and the ranks' residuals add up to the original values, and all ranks get the same mean."""
     if ranks.real:
         from pushreduce.communication.mpi.collectives import two_stage_averages
 

@@ -1,4 +1,4 @@
-"""What D-PSGD and D2 promise beyond what every algorithm does."""
+"""Tests that are specific to D-PSGD and D2."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import least_squares
 import numpy as np
 import pytest
 import torch
-from catalogue import FORMS
 from steps import build, step_along
+from variants import VARIANTS
 
 from pushreduce import algorithms
 from pushreduce.algorithms.dpsgd.oracle import mixing_matrix
@@ -18,9 +18,9 @@ from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
 DPSGD = algorithms.spec("dpsgd")
 
 
-@pytest.mark.parametrize("settings", FORMS["dpsgd"], ids=str)
+@pytest.mark.parametrize("settings", VARIANTS["dpsgd"], ids=str)
 def test_a_restored_run_has_nothing_left_to_drain(ranks, settings):
-    """As one that is finished twice: no round, and no averaging."""
+    """Like a second `finish()`, it takes no round and averages nothing."""
 
     def body(communicator):
         algorithm = build(communicator, (DPSGD, settings), {"lr": 0.05})
@@ -44,8 +44,8 @@ def test_a_restored_run_has_nothing_left_to_drain(ranks, settings):
         assert np.array_equal(finished, restored)
 
 
-def test_workers_of_unlike_data_agree_on_the_optimum_by_d2_only(ranks):
-    """f_i(x) = (x - i)^2 / 2 at a constant rate: D-PSGD ends at a point of each worker's own."""
+def test_only_d2_reaches_the_optimum_on_non_iid_data(ranks):
+    """With f_i(x) = (x - i)^2 / 2 and a constant learning rate, D-PSGD ends at a different point on each worker."""
     if ranks.real:
         pytest.skip("real ranks take the same rounds, as the oracle says")
 
@@ -64,18 +64,18 @@ def test_workers_of_unlike_data_agree_on_the_optimum_by_d2_only(ranks):
         return max(ranks.run(body))
 
     assert ends(DPSGDSettings(mixing="after", correction="d2")) < 1e-5
-    if ranks.size > 3:  # smaller rings are complete: all average to one point
+    if ranks.size > 3:  # Smaller rings are complete graphs, on which all workers agree.
         assert ends(DPSGDSettings()) > 0.1
 
 
 @pytest.mark.parametrize("graph", ["undirected-ring", "bipartite-exponential", "complete"])
-def test_every_w_is_symmetric_and_doubly_stochastic(graph):
+def test_every_mixing_matrix_is_symmetric_and_doubly_stochastic(graph):
     for size in [*range(1, 20), 64, 101]:
         for round_number in range(8):
-            mixing_matrix(graph, size, round_number)  # asserts it
+            mixing_matrix(graph, size, round_number)  # The function asserts both properties.
 
 
-def test_d2_forgets_what_was_before_a_new_beginning(ranks):
+def test_d2_forgets_its_history_after_a_reset(ranks):
     """Equal workers without gradients stay equal."""
 
     def body(communicator):

@@ -1,12 +1,12 @@
-"""What EASGD promises beyond what every algorithm does: its centre."""
+"""Tests that are specific to EASGD and its centre variable."""
 
 from __future__ import annotations
 
 import least_squares
 import numpy as np
 import pytest
-from catalogue import FORMS
 from steps import build, step_along
+from variants import VARIANTS
 
 from pushreduce import algorithms
 from pushreduce.algorithms.easgd.settings import EASGDSettings
@@ -19,9 +19,9 @@ def centre_of(algorithm):
         return least_squares.vector(algorithm.model)
 
 
-@pytest.mark.parametrize("settings", FORMS["easgd"], ids=str)
-def test_all_hold_the_same_centre_and_take_it_along(ranks, settings):
-    """Into another algorithm, by the state; there nobody's own weights have been replaced by it."""
+@pytest.mark.parametrize("settings", VARIANTS["easgd"], ids=str)
+def test_all_ranks_hold_the_same_centre_and_restore_it_from_the_state(ranks, settings):
+    """The state carries the centre into a new algorithm, without replacing any worker's own weights with it."""
 
     def body(communicator):
         first = build(communicator, (EASGD, settings), {"lr": 0.25})
@@ -52,7 +52,7 @@ def test_all_hold_the_same_centre_and_take_it_along(ranks, settings):
     np.testing.assert_allclose(after, before - 0.25 * ranks.size, rtol=1e-11)
 
 
-def test_the_centre_lies_where_it_was_asked_for(ranks):
+def test_the_centre_is_stored_on_the_requested_ranks(ranks):
     def body(communicator):
         algorithm = build(communicator, (EASGD, EASGDSettings(centre_shards=2)))
         lengths = list(algorithm._centre._vectors.num_elements)

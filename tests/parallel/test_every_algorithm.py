@@ -1,6 +1,6 @@
-"""What a training loop relies on, for every registered algorithm: a new room is tested by being in the catalogue.
+"""The behaviour that a training loop relies on, tested for every registered algorithm.
 
-Each with its default settings, and with those that `catalogue.MORE` has for it.
+Each algorithm runs with its default settings, and with those in `variants.EXTRA_SETTINGS`.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import least_squares
 import numpy as np
 import pytest
 import torch
-from catalogue import MOVES_THE_MEAN, Trial, schedules, trials, with_hosts
 from steps import SGD, build, train
+from variants import MOVES_THE_MEAN, Trial, schedules, trials, with_hosts
 
 from pushreduce import algorithms
 from pushreduce.algorithms.oracles import global_view
@@ -21,7 +21,7 @@ from pushreduce.algorithms.oracles import global_view
 
 @pytest.mark.parametrize("trial", [*trials(with_oracle=True), *schedules()])
 def test_equals_its_oracle(ranks, trial: Trial) -> None:
-    """Every rank at a pace of its own and with a number of steps of its own."""
+    """The ranks run at different speeds and take different numbers of steps."""
     spec, settings = trial
 
     def body(communicator):
@@ -44,7 +44,7 @@ def test_equals_its_oracle(ranks, trial: Trial) -> None:
 
 @pytest.mark.parametrize("trial", trials(with_oracle=True))
 def test_a_sum_of_losses_counts_as_their_mean(ranks, trial: Trial) -> None:
-    """Batches of sentences: of other sizes on every rank and step, their sums divided by one number."""
+    """As in translation, batch sizes differ between ranks and steps, and all summed losses share one divisor."""
     spec, settings = trial
     divisor = 10
 
@@ -116,7 +116,7 @@ def test_finish_is_idempotent_and_steps_may_follow(ranks, trial: Trial) -> None:
             np.testing.assert_allclose(once, twice, rtol=1e-14, atol=1e-14)
 
 
-@pytest.mark.parametrize(("trial", "worker"), with_hosts(whatever_the_time=True))
+@pytest.mark.parametrize(("trial", "worker"), with_hosts(timing_independent=True))
 def test_its_state_restores_the_run(ranks, trial: Trial, worker: str) -> None:
     def body(communicator):
         left_out = (4, 7) if worker == "host" and communicator.rank % 2 else ()
@@ -128,7 +128,7 @@ def test_its_state_restores_the_run(ranks, trial: Trial, worker: str) -> None:
         file = io.BytesIO()
         parts = [undisturbed.model, undisturbed.optimizer, undisturbed]
         torch.save([part.state_dict() for part in parts], file)
-        undisturbed.finish()  # as where a run is evaluated before it goes on
+        undisturbed.finish()  # as in a run that is evaluated before it continues
         finished = least_squares.vector(undisturbed.model)
         events.clear()
         train(undisturbed, range(5, 12), left_out=left_out)
@@ -173,7 +173,7 @@ def test_another_algorithms_state_is_refused_in_one_line(ranks, trial: Trial) ->
 
 @pytest.mark.parametrize(
     ("trial", "worker"), with_hosts(but=("allreduce",))
-)  # which leaves nothing in flight
+)  # This leaves no messages in flight.
 def test_state_is_refused_in_flight(ranks, trial: Trial, worker: str) -> None:
     def body(communicator):
         algorithm = build(communicator, trial, worker=worker)
@@ -187,7 +187,7 @@ def test_state_is_refused_in_flight(ranks, trial: Trial, worker: str) -> None:
 
 
 @pytest.mark.parametrize(("trial", "worker"), with_hosts())
-def test_a_request_to_stop_reaches_all_alike(ranks, trial: Trial, worker: str) -> None:
+def test_a_request_to_stop_reaches_all_ranks(ranks, trial: Trial, worker: str) -> None:
     def body(communicator):
         algorithm = build(communicator, trial, {"lr": 0.0}, worker=worker)
         num_steps = 0

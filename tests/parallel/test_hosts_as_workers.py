@@ -1,4 +1,4 @@
-"""Hosts as workers against the oracle, what a loop relies on, and what the ranks of a host share."""
+"""Tests hosts as workers: the comparison with the oracle, the training interface, and the memory that ranks share."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import least_squares
 import numpy as np
 import pytest
 import torch
-from catalogue import Trial, trials
 from torch import nn
+from variants import Trial, trials
 
 from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
@@ -25,7 +25,7 @@ SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 
 @pytest.fixture(params=["memory", "devices"])
 def exchange(request, monkeypatch) -> None:
-    """What ranks with a GPU each do, too, on processors: torch.distributed is gloo then instead of NCCL."""
+    """Also runs the code path for one GPU per rank. On CPUs it uses gloo instead of NCCL."""
     if request.param == "devices":
         monkeypatch.setattr(host_worker, "exchange_for", lambda parameters: DeviceExchange)
 
@@ -53,7 +53,7 @@ def num_samples(rank: int) -> int:
 
 
 def is_left_out(rank: int, step: int) -> bool:
-    """Never by the first rank of a host."""
+    """Returns whether a rank skips a step. The first rank of a host never does."""
     return rank % 2 == 1 and step in (4, 7)
 
 
@@ -70,7 +70,7 @@ def train(algorithm: Algorithm, steps: range) -> None:
 
 @pytest.mark.parametrize("trial", trials(among_hosts=True, with_oracle=True))
 def test_equals_the_oracle(ranks, trial, exchange):
-    """Every rank with a number of steps and samples of its own."""
+    """The ranks take different numbers of steps and samples."""
 
     def num_steps(rank: int) -> int:
         return 12 + 5 * (rank % 2) + rank
@@ -112,7 +112,7 @@ def test_equals_the_oracle(ranks, trial, exchange):
 
 
 def test_two_algorithms_end_together_whatever_the_steps_of_their_ranks(ranks):
-    """As a GAN's, of which one takes two steps for each of the other's."""
+    """As in a GAN, one algorithm takes two steps for each step of the other."""
 
     def body(communicator):
         lasgd, sgp = (algorithms.spec(name) for name in ("lasgd", "sgp"))
@@ -131,7 +131,7 @@ def test_two_algorithms_end_together_whatever_the_steps_of_their_ranks(ranks):
         assert samples == [sum(steps), 2 * sum(steps)]
 
 
-def test_consensus_pools_batch_norm_over_all_ranks_and_gives_back_what_was_there(ranks, exchange):
+def test_consensus_pools_batch_norm_over_all_ranks_and_restores_it(ranks, exchange):
     def body(communicator):
         model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
         algorithm = build(communicator, (algorithms.spec("lasgd"), None), model)
@@ -149,7 +149,7 @@ def test_consensus_pools_batch_norm_over_all_ranks_and_gives_back_what_was_there
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.int64])
-def test_ranks_of_a_host_see_one_memory(ranks, dtype):
+def test_ranks_of_a_host_share_memory(ranks, dtype):
     def body(communicator):
         host = communicator.split_by_host().host
         memory = host.shared(3 * host.size, dtype).view(host.size, 3)
@@ -168,7 +168,7 @@ def test_ranks_of_a_host_see_one_memory(ranks, dtype):
 
 @pytest.mark.parametrize("num_elements", [1, 2, 5, 1000])
 def test_rows_are_summed_in_the_order_of_ranks(ranks, num_elements):
-    """Bit for bit, with values of which float32 loses some in any other order."""
+    """The sum is compared bitwise, with values that float32 would round differently in any other order."""
 
     def row(rank: int) -> torch.Tensor:
         return torch.full((num_elements,), (1e8, 1.0, -1e8, 0.5)[rank % 4])
@@ -208,7 +208,7 @@ def test_devices_sum_and_copy(ranks):
 
 
 @pytest.mark.real
-def test_devices_between_which_nothing_averages_are_refused_on_all_ranks(ranks):
+def test_devices_without_a_common_back_end_are_refused_on_all_ranks(ranks):
     def body(communicator):
         with pytest.raises(ValueError, match="devices of type meta: use --device cpu"):
             communicator.split_by_host().host.on_devices(torch.empty(5, device="meta"))
@@ -217,7 +217,7 @@ def test_devices_between_which_nothing_averages_are_refused_on_all_ranks(ranks):
 
 
 @pytest.mark.real
-def test_too_little_shared_memory_is_said_on_all_ranks_and_leaves_nothing(ranks, monkeypatch):
+def test_too_little_shared_memory_is_reported_on_all_ranks_and_leaves_no_files(ranks, monkeypatch):
     def body(communicator):
         host = communicator.split_by_host().host
         # A directory of its own keeps the files of other jobs on this machine out of the result.

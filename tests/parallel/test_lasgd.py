@@ -1,4 +1,4 @@
-"""What LASGD promises beyond what every algorithm does."""
+"""Tests that are specific to LASGD."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from pushreduce.algorithms.lasgd.settings import LASGDSettings
 
 
 def test_a_synchronisation_keeps_the_mean(ranks):
-    """With a learning rate of 0 nothing but synchronisations moves the workers, and those must not move the mean."""
+    """With a learning rate of 0, only synchronisations move the workers, and they must not move the mean."""
 
     def body(communicator):
         model = least_squares.model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
         algorithm = LASGD(model, optimizer, communicator, LASGDSettings(tau_max=2))
-        with torch.no_grad():  # after the broadcast: workers that differ
+        with torch.no_grad():  # Makes the workers differ after the initial broadcast.
             model.weight += torch.arange(least_squares.NUM_FEATURES) * (communicator.rank + 1)
         before = least_squares.vector(model)
         for step in range(6):

@@ -1,11 +1,11 @@
-"""Learning rates that differ by rank, as of a schedule that follows a rank's own loss: noticed, and named once."""
+"""A learning rate that differs between ranks, as under a schedule that follows a rank's own loss, is reported once."""
 
 from __future__ import annotations
 
 import least_squares
 import pytest
 import torch
-from catalogue import AT_OWN_PACE, trials
+from variants import UNBOUNDED_STALENESS, trials
 
 from pushreduce import algorithms
 from pushreduce.algorithms.components.averaged_gradients import Contributions
@@ -28,14 +28,14 @@ def train(communicator, trial, rate_of_step, num_steps=100):
 
 
 def warnings_of(ranks, caplog, trial, rate_of_step):
-    """Those of all simulated ranks, or of this real one."""
+    """Returns the warnings of all simulated ranks, or those of this real rank."""
     caplog.clear()
     ranks.run(lambda c: train(c, trial, rate_of_step))
     return [record.getMessage() for record in caplog.records if "learning rate" in record.getMessage()]
 
 
 @pytest.mark.parametrize("trial", trials())
-def test_a_rate_that_stays_another_is_named_once_on_its_rank(ranks, trial, caplog):
+def test_a_persistently_different_learning_rate_is_reported_once_on_its_rank(ranks, trial, caplog):
     bad_rank = ranks.size - 1
     told = warnings_of(
         ranks, caplog, trial, lambda rank, step: 0.001 if rank == bad_rank and step >= 10 else 0.01
@@ -43,7 +43,7 @@ def test_a_rate_that_stays_another_is_named_once_on_its_rank(ranks, trial, caplo
     if ranks.size == 1:
         assert told == []
         return
-    assert len({message.split(" ")[1] for message in told}) == len(told)  # once a rank
+    assert len({message.split(" ")[1] for message in told}) == len(told)  # once per rank
     if not ranks.real:
         mean = (0.01 * bad_rank + 0.001) / ranks.size
         expected = f"rank {bad_rank} trains at a learning rate of 0.001, the mean of all ranks is {mean:.6g}"
@@ -51,19 +51,19 @@ def test_a_rate_that_stays_another_is_named_once_on_its_rank(ranks, trial, caplo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("trial", trials(but=("allreduce",)))  # whose ranks are at one place
-def test_ranks_at_different_places_of_one_schedule_are_no_fault(ranks, trial, caplog):
-    """Each decays by ten at a step of its own: a rank that is ahead does so earlier."""
-    if ranks.real and trial[1] in AT_OWN_PACE:
+@pytest.mark.parametrize("trial", trials(but=("allreduce",)))  # Its ranks are always at the same step.
+def test_ranks_at_different_steps_of_one_schedule_cause_no_warning(ranks, trial, caplog):
+    """Each rank divides its learning rate by ten at a different step, as a rank that is ahead does so earlier."""
+    if ranks.real and trial[1] in UNBOUNDED_STALENESS:
         pytest.skip("on a busy machine one may be a whole stage of the schedule ahead")
     assert warnings_of(ranks, caplog, trial, lambda rank, step: 0.01 * 0.1 ** ((step + 3 * rank) // 30)) == []
 
 
-def test_a_rank_has_its_own_rate_again_after_an_update_that_fails():
+def test_the_learning_rate_is_restored_after_an_update_that_fails():
     parameters = list(least_squares.model().parameters())
     optimizer = torch.optim.SGD(parameters, lr=0.01)
     contributions = Contributions(parameters, optimizer)
-    told = torch.tensor([1.0, 0.5, 1.0])  # there is a gradient; the mean rate; samples
+    told = torch.tensor([1.0, 0.5, 1.0])  # a gradient flag, the mean learning rate, and the samples
 
     def fail():
         raise FloatingPointError(optimizer.param_groups[0]["lr"])

@@ -1,4 +1,4 @@
-"""Local SGD and its relatives against plain PyTorch: a user's own loop around torch's optimizers says the same."""
+"""Compares local SGD and its variants with plain loops around torch's optimizers."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def train(communicator, settings, num_steps, *, rates=None, optimizer=torch.opti
 
 
 @pytest.mark.parametrize("outer", ["slowmo", "nesterov"])
-def test_an_outer_step_is_that_of_its_paper(ranks, outer):
-    """12 steps in blocks of 4, at rates that fall: SlowMo's momentum is in units of the rate, DiLoCo's is torch's."""
+def test_the_outer_step_matches_the_paper(ranks, outer):
+    """Takes 12 steps in blocks of 4 at a falling learning rate. SlowMo scales its momentum by it, and DiLoCo does not."""
     rates = [0.02 * 0.9**step for step in range(12)]
     settings = LocalSGDSettings(local_steps=4, outer=outer, outer_lr=0.7, outer_momentum=0.8)
 
@@ -95,8 +95,10 @@ def test_blocks_of_one_step_without_momentum_are_sgd_ar(ranks):
         np.testing.assert_allclose(ours, theirs, rtol=1e-10, atol=1e-13)
 
 
-def test_averaged_steps_are_sgd_ar_whatever_the_optimizer(ranks):
-    """Adam's are not those of averaged weights. Ranks have unequal numbers of steps, one ends inside them."""
+def test_warmup_steps_equal_sgd_ar_for_any_optimizer(ranks):
+    """Uses Adam, for which averaging weights would differ. The step counts are unequal, and one rank ends in the
+    warm-up.
+    """
 
     def num_steps(communicator):
         return 4 + 3 * communicator.rank
@@ -135,11 +137,11 @@ def test_momentum_alone_moves_nothing(ranks, delay_steps):
     results = ranks.run(body)
     for before, after, momentum in results:
         np.testing.assert_allclose(after, before, rtol=1e-13)
-        np.testing.assert_allclose(after, results[0][1], rtol=1e-13)  # all workers are where all are
+        np.testing.assert_allclose(after, results[0][1], rtol=1e-13)  # All workers have the same weights.
         assert momentum > 0
 
 
-def test_fragments_take_turns_and_together_are_the_model(ranks):
+def test_fragments_take_turns_and_cover_the_model(ranks):
     settings = LocalSGDSettings(local_steps=4, num_fragments=4, delay_steps=4)
 
     def body(communicator):

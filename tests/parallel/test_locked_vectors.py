@@ -1,4 +1,4 @@
-"""The contract of LockedVectors, on both of its forms: whatever ranks do, changes happen one after the other."""
+"""Tests `LockedVectors` on its MPI and simulated implementations. Changes to a vector must always be serialised."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ LONGER_THAN_A_MESSAGE = 300_001  # float64: 2.4 MB
 
 
 def read(communicator, vectors, owner):
-    """A copy of the vector of `owner`."""
+    """Returns a copy of the vector of `owner`."""
     copies = []
 
     def look(vector):
@@ -23,8 +23,8 @@ def read(communicator, vectors, owner):
 
 @pytest.mark.parametrize("num_elements", [1, 1000, LONGER_THAN_A_MESSAGE])
 @pytest.mark.parametrize("seed", range(3))
-def test_no_change_is_lost_or_seen_by_halves(ranks, num_elements, seed):
-    """Every rank adds whole numbers to vectors of random owners, several at a time."""
+def test_no_change_is_lost_or_partly_visible(ranks, num_elements, seed):
+    """Every rank adds integers to the vectors of random owners, with several changes in flight at a time."""
 
     def body(communicator):
         rank, size = communicator.rank, communicator.size
@@ -90,7 +90,7 @@ def test_one_ranks_changes_happen_in_order(ranks):
         assert sorted(numbers_of_all) == list(range(9 * ranks.size))
 
 
-def test_who_only_reads_changes_nothing(ranks):
+def test_reading_changes_nothing(ranks):
     def body(communicator):
         rank, size = communicator.rank, communicator.size
         vectors = communicator.open_vectors(torch.full((5,), float(rank)))
@@ -111,8 +111,8 @@ def test_who_only_reads_changes_nothing(ranks):
     assert ranks.run(body) == [[float((rank + 1) % ranks.size)] * 5 for rank in range(ranks.size)]
 
 
-def test_a_rank_sees_that_its_vector_has_been_changed_and_one_change_may_begin_another(ranks):
-    """Every rank changes the next one's vector, and from within, once more."""
+def test_a_rank_sees_changes_to_its_vector_and_a_change_may_start_another(ranks):
+    """Every rank changes the next rank's vector, and starts a second change from within the first."""
 
     def body(communicator):
         rank, size = communicator.rank, communicator.size
@@ -137,7 +137,7 @@ def test_a_rank_sees_that_its_vector_has_been_changed_and_one_change_may_begin_a
 
 
 def test_vectors_may_have_any_length(ranks):
-    """Of shards the last may be empty."""
+    """The last shard of a model may be empty."""
 
     def body(communicator):
         own = torch.arange(3 * communicator.rank, dtype=torch.float64)
@@ -172,7 +172,7 @@ def test_vectors_of_several_types_and_sets(ranks):
     assert ranks.run(body) == [[[float(ranks.size)] * 4] * 2] * ranks.size
 
 
-def test_what_a_function_raises_is_raised_where_it_is_waited_for(ranks):
+def test_an_exception_in_a_change_is_raised_by_wait(ranks):
     def body(communicator):
         vectors = communicator.open_vectors(torch.zeros(4))
 

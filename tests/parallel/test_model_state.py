@@ -1,4 +1,4 @@
-"""Flat parameters, the consensus model and buffers, for both algorithms, on simulated and real ranks."""
+"""Tests the flat parameter buffer, the consensus model and the handling of a model's buffers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ALGORITHMS = [AllReduceSGD, LASGD]
 
 
 class _Tied(nn.Module):
-    """A tied weight, a frozen one, and one that takes part."""
+    """A model with a tied weight, a frozen parameter and an ordinary one."""
 
     def __init__(self, dtype):
         super().__init__()
@@ -32,7 +32,8 @@ class _Tied(nn.Module):
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16], ids=str)
 def test_tied_frozen_and_narrow_parameters(ranks, algorithm_class, dtype):
     def body(communicator):
-        torch.manual_seed(communicator.rank)  # the ranks begin apart: the broadcast must put that right
+        # The ranks start with different weights, which the broadcast must fix.
+        torch.manual_seed(communicator.rank)
         model = _Tied(dtype)
         frozen = model.frozen.detach().clone()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
@@ -59,7 +60,7 @@ def test_tied_frozen_and_narrow_parameters(ranks, algorithm_class, dtype):
 
 
 @pytest.mark.parametrize("algorithm_class", [*ALGORITHMS, PowerSGD])
-def test_a_parameter_without_elements_is_no_hindrance(ranks, algorithm_class):
+def test_a_parameter_without_elements_is_supported(ranks, algorithm_class):
     def body(communicator):
         model = nn.ParameterList([torch.ones(8, 8), torch.ones(0, 5), torch.ones(2)])
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -93,7 +94,7 @@ def test_channels_last_is_kept(ranks, algorithm_class):
 
 
 @pytest.mark.parametrize("algorithm_class", ALGORITHMS)
-def test_consensus_pools_batch_norm_and_gives_everything_back(ranks, algorithm_class):
+def test_consensus_pools_batch_norm_and_restores_the_model(ranks, algorithm_class):
     """The pooled statistics are those of the mixture of the workers' distributions, computed here directly."""
 
     def body(communicator):
@@ -123,7 +124,7 @@ def test_consensus_pools_batch_norm_and_gives_everything_back(ranks, algorithm_c
 
 
 def test_an_evaluation_may_replace_buffers_and_add_some(ranks):
-    """As a model does whose tables grow with the longest text that it has seen."""
+    """Some models have tables that grow with the longest text that they have seen."""
 
     def body(communicator):
         model = nn.Linear(3, 1)
@@ -132,7 +133,7 @@ def test_an_evaluation_may_replace_buffers_and_add_some(ranks):
         with algorithm.consensus():
             model.register_buffer("table", torch.arange(8.0 + communicator.rank), persistent=False)
             model.register_buffer("another", torch.ones(2))
-        with algorithm.consensus():  # whose ranks have seen different texts
+        with algorithm.consensus():  # The ranks have seen different texts.
             pass
         return model.table, model.another
 
@@ -148,7 +149,7 @@ def test_consensus_is_the_mean_of_the_workers(ranks):
         algorithm.finish()
         with torch.no_grad():
             model.weight.fill_(float(communicator.rank))
-        # consensus() drains first, and draining synchronises: all are at the mean then.
+        # consensus() drains first, which synchronises the workers, so all of them are at the mean afterwards.
         with algorithm.consensus():
             return model.weight.detach().clone()
 

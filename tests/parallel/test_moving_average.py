@@ -1,4 +1,4 @@
-"""The moving average of the consensus model is what its definition makes of all that the workers have been."""
+"""Compares the moving average of the consensus model with its definition, applied to the workers' past weights."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import least_squares
 import numpy as np
 import pytest
 import torch
-from catalogue import Trial, with_hosts
 from steps import build, train
 from torch import nn
+from variants import Trial, with_hosts
 
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
 from pushreduce.training.moving_average import MovingAverage
@@ -16,11 +16,11 @@ from pushreduce.training.moving_average import MovingAverage
 DECAY, SAMPLES = 0.7, 12
 
 Seen = list[tuple[int, np.ndarray]]
-"""Global samples after each step, as the rank believed, and what was averaged."""
+"""The rank's estimate of the global sample count after each step, and the weights that were averaged."""
 
 
 def average_over_time(seen: Seen) -> np.ndarray:
-    """The integral over samples of what was there, weighed by DECAY^(age / SAMPLES), by that of the weights."""
+    """Returns the average of the history over samples, weighted by DECAY^(age / SAMPLES)."""
     total, sum_of_weights, before, now = 0.0, 0.0, 0, max(samples for samples, _ in seen)
     for samples, x in seen:
         if samples > before:
@@ -30,8 +30,8 @@ def average_over_time(seen: Seen) -> np.ndarray:
 
 
 @pytest.mark.parametrize(("trial", "worker"), [each for each in with_hosts() if not each.marks])
-def test_is_the_workers_mean_of_averages_over_samples(ranks, trial: Trial, worker: str) -> None:
-    """Every rank at a pace of its own and with a number of steps of its own; hosts of unequal size."""
+def test_equals_the_mean_of_the_workers_averages_over_samples(ranks, trial: Trial, worker: str) -> None:
+    """The ranks run at different speeds and take different numbers of steps, and the hosts differ in size."""
 
     def body(communicator):
         algorithm = build(communicator, trial, worker=worker)
@@ -80,7 +80,7 @@ def test_running_statistics_are_averaged_with_the_weights(ranks) -> None:
 
 
 def test_running_statistics_in_bfloat16_follow_small_changes(ranks) -> None:
-    """A thousandth of what is new: in that type itself the average would not move."""
+    """Each update adds a thousandth of the new value, which would be lost if the average were stored in bfloat16."""
 
     def body(communicator):
         model = nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2)).bfloat16()

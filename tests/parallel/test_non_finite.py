@@ -1,4 +1,4 @@
-"""One rank's gradient is not finite, once, in a user's own loop: found where it arose, before others have it."""
+"""A gradient that is not finite on one rank of a user's loop must be detected before it reaches the other ranks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import least_squares
 import numpy as np
 import pytest
 import torch
-from catalogue import MOVES_THE_MEAN, trials
+from variants import MOVES_THE_MEAN, trials
 
 from pushreduce import algorithms
 from pushreduce.algorithms.base.finite import sum_of
@@ -40,7 +40,7 @@ def train(communicator, trial, bad_rank, bad_step, value=float("nan"), **shared)
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
-def test_under_sgd_ar_all_end_at_the_same_step_and_say_whose_it_was(ranks, value):
+def test_under_sgd_ar_all_ranks_fail_at_the_same_step_and_name_the_rank(ranks, value):
     bad_rank = ranks.size - 1
     results = ranks.run(lambda c: train(c, SGD_AR, bad_rank, 4, value))
     assert results == [results[0]] * ranks.size
@@ -51,7 +51,7 @@ def test_under_sgd_ar_all_end_at_the_same_step_and_say_whose_it_was(ranks, value
 
 @pytest.mark.parametrize("trial", trials(but=("allreduce",)))
 @pytest.mark.parametrize("size", [1, 3])
-def test_elsewhere_the_rank_itself_ends_all_before_it_sends(trial, size):
+def test_under_other_algorithms_the_rank_fails_before_it_sends(trial, size):
     models = {}
 
     def body(communicator):
@@ -73,8 +73,8 @@ def test_elsewhere_the_rank_itself_ends_all_before_it_sends(trial, size):
 
 
 @pytest.mark.parametrize("trial", trials())
-def test_such_a_step_can_be_left_out(ranks, trial):
-    """The mean gradient's, on all ranks alike, where gradients are averaged; else the rank's own."""
+def test_a_non_finite_step_can_be_skipped(ranks, trial):
+    """Algorithms that average gradients skip the update on all ranks. The others skip it only on the affected rank."""
     bad_rank = ranks.size - 1
     for vector, step in ranks.run(lambda c: train(c, trial, bad_rank, 4, skip_non_finite=True)):
         assert step == 8
@@ -92,7 +92,7 @@ def test_such_a_step_can_be_left_out(ranks, trial):
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("num_tensors", [1, 3])
-def test_one_bad_number_is_found_and_large_ones_are_not(dtype, bad, num_tensors):
+def test_one_non_finite_value_is_detected_and_large_values_are_accepted(dtype, bad, num_tensors):
     tensors = [torch.full((1000,), 1000.0, dtype=dtype) for _ in range(num_tensors)]
     assert sum_of(tensors).isfinite()
     tensors[-1][617] = bad

@@ -1,4 +1,4 @@
-"""`DistributedOptimizer` as trainers use one: its steps, groups, schedulers, scaler, closures, hooks and state."""
+"""Tests `DistributedOptimizer` as trainers use it: steps, groups, schedulers, scaler, closures, hooks and state."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import least_squares
 import numpy as np
 import pytest
 import torch
-from catalogue import MOVES_THE_MEAN, keywords, trials
 from torch import nn
 from torch.optim import lr_scheduler, swa_utils
+from variants import MOVES_THE_MEAN, keywords, trials
 
 import pushreduce
 from pushreduce import algorithms
@@ -20,7 +20,7 @@ SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 
 
 def named(chosen):
-    """Trials as names and keyword arguments."""
+    """Parametrises a test with the algorithm names and keyword arguments of trials."""
     return pytest.mark.parametrize(
         ("name", "settings"),
         [
@@ -31,7 +31,7 @@ def named(chosen):
 
 
 every_algorithm = named(trials())
-whose_result_no_timing_changes = named(trials(whatever_the_time=True))
+whose_result_no_timing_changes = named(trials(timing_independent=True))
 
 
 def build(communicator, name="lasgd", settings=None, **arguments) -> tuple[nn.Linear, DistributedOptimizer]:
@@ -50,15 +50,17 @@ def train(model, optimizer, rank: int, steps: range) -> None:
 
 
 @whose_result_no_timing_changes
-def test_its_step_is_the_algorithms(ranks, name, settings):
+def test_step_equals_the_algorithms_step(ranks, name, settings):
     def body(communicator):
         model, optimizer = build(communicator, name, settings, samples_per_step=5)
         train(model, optimizer, communicator.rank, range(20))
         optimizer.finish()
         plain = least_squares.model()
         inner = torch.optim.SGD(plain.parameters(), **SGD)
-        of_room = algorithms.spec(name).settings
-        algorithm = algorithms.build(name, plain, inner, communicator, of_room and of_room(**settings))
+        settings_class = algorithms.spec(name).settings
+        algorithm = algorithms.build(
+            name, plain, inner, communicator, settings_class and settings_class(**settings)
+        )
         for step in range(20):
             inner.zero_grad()
             least_squares.backward(plain, communicator.rank, step)
@@ -79,7 +81,7 @@ def test_its_step_is_the_algorithms(ranks, name, settings):
             assert np.array_equal(ours, least_squares.train_plainly(20, **SGD))
 
 
-def test_every_torch_scheduler_moves_the_rates_of_the_update(ranks):
+def test_every_torch_scheduler_changes_the_learning_rate_of_the_update(ranks):
     def body(communicator):
         lowest = []
         for make in (
@@ -112,7 +114,7 @@ def test_every_torch_scheduler_moves_the_rates_of_the_update(ranks):
 
 
 def test_reduce_on_plateau_takes_the_mean_over_ranks(ranks):
-    """The recipe of docs/your_own_loop.md."""
+    """Follows the example in docs/your_own_loop.md."""
 
     def body(communicator):
         model, optimizer = build(communicator, "lasgd", {"tau_max": 3})
@@ -122,7 +124,7 @@ def test_reduce_on_plateau_takes_the_mean_over_ranks(ranks):
             train(model, optimizer, communicator.rank, range(4 * epoch, 4 * epoch + communicator.rank + 1))
             own_loss = [4.0, 3.0, 3.5, 3.4][epoch] + (
                 -1
-            ) ** communicator.rank * epoch  # of some ranks it falls
+            ) ** communicator.rank * epoch  # The loss falls on only some ranks.
             scheduler.step(pushreduce.mean(own_loss, communicator=communicator))
             rates.append(optimizer.param_groups[0]["lr"])
         optimizer.finish()
@@ -133,8 +135,8 @@ def test_reduce_on_plateau_takes_the_mean_over_ranks(ranks):
     assert ranks.size % 2 or first == [0.02, 0.02, 0.01, 0.005]
 
 
-def test_a_mean_after_unequal_steps_drains_what_others_wait_for(ranks):
-    """With tau_max above 1 ranks have no common number of messages: one that just waited would be waited for."""
+def test_a_mean_after_unequal_steps_drains_the_algorithm(ranks):
+    """With tau_max above 1, the ranks send different numbers of messages, so a rank that only waited would deadlock."""
 
     def body(communicator):
         model, optimizer = build(communicator, "lasgd", {"tau_max": 4})
@@ -155,10 +157,8 @@ def test_a_mean_after_unequal_steps_drains_what_others_wait_for(ranks):
 
 @every_algorithm
 @pytest.mark.parametrize("is_unscaled_before", [False, True])
-def test_a_step_that_grad_scaler_leaves_out_keeps_the_ranks_together(
-    ranks, name, settings, is_unscaled_before
-):
-    """Rank 0 finds an overflow at steps 2 and 5, the last one at step 5, too; a trainer clips in between."""
+def test_a_step_that_grad_scaler_skips_keeps_the_ranks_in_sync(ranks, name, settings, is_unscaled_before):
+    """Rank 0 overflows at steps 2 and 5, and the last rank at step 5. The trainer clips between unscaling and stepping."""
 
     def body(communicator):
         model = least_squares.model(torch.float32)
@@ -201,7 +201,7 @@ def test_a_step_that_grad_scaler_leaves_out_keeps_the_ranks_together(
 
 @every_algorithm
 @pytest.mark.parametrize("skip_non_finite", [False, True])
-def test_a_gradient_that_is_not_finite_ends_the_run_or_is_left_out(ranks, name, settings, skip_non_finite):
+def test_a_non_finite_gradient_ends_the_run_or_is_skipped(ranks, name, settings, skip_non_finite):
     if ranks.real and not skip_non_finite:
         pytest.skip("of simulated ranks: on real ones averages of the broken run would stay under way")
     kept: dict[int, nn.Module] = {}
@@ -225,7 +225,7 @@ def test_a_gradient_that_is_not_finite_ends_the_run_or_is_left_out(ranks, name, 
     else:
         with pytest.raises(FloatingPointError, match="the gradient at step 4 is not finite on rank 0"):
             ranks.run(body)
-        if name != "allreduce":  # whose ranks all find it in the mean
+        if name != "allreduce":  # Under all-reduce SGD, every rank finds it in the mean.
             others = [model for rank, model in kept.items() if rank > 0]
             assert all(np.isfinite(least_squares.vector(model)).all() for model in others)
 
@@ -252,7 +252,7 @@ def test_clipping_by_the_trainer_reaches_the_update(ranks, name, settings):
 
 
 @every_algorithm
-def test_groups_keep_their_rates_and_gradients_accumulate(ranks, name, settings):
+def test_groups_keep_their_learning_rates_and_gradients_accumulate(ranks, name, settings):
     def body(communicator):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
@@ -307,7 +307,7 @@ def test_closures_hooks_and_counting(ranks):
 @whose_result_no_timing_changes
 @pytest.mark.parametrize("is_consensus", [False, True])
 def test_state_restores_the_run(ranks, name, settings, is_consensus):
-    """Every rank's own state after finish(); or rank 0's of the consensus model, whichever is loaded first."""
+    """Restores each rank's own state from after finish(), or rank 0's consensus state, before or after the model."""
 
     def body(communicator):
         def save() -> bytes:
@@ -350,7 +350,7 @@ def test_state_restores_the_run(ranks, name, settings, is_consensus):
             np.testing.assert_allclose(own, undisturbed, rtol=1e-13, atol=1e-14)
 
 
-def test_a_plain_optimizers_state_and_another_algorithms(ranks):
+def test_loading_the_state_of_a_plain_optimizer_or_another_algorithm(ranks):
     def body(communicator):
         model, optimizer = build(communicator, "sgp")
         plain = least_squares.model()
@@ -360,7 +360,7 @@ def test_a_plain_optimizers_state_and_another_algorithms(ranks):
         model.load_state_dict(plain.state_dict())
         optimizer.load_state_dict(inner.state_dict())
         optimizer.finish()
-        assert torch.equal(model.weight, plain.weight)  # and not where the optimizer was made
+        assert torch.equal(model.weight, plain.weight)  # It does not return to the weights at construction.
         least_squares.backward(model, communicator.rank, 0)
         optimizer.step()
         model.load_state_dict(plain.state_dict())
@@ -375,7 +375,7 @@ def test_a_plain_optimizers_state_and_another_algorithms(ranks):
 
 
 def test_an_average_of_models_is_taken_over_the_consensus(ranks):
-    """The recipe of docs/your_own_loop.md."""
+    """Follows the example in docs/your_own_loop.md."""
 
     def body(communicator):
         model, optimizer = build(communicator, "lasgd", {"tau_max": 2})
@@ -429,8 +429,8 @@ def test_settings_are_checked_as_on_the_command_line(ranks, name, settings, mess
     ranks.run(body)
 
 
-@named(trials(but=("preduce",)))  # which refuses company
-def test_two_at_once_as_in_a_gan(ranks, name, settings):
+@named(trials(but=("preduce",)))  # It cannot run beside another algorithm.
+def test_two_optimizers_as_in_a_gan(ranks, name, settings):
     def body(communicator):
         models, optimizers = zip(*(build(communicator, name, settings) for _ in range(2)), strict=True)
         means = []
@@ -454,8 +454,8 @@ def test_two_at_once_as_in_a_gan(ranks, name, settings):
 
 
 @named(trials(among_hosts=True))
-def test_hosts_are_workers_where_wanted(ranks, name, settings):
-    """A rank that leaves out a step, as at an overflow, takes its part of the host's next one."""
+def test_hosts_can_be_workers(ranks, name, settings):
+    """A rank that skips a step, as after an overflow, still takes part in its host's next step."""
 
     def body(communicator):
         model, optimizer = build(communicator, name, settings, worker="host")
@@ -475,13 +475,13 @@ def test_hosts_are_workers_where_wanted(ranks, name, settings):
         assert samples == 8 * ranks.size - 1
 
 
-def test_what_it_refuses(ranks):
+def test_invalid_uses_are_refused(ranks):
     def body(communicator):
         model, optimizer = build(communicator)
         for attempt, message in (
             (
                 lambda: optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))]}),
-                "would not travel",
+                "would not be synchronised",
             ),
             (lambda: DistributedOptimizer(optimizer, model, communicator=communicator), "already"),
             (
@@ -504,7 +504,7 @@ def test_what_it_refuses(ranks):
     ranks.run(body)
 
 
-def test_before_the_start_the_remedy_is_named():
+def test_use_before_init_names_the_remedy():
     if pushreduce.integrations.process._communicator is None:
         with pytest.raises(RuntimeError, match=r"call pushreduce.init\(\) first"):
             pushreduce.rank()

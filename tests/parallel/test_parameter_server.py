@@ -1,4 +1,4 @@
-"""What a parameter server promises beyond what every algorithm does: bounded staleness."""
+"""Tests the bounded staleness of the parameter server."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 @pytest.mark.parametrize("bound", [None, 0, 3])
 def test_no_worker_is_further_ahead_of_the_slowest_than_the_bound(bound):
-    """One rank of four takes ten times as long; it holds nobody up who is bound to nothing, and not after its end."""
+    """One of four ranks takes ten times as long. It delays no rank if there is no bound, or after it has finished."""
     begun = [0] * 4
 
     def body(communicator):
@@ -33,4 +33,4 @@ def test_no_worker_is_further_ahead_of_the_slowest_than_the_bound(bound):
     if bound is None:
         assert most > 20
     else:
-        assert most <= bound + 1  # the step that is begun next is counted here before it waits
+        assert most <= bound + 1  # The next step is counted before it waits.

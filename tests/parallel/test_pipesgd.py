@@ -1,4 +1,4 @@
-"""Pipe-SGD against a plain loop whose gradients are late."""
+"""Compares Pipe-SGD with a plain loop that applies stale gradients."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def rate(step: int) -> float:
 
 
 @pytest.mark.parametrize("pipeline_steps", [1, 3])
-def test_gradients_are_so_many_steps_old_and_updated_at_the_rate_they_were_taken_at(ranks, pipeline_steps):
+def test_gradients_have_the_given_staleness_and_keep_their_learning_rate(ranks, pipeline_steps):
     if ranks.size == 1:
         pytest.skip("one worker waits for nobody")
 
@@ -37,7 +37,7 @@ def test_gradients_are_so_many_steps_old_and_updated_at_the_rate_they_were_taken
             own = model.weight.grad
             communicator.clock.sleep(1e-4 * ((step * 7 + communicator.rank * 3) % 5))
             algorithm.step(5)
-            assert model.weight.grad is own  # the loop's to clear
+            assert model.weight.grad is own  # The loop is responsible for clearing it.
             assert optimizer.param_groups[0]["lr"] == rate(step)
         algorithm.finish()
         return where, least_squares.vector(model)
@@ -56,7 +56,7 @@ def test_gradients_are_so_many_steps_old_and_updated_at_the_rate_they_were_taken
         np.testing.assert_allclose(end, points[-1], rtol=1e-10, atol=1e-13)
 
 
-def test_replicas_stay_equal_bit_for_bit_whatever_their_batches_rates_and_ends(ranks):
+def test_replicas_stay_identical_with_different_batches_learning_rates_and_step_counts(ranks):
     def body(communicator):
         model = least_squares.model(torch.float32)
         optimizer = torch.optim.SGD(model.parameters(), **SGD)

@@ -1,4 +1,4 @@
-"""Pipe-SGD where parameters are matrices: updates that are damped, and gradients that travel as factors."""
+"""Tests Pipe-SGD on matrix parameters, with damped updates and low-rank compression of the gradients."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.settings.section import SettingsError, check
 
-DAMPED, FACTORED = PipeSGDSettings(), PipeSGDSettings(sent_rank=3)
-both = pytest.mark.parametrize("settings", [DAMPED, FACTORED], ids=["damped", "factored"])
+DAMPED, LOW_RANK = PipeSGDSettings(), PipeSGDSettings(sent_rank=3)
+both = pytest.mark.parametrize("settings", [DAMPED, LOW_RANK], ids=["damped", "factored"])
 NUM_WEIGHTS = NUM_OUTPUTS * NUM_INPUTS
 
 
@@ -36,7 +36,7 @@ def build(communicator: Any, settings: PipeSGDSettings, sgd: dict[str, Any] = SG
 def assert_equal_to_oracle(
     run: Any, settings: PipeSGDSettings, lengths: list[list[int]], is_adam: bool
 ) -> None:
-    """Every rank has another number of samples, and takes so many steps before each `finish()`."""
+    """The ranks use different numbers of samples, and take the given numbers of steps before each `finish()`."""
 
     def body(communicator):
         model, rank = linear(), communicator.rank
@@ -85,14 +85,14 @@ def test_equals_its_oracle(ranks, settings, is_adam):
     lengths=st.lists(st.lists(st.integers(1, 5), min_size=2, max_size=2), min_size=2, max_size=3),
     seed=st.integers(0, 1000),
 )
-def test_whenever_ranks_end_and_messages_come_all_take_the_same_bases(settings, lengths, seed):
+def test_all_ranks_use_the_same_bases_under_any_timing(settings, lengths, seed):
     assert_equal_to_oracle(
         SimulatedCluster(len(lengths), jitter=3.0, seed=seed).run, settings, lengths, False
     )
 
 
-def test_the_largest_directions_of_an_update_are_shortened_and_no_others(ranks):
-    """Two of this matrix, which has ten rows; none of the bias, and none of a worker that is alone."""
+def test_only_the_largest_directions_of_an_update_are_damped(ranks):
+    """Two directions of the ten-row matrix are damped. The bias is not damped, and neither is a single worker."""
     random = np.random.default_rng(0)
     left, right = (
         np.linalg.qr(random.standard_normal((length, 4)))[0] for length in (NUM_OUTPUTS, NUM_INPUTS)
@@ -116,13 +116,13 @@ def test_the_largest_directions_of_an_update_are_shortened_and_no_others(ranks):
         np.testing.assert_allclose(moved, expected, atol=1e-10)
 
 
-def test_all_of_every_mean_gradient_is_applied_or_kept(ranks):
-    """Also where the first ones are zero, after which factors would find nothing for ever; and most is applied."""
+def test_every_mean_gradient_is_applied_or_stays_in_the_residual(ranks):
+    """Most of it must be applied, even if the first gradients are zero, which could leave the factors zero for ever."""
     gradients = np.random.default_rng(0).standard_normal((30, ranks.size, NUM_WEIGHTS + NUM_OUTPUTS)) + 1.0
     gradients[:4] = 0.0
 
     def body(communicator):
-        algorithm = build(communicator, replace(FACTORED, damped_rank=0), {"lr": 1.0})
+        algorithm = build(communicator, replace(LOW_RANK, damped_rank=0), {"lr": 1.0})
         before = vector(algorithm.model)
         for values in gradients[:, communicator.rank]:
             set_gradient(algorithm.model, values.copy())
@@ -155,7 +155,7 @@ def test_a_matrix_without_a_gradient_stays_where_it_is(ranks, settings):
 
 
 @both
-def test_rows_without_gradients_stay_and_a_head_of_two_classes_has_the_whole_rate(settings):
+def test_rows_without_gradients_stay_and_a_two_class_head_has_the_full_learning_rate(settings):
     def body(communicator):
         model = nn.ParameterList(torch.zeros(shape, dtype=torch.float64) for shape in ((40, 12), (2, 12)))
         algorithm = PipeSGD(model, torch.optim.SGD(model, lr=1.0), communicator, settings)
@@ -173,8 +173,8 @@ def test_rows_without_gradients_stay_and_a_head_of_two_classes_has_the_whole_rat
 
 
 @both
-def test_matrices_of_one_shape_are_treated_as_each_alone(settings):
-    """The second of three has a gradient in every other step only; alone, the others are too small for anything."""
+def test_matrices_of_one_shape_are_treated_independently(settings):
+    """The second of three matrices has a gradient in every other step. Alone, the others are too small to be affected."""
 
     def run(communicator, large):
         shapes = [(10, 12) if index in large else (1,) for index in range(3)]
@@ -197,9 +197,9 @@ def test_matrices_of_one_shape_are_treated_as_each_alone(settings):
     SimulatedCluster(2).run(body)
 
 
-def test_what_a_rank_keeps_waits_while_it_has_no_gradient():
+def test_the_residual_is_kept_while_a_rank_has_no_gradient():
     def body(communicator):
-        algorithm = build(communicator, FACTORED)
+        algorithm = build(communicator, LOW_RANK)
         train(algorithm, range(3), 12)
         algorithm.finish()
         before = [rest.clone() for rest in algorithm.state_dict()["rests"].values()]
@@ -213,7 +213,7 @@ def test_what_a_rank_keeps_waits_while_it_has_no_gradient():
 
 
 @both
-def test_neither_autocast_around_the_loop_nor_the_order_of_memory_changes_anything(ranks, settings):
+def test_autocast_and_memory_layout_do_not_change_the_result(ranks, settings):
     def run(communicator, memory_format, is_cast):
         torch.manual_seed(3)
         model = nn.Conv2d(4, 12, 3).to(memory_format=memory_format)
@@ -237,8 +237,8 @@ def test_neither_autocast_around_the_loop_nor_the_order_of_memory_changes_anythi
 
 
 @both
-def test_a_resumed_run_goes_on_as_one_that_only_finished(ranks, settings):
-    """Bit for bit, but where Horovod adds up several ranks' numbers in an order of its own."""
+def test_a_resumed_run_equals_one_that_only_called_finish(ranks, settings):
+    """The runs are bitwise equal, except where Horovod sums over several ranks in an order that may vary."""
 
     def body(communicator):
         finished, resumed = build(communicator, settings), build(communicator, settings)
@@ -259,9 +259,9 @@ def test_a_resumed_run_goes_on_as_one_that_only_finished(ranks, settings):
         np.testing.assert_allclose(resumed, finished, rtol=0, atol=1e-13 if ranks.real else 0)
 
 
-def test_other_settings_go_on_with_what_is_kept_or_are_refused():
+def test_resuming_with_other_settings_keeps_the_residual_or_is_refused():
     def body(communicator):
-        algorithm = build(communicator, FACTORED)
+        algorithm = build(communicator, LOW_RANK)
         train(algorithm, range(3), 12)
         algorithm.finish()
         state = algorithm.state_dict()
@@ -270,7 +270,7 @@ def test_other_settings_go_on_with_what_is_kept_or_are_refused():
         assert other.state_dict()["rests"][0].equal(state["rests"][0])
         train(other, range(4), 12)
         other.finish()
-        for settings in (DAMPED, replace(FACTORED, sent_rank=6)):
+        for settings in (DAMPED, replace(LOW_RANK, sent_rank=6)):
             with pytest.raises(ValueError, match="go on with the run's own --sent-rank"):
                 build(communicator, settings).load_state_dict(state)
         algorithm.load_state_dict(state)  # the tensors that are in use
@@ -282,8 +282,8 @@ def test_other_settings_go_on_with_what_is_kept_or_are_refused():
 
 
 @both
-def test_workers_that_round_otherwise_do_not_come_apart(settings):
-    """Each computes the directions by itself; here one's parameters are off by float32's rounding after every step."""
+def test_workers_that_round_differently_do_not_diverge(settings):
+    """Each worker computes the directions itself. One worker's parameters get a float32 rounding error in every step."""
 
     def body(communicator):
         algorithm, random = build(communicator, settings), torch.Generator().manual_seed(0)
@@ -298,7 +298,7 @@ def test_workers_that_round_otherwise_do_not_come_apart(settings):
 
 
 @both
-def test_its_room_states_what_is_sent(settings):
+def test_the_spec_states_the_payload_size(settings):
     def body(communicator):
         algorithm = build(communicator, settings)
         train(algorithm, range(1), 3)
@@ -307,9 +307,9 @@ def test_its_room_states_what_is_sent(settings):
         return num_bytes
 
     stated = 130 * SPEC.payload_model_sizes(settings, [(NUM_OUTPUTS, NUM_INPUTS), (NUM_OUTPUTS,)])
-    assert 0 < SimulatedCluster(2).run(body)[0] / 8 - stated < 15  # the counts behind it
+    assert 0 < SimulatedCluster(2).run(body)[0] / 8 - stated < 15  # The difference is the control counters.
 
 
-def test_a_share_of_no_directions_is_refused():
+def test_a_damped_share_without_damped_directions_is_refused():
     with pytest.raises(SettingsError, match="--damped-share has no effect with --damped-rank 0"):
         check(PipeSGDSettings(damped_rank=0, damped_share=0.2))

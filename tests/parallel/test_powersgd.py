@@ -1,4 +1,4 @@
-"""PowerSGD with gradients that are matrices."""
+"""Tests PowerSGD on matrix parameters."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ def build(communicator: Any, settings: PowerSGDSettings, sgd: dict[str, Any] = S
 
 @both
 def test_equals_its_oracle(ranks, settings):
-    """With other numbers of samples and steps on every rank, and finish() in between.
+    """The ranks take different numbers of samples and steps, and call finish() in between.
 
-    The last rank goes on alone, with fewer samples than r where it is the second.
+    The last rank continues alone. On two ranks, it has fewer samples than the compression rank.
     """
 
     def body(communicator):
@@ -75,15 +75,15 @@ def test_autocast_around_a_users_whole_loop_changes_nothing(ranks, settings):
 
 
 @both
-def test_all_of_every_mean_gradient_is_applied_or_kept(ranks, settings):
-    """Whatever the gradients: those of a few steps are zero, and some ranks leave out steps, or end before others."""
+def test_every_mean_gradient_is_applied_or_stays_in_the_residual(ranks, settings):
+    """Some steps have zero gradients, and some ranks skip steps or finish before the others."""
 
     def of(rank: int, step: int) -> np.ndarray:
         is_zero = step in (0, 4, 5)
         return np.random.default_rng([rank, step]).standard_normal(130) * (not is_zero)
 
     def num_samples(rank: int) -> int:
-        return 1 + 2 * rank if settings is LATE else 3  # what is kept weighs as the next batch does
+        return 1 + 2 * rank if settings is LATE else 3  # The residual is weighted like the next batch.
 
     def body(communicator):
         algorithm = build(communicator, settings, {"lr": 1.0})
@@ -112,10 +112,10 @@ def test_all_of_every_mean_gradient_is_applied_or_kept(ranks, settings):
 
 @pytest.mark.parametrize("worker", ["process", "host"])
 @both
-def test_mean_gradients_of_no_higher_rank_make_it_sgd_ar(ranks, settings, worker):
-    """A sample's gradient has rank 1: so many ranks with one each. One is not finite, and left out.
+def test_equals_sgd_ar_if_the_mean_gradient_has_low_rank(ranks, settings, worker):
+    """A sample's gradient has matrix rank 1, and each worker has one sample. One gradient is not finite and is skipped.
 
-    The model has a frozen matrix, and another learning rate for biases.
+    The model has a frozen matrix, and a different learning rate for the biases.
     """
     last = ranks.size - 1
 
@@ -135,7 +135,7 @@ def test_mean_gradients_of_no_higher_rank_make_it_sgd_ar(ranks, settings, worker
         for step in range(6):
             optimizer.zero_grad()
             is_bad = step == 2 and communicator.rank == last
-            if is_bad and name == "allreduce":  # where all would leave out the step
+            if is_bad and name == "allreduce":  # All-reduce SGD would skip the step on all ranks.
                 algorithm.skip_step()
             else:
                 inputs, targets = np.random.default_rng([communicator.rank, step]).standard_normal((2, 12))
@@ -153,8 +153,8 @@ def test_mean_gradients_of_no_higher_rank_make_it_sgd_ar(ranks, settings, worker
 
 
 @both
-def test_what_rounding_leaves_of_a_column_is_not_applied(ranks, settings):
-    """Mean gradients of rank 2, of ranks whose own have a full one, and a P that another processor rounds otherwise."""
+def test_the_rounding_error_of_a_dependent_column_is_not_applied(ranks, settings):
+    """The workers' gradients have full rank but their mean has rank 2, and P is rounded as on a different CPU."""
     random = np.random.default_rng(0)
     own = random.standard_normal((5, ranks.size, NUM_OUTPUTS, NUM_INPUTS))
     mean = random.standard_normal((5, 1, NUM_OUTPUTS, 2)) @ random.standard_normal((5, 1, 2, NUM_INPUTS))
@@ -164,13 +164,13 @@ def test_what_rounding_leaves_of_a_column_is_not_applied(ranks, settings):
         algorithm: Any = build(communicator, settings, {"lr": 1.0})
         average = algorithm._average
 
-        def average_otherwise(what, parts):
+        def average_differently(what, parts):
             means = yield from average(what, parts)
             if what == "left" and communicator.rank == 0:
                 means[1] *= 1 + 1e-7 * torch.randn(means[1].shape, generator=torch.Generator().manual_seed(1))
             return means
 
-        algorithm._average = average_otherwise
+        algorithm._average = average_differently
         for step in range(5):
             weight = gradients[step, communicator.rank].ravel()
             set_gradient(algorithm.model, np.concatenate([weight, np.zeros(NUM_OUTPUTS)]))
@@ -184,8 +184,8 @@ def test_what_rounding_leaves_of_a_column_is_not_applied(ranks, settings):
 
 
 @both
-def test_without_gradients_only_what_is_late_moves_a_parameter(ranks, settings):
-    """Once; momentum moves neither what has no gradient nor a matrix of which nothing is late."""
+def test_without_gradients_only_the_late_residual_moves_a_parameter(ranks, settings):
+    """The late residual is applied once. Momentum moves no parameter that has neither a gradient nor a late residual."""
 
     def body(communicator):
         algorithm = build(communicator, settings)
@@ -207,7 +207,7 @@ def test_without_gradients_only_what_is_late_moves_a_parameter(ranks, settings):
 
 @both
 def test_after_a_gradient_of_zeros_the_next_is_applied(ranks, settings):
-    """One of rank 1, whose first rows are empty: a Q of zeros would find nothing of it, then or ever."""
+    """The next gradient has rank 1 and zeros in its first rows. A Q of zeros would never capture any of it."""
     weight = np.outer(np.arange(NUM_OUTPUTS) >= 5, np.arange(1.0, 1.0 + NUM_INPUTS))
     values = np.concatenate([weight.ravel(), np.ones(NUM_OUTPUTS)])
 
@@ -230,7 +230,7 @@ def test_after_a_gradient_of_zeros_the_next_is_applied(ranks, settings):
 )
 @both
 def test_neither_finishing_nor_resuming_changes_a_run(ranks, settings, optimizer):
-    """Bit for bit, but where Horovod adds up several ranks' numbers in an order of its own."""
+    """The runs are bitwise equal, except where Horovod sums over several ranks in an order that may vary."""
 
     def new(communicator):
         model = linear()
@@ -265,8 +265,10 @@ def test_neither_finishing_nor_resuming_changes_a_run(ranks, settings, optimizer
             np.testing.assert_allclose(other, undisturbed, rtol=0, atol=1e-13 if ranks.real else 0)
 
 
-def test_what_is_kept_is_not_dropped_by_other_settings():
-    """Late on all ranks alike, it may be kept by each; the reverse, and a matrix that is none any more, are refused."""
+def test_resuming_with_other_settings_does_not_drop_the_residual():
+    """A late residual can become error feedback. The reverse is refused, as is a matrix that is not compressed any
+    more.
+    """
 
     def body(communicator):
         states = {}
@@ -288,7 +290,7 @@ def test_what_is_kept_is_not_dropped_by_other_settings():
 
 @both
 def test_workers_stay_equal_bit_for_bit(ranks, settings):
-    """In float32, whatever their batches, ends and learning rates."""
+    """Uses float32, with different batches, step counts and learning rates on the ranks."""
 
     def body(communicator):
         model = linear(torch.float32)

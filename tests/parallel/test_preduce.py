@@ -1,4 +1,4 @@
-"""What a partial all-reduce promises beyond what every algorithm does: groups of any who are ready."""
+"""Tests that are specific to partial all-reduce, which averages within groups of ranks that are ready."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from pushreduce.algorithms.preduce.settings import PReduceSettings
 PREDUCE = algorithms.spec("preduce")
 
 
-def test_groups_are_of_all_pairs(ranks):
-    """Who is ready first differs from group to group: no graph keeps two workers apart."""
+def test_every_pair_of_workers_forms_a_group(ranks):
+    """Groups form in the order in which ranks become ready, so no fixed graph keeps two workers apart."""
     if ranks.real or ranks.size < 3:
         pytest.skip("of three simulated ranks or more")
     assert {*groups_of(ranks, lambda random: random.exponential(1e-3))} == {
@@ -21,8 +21,8 @@ def test_groups_are_of_all_pairs(ranks):
     }
 
 
-def test_workers_that_are_about_as_fast_do_not_stay_with_their_last_group(ranks):
-    """Having averaged, two are ready again at about the same time."""
+def test_workers_of_similar_speed_do_not_stay_with_their_last_group(ranks):
+    """Two workers that have just averaged become ready again at about the same time."""
     if ranks.real or ranks.size < 4:
         pytest.skip("of four simulated ranks or more")
     last, num_repeated, pairs = {}, 0, groups_of(ranks, lambda random: random.normal(1e-3, 1e-5))
@@ -33,7 +33,7 @@ def test_workers_that_are_about_as_fast_do_not_stay_with_their_last_group(ranks)
 
 
 def groups_of(ranks, seconds_of_step):
-    """The pairs that 60 steps of every rank have made, in their order."""
+    """Returns the pairs that form while every rank takes 60 steps, in order."""
 
     def body(communicator):
         events = []
@@ -65,8 +65,8 @@ def test_a_group_larger_than_the_run_is_refused_in_one_line(ranks):
     ranks.run(body)
 
 
-def test_company_is_refused_in_one_line(ranks):
-    """In a step of another algorithm a rank would wait for one that waits in a group for it."""
+def test_a_second_algorithm_is_refused_in_one_line(ranks):
+    """In a step of the other algorithm, a rank could wait for a rank that is waiting for it in a group."""
 
     def body(communicator):
         algorithm, other = build(communicator, (PREDUCE, None)), build(communicator, (PREDUCE, None))

@@ -1,4 +1,4 @@
-"""Ranks whose loops know nothing of each other: they evaluate together, end together, and say where they can't."""
+"""Ranks with independent loops evaluate and stop together, and raise an error if they reach different points."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import least_squares
 import numpy as np
 import pytest
 import torch
-from catalogue import keywords, trials
+from variants import keywords, trials
 
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import Rendezvous
@@ -35,14 +35,14 @@ def test_ranks_with_different_numbers_of_steps_meet_and_the_first_to_end_ends_al
             assert told == list(range(communicator.size))
             meeting.enter_consensus()
             seen.append(least_squares.vector(model))
-            assert meeting.meet("its result") is not None  # inside the consensus nothing is drained
+            assert meeting.meet("its result") is not None  # Nothing is drained inside consensus().
             meeting.leave_consensus()
         meeting.end()
         meeting.enter_consensus()
         consensus = least_squares.vector(model)
         meeting.keep(model)
         own = least_squares.vector(model)
-        optimizer.step()  # begins at what was kept
+        optimizer.step()  # It starts from the weights that were kept.
         optimizer.finish()
         optimizer.close()
         return seen, consensus, own, meeting.others_ended
@@ -56,14 +56,14 @@ def test_ranks_with_different_numbers_of_steps_meet_and_the_first_to_end_ends_al
         assert not others_ended
 
 
-def test_what_rank_0_has_loaded_is_kept_on_all(ranks):
+def test_weights_that_rank_0_loaded_are_kept_on_all_ranks(ranks):
     def body(communicator):
         model, optimizer, meeting = build(communicator, "sgp", {})
         least_squares.backward(model, communicator.rank, 0)
         optimizer.step()
         meeting.end()
         meeting.enter_consensus()
-        if communicator.rank == 0:  # the best of its checkpoints
+        if communicator.rank == 0:  # It loads its best checkpoint.
             model.load_state_dict({"weight": torch.full_like(model.weight, 7.0)})
         meeting.keep(model)
         optimizer.finish()
@@ -73,7 +73,7 @@ def test_what_rank_0_has_loaded_is_kept_on_all(ranks):
     assert all((own == 7.0).all() for own in ranks.run(body))
 
 
-def test_different_points_are_an_error_and_not_a_wait(ranks):
+def test_different_points_raise_an_error_instead_of_deadlocking(ranks):
     def body(communicator):
         _, _, meeting = build(communicator, "lasgd", {})
         if communicator.size > 1:

@@ -1,4 +1,7 @@
-"""Averages in bfloat16 and float16: less is sent, and what rounding takes is kept (all else: `catalogue.MORE`)."""
+"""Averages in bfloat16 and float16 send fewer bytes, and error feedback preserves the rounding error.
+
+The shared tests cover everything else through `variants.EXTRA_SETTINGS`.
+"""
 
 from __future__ import annotations
 
@@ -56,14 +59,14 @@ def test_less_is_sent_and_nothing_is_lost(ranks, name, wire_dtype):
     num_fragments = getattr(SETTINGS[name], "num_fragments", 1)
     for result in results:
         np.testing.assert_allclose(result["own"], results[0]["own"], atol=1e-14)
-        # A quarter, as these are float64, but for the first message and the counters behind each.
+        # The parameters are float64, so a quarter is sent, apart from the first message and the control counters.
         assert result["bytes_per_message"] < 0.5 * 8 * NUM_WEIGHTS / num_fragments
     moved = np.mean([result["own"] - RATE * result["kept"] for result in results], axis=0)
     expected = np.mean([result["expected"] for result in results], axis=0)
     np.testing.assert_allclose(moved, expected, atol=1e-13)
 
 
-def test_weights_that_have_moved_further_than_float16_reaches_end_it_with_the_remedy(ranks):
+def test_a_change_that_overflows_float16_fails_and_names_the_remedy(ranks):
     if ranks.size == 1:
         pytest.skip("one rank sends nothing")
 

@@ -1,4 +1,4 @@
-"""What SGP and OSGP promise beyond what every algorithm does: rounds, and what the wire may do to weights."""
+"""Tests that are specific to SGP and OSGP: their rounds, and the effect of the wire format on the weights."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pushreduce.algorithms.sgp.settings import SGPSettings
 
 
 def test_the_same_number_of_synchronous_steps_needs_no_round_without_a_gradient(ranks):
-    """So that a synchronous run does not depend on time."""
+    """This keeps a synchronous run independent of timing."""
 
     def body(communicator):
         events = []
@@ -29,7 +29,7 @@ def test_the_same_number_of_synchronous_steps_needs_no_round_without_a_gradient(
 
 @pytest.mark.parametrize("wire_dtype", ["full", "bfloat16", "float16"])
 def test_rounding_on_the_wire_loses_no_mass(ranks, wire_dtype):
-    """What rounding takes from a message the sender keeps: without gradients the mean stays where it is."""
+    """The sender keeps the rounding error of a message, so the mean does not move if there are no gradients."""
 
     def body(communicator):
         model = least_squares.model(torch.float32)
@@ -40,7 +40,8 @@ def test_rounding_on_the_wire_loses_no_mass(ranks, wire_dtype):
             SGPSettings(tau=1, wire_dtype=wire_dtype),
         )
         for step in range(40):
-            own_step = float(communicator.rank + 1) if step == 0 else 0.0  # then they differ, and only gossip
+            # After the first step, they only gossip.
+            own_step = float(communicator.rank + 1) if step == 0 else 0.0
             model.weight.grad = torch.full_like(model.weight, own_step)
             algorithm.step(1)
         algorithm.finish()
@@ -57,7 +58,7 @@ def test_rounding_on_the_wire_loses_no_mass(ranks, wire_dtype):
         np.testing.assert_allclose(consensus, expected, rtol=0, atol=1e-5)
         assert (
             np.abs(own - consensus).max() <= 8 * scale * np.abs(expected).max()
-        )  # consensus to the wire's precision
+        )  # They agree to the precision of the wire format.
 
 
 def test_weights_that_do_not_fit_float16_are_an_error(ranks):
@@ -90,19 +91,19 @@ def test_weights_that_are_not_finite_are_refused_by_their_receiver(ranks):
         algorithm = SGP(model, torch.optim.SGD(model.parameters(), lr=1.0), communicator)
         model.weight.grad = torch.zeros_like(model.weight)
         if communicator.rank == 0:
-            # Behind the check of gradients, which would have stopped it here.
+            # This bypasses the check of the gradients, which would otherwise raise the error on this rank.
             algorithm._push_sum.x[0] = np.inf
             algorithm.step(1)
         else:
             with pytest.raises(FloatingPointError, match="rank 0"):
                 algorithm.step(1)
-        communicator.barrier()  # and no close(): messages are under way
+        communicator.barrier()  # close() is not called, because messages are in flight.
 
     ranks.run(body)
 
 
-def test_a_corrected_momentum_keeps_workers_together_and_their_mean_where_it_is(ranks):
-    """With a constant gradient of its own for each, whose mean must move them as without the correction."""
+def test_momentum_correction_reduces_the_consensus_distance_and_keeps_the_mean(ranks):
+    """Each worker has its own constant gradient. The workers' mean must move as it does without the correction."""
     if ranks.size == 1:
         pytest.skip("one rank agrees with itself")
 
@@ -124,10 +125,10 @@ def test_a_corrected_momentum_keeps_workers_together_and_their_mean_where_it_is(
     plain, corrected = (np.array(each) for each in zip(*ranks.run(body), strict=True))  # [ranks, 2, d]
     np.testing.assert_allclose(corrected[:, 1], plain[:, 1], rtol=1e-10)
     apart = [np.linalg.norm(each[:, 0] - each[:, 1]) for each in (plain, corrected)]
-    assert apart[1] <= 0.5 * apart[0]  # two ranks agree in every round, and are 0 apart
+    assert apart[1] <= 0.5 * apart[0]  # Two ranks agree in every round, so their distance is 0.
 
 
-def test_there_must_be_a_momentum_to_correct(ranks):
+def test_momentum_correction_requires_momentum(ranks):
     def body(communicator):
         model = least_squares.model()
         with pytest.raises(ValueError, match="optimizer with momentum"):

@@ -1,4 +1,4 @@
-"""SGP for a long time, and at its end: mass is conserved, nothing grows, and what has been closed is refused."""
+"""In a long SGP run, mass is conserved and memory does not grow. A closed algorithm refuses further use."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def resident_bytes() -> int:
 
 @pytest.mark.real
 def test_ten_thousand_rounds(ranks):
-    """Every rank at a pace of its own, sometimes far behind; constant gradients say where the mean must be."""
+    """The ranks run at different speeds and sometimes fall far behind. Constant gradients determine the expected mean."""
     if ranks.size != 4:
         pytest.skip("of four ranks")
 
@@ -65,7 +65,7 @@ def test_ten_thousand_rounds(ranks):
         assert result["grown"] < 1.02
 
 
-def test_what_has_been_closed_is_refused(ranks):
+def test_a_closed_algorithm_refuses_further_use(ranks):
     def body(communicator):
         model = least_squares.model()
         algorithm = SGP(model, torch.optim.SGD(model.parameters(), lr=LEARNING_RATE), communicator)

@@ -1,4 +1,4 @@
-"""SGP's rounds across an interruption, and averaged rounds that a rank takes without a gradient."""
+"""Tests SGP's rounds across an interruption, and all-reduce rounds in which a rank has no gradient."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def build(communicator: Communicator, settings: SGPSettings) -> SGP:
 
 
 def train(algorithm: SGP, num_steps: int) -> None:
-    """Every rank at a pace of its own, with a constant gradient of its own."""
+    """Trains with a different speed and a different constant gradient on every rank."""
     (parameter,) = algorithm.parameters.parameters
     random = np.random.default_rng(algorithm.communicator.rank)
     for _ in range(num_steps):
@@ -42,7 +42,7 @@ def train(algorithm: SGP, num_steps: int) -> None:
     ids=["the same", "from tau 3 to 1", "averaged rounds after pushed ones", "the same, mass kept before"],
 )
 def test_a_resumed_run_conserves_the_mean(ranks, before, after, num_steps_before):
-    """Wherever between two sends it was interrupted, and with other settings, which a resumed run may have."""
+    """The run is interrupted at any point between two sends, and may resume with different settings."""
     num_steps_after = 11
 
     def body(communicator):
@@ -67,8 +67,8 @@ def test_a_resumed_run_conserves_the_mean(ranks, before, after, num_steps_before
         np.testing.assert_allclose(consensus, expected, rtol=1e-12)
 
 
-def test_averaged_rounds_without_a_gradient_leave_none_behind(ranks):
-    """A loop may clear gradients after its steps only: the next backward() must not add to the others' mean."""
+def test_warmup_rounds_without_a_gradient_leave_no_gradient_behind(ranks):
+    """A loop may clear gradients only after its own steps, so the next backward() must not add to the others' mean."""
 
     def body(communicator):
         algorithm = build(communicator, SGPSettings(average_rounds=20))
@@ -85,7 +85,7 @@ def test_averaged_rounds_without_a_gradient_leave_none_behind(ranks):
 
 
 def test_a_state_is_loaded_before_the_first_step_only(ranks):
-    """The rounds of messages only go up: a run that goes back must do so with another algorithm."""
+    """Round numbers only increase, so a run that rolls back needs a new algorithm object."""
     if ranks.size == 1:
         pytest.skip("one rank sends no messages")
 
@@ -100,8 +100,8 @@ def test_a_state_is_loaded_before_the_first_step_only(ranks):
     ranks.run(body)
 
 
-def test_on_another_number_of_ranks_the_rounds_begin_anew(ranks):
-    """Those of before belong to another graph: only the samples go on."""
+def test_rounds_are_reset_on_a_different_number_of_ranks(ranks):
+    """The saved rounds belong to a different graph, so only the sample count is resumed."""
     if ranks.size == 1:
         pytest.skip("one rank sends no messages")
 

@@ -1,4 +1,4 @@
-"""What scripts do between and inside steps, under every algorithm: collective calls, writes, loads and evaluations."""
+"""Tests collective calls, writes, loads and evaluations between and inside a script's steps, under every algorithm."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import least_squares
 import numpy as np
 import pytest
 import torch
-from catalogue import DEPENDS_ON_TIME, MOVES_THE_MEAN, keywords, trials
 from least_squares import vector
+from variants import MOVES_THE_MEAN, TIMING_DEPENDENT, keywords, trials
 
 import pushreduce
 from pushreduce import algorithms
@@ -50,7 +50,7 @@ def consensus_of(model, optimizer):
 
 
 def run_with_actions(trial, size, seed, actions):
-    """Each rank's consensus model, and the sum of its gradients. `actions` maps (step, point) to an action."""
+    """Returns each rank's consensus model and the sum of its gradients. `actions` maps (step, point) to an action."""
 
     def body(communicator):
         model, optimizer = build(communicator, trial)
@@ -107,7 +107,7 @@ def draw_actions(seed, kinds):
 
 
 @every_algorithm
-def test_random_actions_at_random_points_change_nothing_that_a_drain_does_not(trial):
+def test_random_actions_at_random_points_change_no_more_than_a_drain(trial):
     for seed in range(4):
         size = 2 + seed % 3
         drains = draw_actions(seed + 50, DRAINING_ACTIONS) if seed % 2 else {}
@@ -115,7 +115,7 @@ def test_random_actions_at_random_points_change_nothing_that_a_drain_does_not(tr
         results = run_with_actions(trial, size, seed, actions)
         for weights, _ in results:
             np.testing.assert_array_equal(weights, results[0][0])
-        if trial[1] not in DEPENDS_ON_TIME:
+        if trial[1] not in TIMING_DEPENDENT:
             np.testing.assert_allclose(
                 results[0][0], run_with_actions(trial, size, seed, drains)[0][0], rtol=1e-13
             )
@@ -138,7 +138,7 @@ def test_a_rank_that_waits_in_a_mean_keeps_averaging_with_a_slower_one(seed):
 
     for is_in_flight, most_steps, num_messages in SimulatedCluster(2, seed=seed).run(body):
         assert is_in_flight
-        assert most_steps <= 5  # tau_max, and one more where it was waited for
+        assert most_steps <= 5  # tau_max, plus one step if the rank was waited for
         assert num_messages > 10
 
 
@@ -237,7 +237,7 @@ def test_weights_that_only_rank_0_loads_reach_all_or_are_refused(trial):
         return consensus_of(model, optimizer)
 
     if trial[0].name in ("allreduce", "pipesgd", "powersgd"):
-        with pytest.raises(ValueError, match=r"'weight' differs between ranks .* on all ranks alike"):
+        with pytest.raises(ValueError, match=r"'weight' differs between ranks .* equally on all ranks"):
             SimulatedCluster(3).run(body)
     else:
         np.testing.assert_allclose(SimulatedCluster(3).run(body), 30.0, rtol=1e-3)
@@ -293,7 +293,7 @@ def test_large_writes_of_one_rank_in_every_step_are_local_updates():
     np.testing.assert_allclose(SimulatedCluster(2).run(body), [expected] * 2)
 
 
-@pytest.mark.parametrize("trial", [each for each in trials() if each.values[0][1] in DEPENDS_ON_TIME])
+@pytest.mark.parametrize("trial", [each for each in trials() if each.values[0][1] in TIMING_DEPENDENT])
 def test_weights_that_are_swapped_in_for_an_evaluation_reach_no_other_rank(trial):
     def body(communicator):
         model, optimizer = build(communicator, trial)

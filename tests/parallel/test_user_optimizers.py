@@ -10,8 +10,8 @@ import least_squares
 import numpy as np
 import pytest
 import torch
-from catalogue import keywords, trials
 from torch import nn
+from variants import keywords, trials
 
 import pushreduce
 from pushreduce.communication.interface.errors import CoordinationError, UsageError
@@ -19,7 +19,7 @@ from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.integrations.optimizer import DistributedOptimizer
 
 every_algorithm = pytest.mark.parametrize("trial", trials())
-whatever_the_time = pytest.mark.parametrize("trial", trials(whatever_the_time=True))
+timing_independent = pytest.mark.parametrize("trial", trials(timing_independent=True))
 
 
 def wrap(communicator, trial, optimizer, model):
@@ -60,7 +60,7 @@ class OwnCopy(torch.optim.Optimizer):
         return f"kept in {self.place}"
 
 
-@whatever_the_time
+@timing_independent
 @pytest.mark.parametrize("place", ["state", "nowhere"])
 def test_an_optimizer_with_its_own_weights_trains_as_one_without(trial, place):
     def body(communicator, make):
@@ -126,7 +126,7 @@ def test_a_second_wrapper_of_the_same_parameters_replaces_the_first(ranks):
     assert (len(set(gradients)), len(set(weights))) == (ranks.size, 1)
 
 
-def test_further_attributes_are_the_wrapped_optimizers_and_copies_are_refused():
+def test_other_attributes_are_forwarded_and_copies_are_refused():
     def body(communicator):
         model = least_squares.model()
         inner = OwnCopy(model.parameters(), "state")

@@ -1,4 +1,4 @@
-"""What users' own loops have: a GradScaler, sparse gradients, optimizers that want a closure."""
+"""Tests features of users' own loops: a GradScaler, sparse gradients, and optimizers that need a closure."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def overflows(communicator, step):
 
 
 def scaled_backward(algorithm, scaler, step):
-    """Whose loss overflows in step 4, on the last rank."""
+    """Runs a scaled backward pass. The loss overflows in step 4 on the last rank."""
     algorithm.optimizer.zero_grad()
     loss = least_squares.loss(algorithm.model, algorithm.communicator.rank, step)
     factor = float("inf") if overflows(algorithm.communicator, step) else 1.0
@@ -45,8 +45,8 @@ def scaled_backward(algorithm, scaler, step):
 
 
 @pytest.mark.parametrize("kind", BUILD)
-def test_a_scaler_given_to_the_algorithm_is_as_in_a_plain_loop(ranks, kind):
-    """Where gradients are averaged, all ranks leave the same steps out, and their scales stay equal."""
+def test_a_scaler_passed_to_the_algorithm_behaves_as_in_a_plain_loop(ranks, kind):
+    """If the algorithm averages gradients, all ranks skip the same steps, and their scales stay equal."""
 
     def body(communicator):
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=3)
@@ -81,8 +81,8 @@ def test_a_scaler_given_to_the_algorithm_is_as_in_a_plain_loop(ranks, kind):
 
 
 @pytest.mark.parametrize("kind", BUILD)
-def test_a_step_that_a_loop_leaves_out_on_one_rank_is_not_waited_for(ranks, kind):
-    """The loop unscales by itself, as trainers do; SGD-AR is told that gradients change after backward()."""
+def test_a_step_that_one_rank_skips_does_not_block_the_others(ranks, kind):
+    """The loop unscales the gradients itself, as trainers do. SGD-AR is told that they change after backward()."""
 
     def body(communicator):
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
@@ -121,8 +121,8 @@ def clear(algorithm, scaler):
 
 
 @pytest.mark.parametrize("change", [clip, clear])
-def test_a_gradient_changed_on_its_way_is_refused(change):
-    """`unscale_` leaves no trace that could be seen at no cost; simulated clusters notice it."""
+def test_a_gradient_that_is_changed_in_flight_is_refused(change):
+    """`unscale_` leaves no trace that is cheap to detect, so only simulated clusters notice it."""
 
     def body(communicator):
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0)

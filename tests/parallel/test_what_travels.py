@@ -1,4 +1,4 @@
-"""A model or an optimizer that is changed behind the algorithm's back: refused at the next step, by name."""
+"""If a model or optimizer is changed after the algorithm was built, the next step fails and names the change."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def step(algorithm):
 @pytest.mark.parametrize("change", CHANGES, ids=lambda change: change.__name__)
 @pytest.mark.parametrize("algorithm", [AllReduceSGD, LASGD, SGP])
 def test_a_change_is_refused_at_the_next_step(ranks, algorithm, change):
-    """On all ranks alike, as a user's own loop has it."""
+    """The change is made on all ranks, as in a user's own loop."""
 
     def body(communicator):
         made = build(algorithm, communicator)
@@ -96,10 +96,10 @@ def test_a_change_on_one_rank_ends_all(algorithm):
 
 
 @pytest.mark.parametrize("algorithm", [AllReduceSGD, LASGD, SGP])
-def test_a_layer_may_be_frozen_and_the_algorithm_made_anew(ranks, algorithm):
+def test_a_layer_may_be_frozen_and_the_algorithm_rebuilt(ranks, algorithm):
     def body(communicator):
         made = build(algorithm, communicator)
-        made.model.last.bias.requires_grad_(False)  # still travels
+        made.model.last.bias.requires_grad_(False)  # It is still sent.
         step(made)
         made.finish()
         made.close()
@@ -113,7 +113,7 @@ def test_a_layer_may_be_frozen_and_the_algorithm_made_anew(ranks, algorithm):
     assert all(ranks.run(body))
 
 
-def test_a_parameter_that_is_none_of_the_models_is_refused():
+def test_a_parameter_outside_the_model_is_refused():
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD([*model.parameters(), nn.Parameter(torch.ones(3))], lr=0.1)
     with pytest.raises(ValueError, match=r"shape \(3,\).* none of the model's"):

@@ -1,6 +1,6 @@
-"""Hypothesis without deadlines: a busy machine is no fault of the code. And a log for each test alone.
+"""Turns off Hypothesis's deadlines, which a busy machine would miss, and isolates each test's log handlers.
 
-`--hypothesis-profile fast` tries fewer examples, `many` more.
+`--hypothesis-profile fast` tries fewer examples, and `--hypothesis-profile many` tries more.
 """
 
 import logging
@@ -16,5 +16,5 @@ settings.load_profile("no deadline")
 
 @pytest.fixture(autouse=True)
 def _log_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A run that a test trains in this process logs to its directory, and would do so for the tests after it."""
+    """Removes the log handler of a run that a test trains in this process, so that later tests do not write to it."""
     monkeypatch.setattr(logging.getLogger("pushreduce"), "handlers", [])

@@ -109,7 +109,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         def choose() -> tuple[Any, ...]:
             if any(isinstance(each, DistributedOptimizer) for each in parts_of(wrapped)):
-                raise ValueError("the optimizer is a DistributedOptimizer already: pass a plain torch optimizer")
+                raise ValueError(
+                    "the optimizer is a DistributedOptimizer already: pass a plain torch optimizer"
+                )
             if samples_per_step < 1:
                 raise ValueError(f"samples_per_step is {samples_per_step}: it must be at least 1")
             refuse_sharded(model, *parts_of(wrapped))
@@ -126,7 +128,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         chosen = agree(ranks, choose)
         if any(each[1:] != chosen[0][1:] for each in chosen):
-            raise UsageError("DistributedOptimizer's arguments differ between ranks: pass the same on all ranks")
+            raise UsageError(
+                "DistributedOptimizer's arguments differ between ranks: pass the same on all ranks"
+            )
         if any(each[0] != chosen[0][0] for each in chosen):
             raise UsageError(
                 "the ranks' models or optimizers differ in their tensors' shapes, types or requires_grad, or in their "
@@ -290,8 +294,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return not self.trainer_unscales and not (early is not None and early.is_averaged)
 
     def _overflows(self) -> bool:
-        """Returns whether `GradScaler` found an overflow. If it found none, unscales gradients that are still scaled.
-        """
+        """Returns whether `GradScaler` found an overflow. If it found none, unscales gradients that are still scaled."""
         found, scale = getattr(self, "found_inf", None), getattr(self, "grad_scale", None)
         if found is not None and found.item():
             return True

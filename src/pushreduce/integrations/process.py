@@ -61,7 +61,9 @@ def init(*, worker: Literal["process", "host"] = "process", process_group: bool 
         ddp.watch_wrappers()
         trainers.load_support()
     elif worker != _worker:
-        raise ValueError(f"init() was called with worker={_worker!r} before: call it only once, with worker={worker!r}")
+        raise ValueError(
+            f"init() was called with worker={_worker!r} before: call it only once, with worker={worker!r}"
+        )
 
 
 def own_communicator() -> Communicator:

@@ -87,8 +87,7 @@ class Rendezvous:
         return self._visit is not None
 
     def enter_consensus(self) -> None:
-        """Replaces the worker's model with the consensus model until `leave_consensus`. All ranks call it after `meet`.
-        """
+        """Replaces the worker's model with the consensus model until `leave_consensus`. All ranks call it after `meet`."""
         self._visit = ExitStack()
         for optimizer in self._optimizers:
             self._visit.enter_context(optimizer.consensus())

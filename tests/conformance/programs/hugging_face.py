@@ -58,7 +58,7 @@ def tokenizer():
 
 
 def lines(count, seed=0):
-    """Examples for a language model, with different numbers of labelled tokens."""
+    """Returns examples for a language model, with different numbers of labelled tokens."""
     words = torch.randint(3, NUM_WORDS, (count, LENGTH), generator=torch.Generator().manual_seed(seed))
     return [
         {"input_ids": line, "labels": line.masked_fill(torch.arange(LENGTH) < index % 7, -100)}
@@ -75,7 +75,7 @@ class Stream(IterableDataset):
 
 
 def trainer_of(folder, algorithm, model, *, settings=None, given=None, **options):
-    """A trainer on `lines`, under DDP if `algorithm` is None. `given` holds further arguments of the trainer."""
+    """Returns a trainer on `lines`, under DDP if `algorithm` is None. `given` holds further arguments for it."""
     arguments = transformers.TrainingArguments(str(folder), **OPTIONS | options)
     given = {"train_dataset": lines(22), "eval_dataset": lines(7, seed=1)} | (given or {})
     return finished(transformers.Trainer(model, arguments, **given), algorithm, **settings or {})
@@ -104,7 +104,7 @@ def outcome(trainer):
 
 
 def saved_files(folder: Path):
-    """All file names under the folder, with the contents of those that hold weights, optimizer state or the log."""
+    """Returns all file names under the folder, with the contents of the weights, optimizer states and logs."""
     dist.barrier()
     found = {}
     for path in sorted(each for each in folder.rglob("*") if each.is_file()):

@@ -2,8 +2,8 @@
 
 Both sides run in the same processes, because importing a trainer takes longer than all scenarios together.
 
-    @compared           gets a `Side`, and returns results that must be equal on both sides up to rounding
-    @only_pushreduce    gets the pushreduce side, and asserts by itself
+- A scenario marked `@compared` takes a `Side`, and returns results that must be equal on both sides up to rounding.
+- A scenario marked `@only_pushreduce` takes the pushreduce side, and makes its own assertions.
 """
 
 from __future__ import annotations

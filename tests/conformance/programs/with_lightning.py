@@ -1,4 +1,4 @@
-"""Lightning, where the only change from DDP is the strategy."""
+"""Scenarios for Lightning, in which the only change from DDP is the strategy."""
 
 import csv
 import logging
@@ -136,7 +136,7 @@ def common_options_and_callbacks(side):
 
 @compared
 def validation_in_the_middle_of_an_accumulation(side):
-    """Without BatchNorm: at this point, DDP validates with each rank's own running statistics."""
+    """The model has no BatchNorm, because at this point DDP validates with each rank's own running statistics."""
     trainer = make_trainer(side, max_epochs=1, accumulate_grad_batches=2, val_check_interval=3)
     trainer.fit(module := Classifier(normalises=False), *loaders())
     return [trained(module), logged(trainer)]

@@ -1,4 +1,4 @@
-"""Plain PyTorch loops, as people write them for DDP or Horovod."""
+"""Scenarios with plain PyTorch loops, written as for DDP or Horovod."""
 
 import copy
 import os
@@ -42,7 +42,7 @@ def sgd(model):
 
 
 class Setup:
-    """The documented change: what is wrapped, whose `no_sync` is used, and `consensus()` around evaluation."""
+    """The documented differences from DDP: the wrapper, the owner of `no_sync`, and `consensus()` around evaluation."""
 
     def __init__(self, side, model, optimizer, **for_ddp):
         if side.is_ddp:
@@ -173,7 +173,7 @@ def an_unusual_model(side):
     model = Unusual()
     run = Setup(side, model, sgd(model))
     run.train(range(5))
-    if not side.is_ddp:  # one average a step, although there are three backward passes
+    if not side.is_ddp:  # There is one average per step, despite three backward passes.
         assert run.optimizer.algorithm.stats.messages == 5 * len(
             run.optimizer.algorithm.parameters.parameters
         )
@@ -183,7 +183,7 @@ def an_unusual_model(side):
 
 
 class WithHiddenBuffer(nn.Linear):
-    """Its buffer is not saved, and is changed without a trace in its version counter."""
+    """A model whose buffer is not saved, and changes without an increase of its version counter."""
 
     def __init__(self):
         super().__init__(6, 2)
@@ -281,7 +281,10 @@ def collectives_of_torch_distributed(side):
 
 
 def on_one_process(model, batches_of_step, steps):
-    """The weights after training on all ranks' batches. `batches_of_step` gives (step, rank, length, weight)s."""
+    """Returns the weights after training on all ranks' batches.
+
+    `batches_of_step` returns tuples of (step, rank, length, weight).
+    """
     model, optimizer = (model := copy.deepcopy(model)), sgd(model)
     for step in steps:
         optimizer.zero_grad()
@@ -292,7 +295,7 @@ def on_one_process(model, batches_of_step, steps):
 
 
 @only_pushreduce
-def what_ddp_does_not_allow(side):
+def uneven_work_that_ddp_does_not_allow(side):
     """Ranks differ in their backward passes, in their numbers of samples, or in their numbers of steps."""
     kinds = {
         "passes": lambda step, rank: [(10 * step + k, rank, 4, 1.0) for k in range(1 + rank * (step > 1))],
@@ -344,7 +347,7 @@ def sync_batchnorm_equals_one_process(side):
 
 @only_pushreduce
 def barriers_of_other_libraries(side):
-    """Rank 0 runs ahead and waits in a barrier that we do not see, while rank 1's steps need its messages."""
+    """Rank 0 runs ahead and waits in another library's barrier, while rank 1's steps need its messages."""
     from mpi4py import MPI
 
     for name, settings in [
@@ -452,7 +455,7 @@ def a_ddp_wrapper_is_passive_or_reported(side):
 
 
 @only_pushreduce
-def what_is_refused(side):
+def unsupported_calls_are_refused(side):
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.optim import ZeroRedundancyOptimizer
     from torch.distributed.tensor import DTensor, Replicate

@@ -1,4 +1,4 @@
-"""Transformers' Trainer, peft, TRL's SFTTrainer and Accelerate. They share a program because importing them is slow."""
+"""Scenarios for Transformers' Trainer, peft, TRL and Accelerate. They share a program because their imports are slow."""
 
 import gc
 from contextlib import nullcontext
@@ -39,7 +39,9 @@ def assert_equal(first, second):
 
 @compared
 def language_model_with_checkpoints(side):
-    """Accumulation with a shorter last step, clipping, tied weights, token counts, resuming and a second train()."""
+    """Covers accumulation with a shorter last step, clipping, tied weights, token counts, resuming and a second
+    train().
+    """
 
     def make(name):
         return hf.trainer_of(
@@ -77,7 +79,7 @@ def language_model_with_checkpoints(side):
 
 @compared
 def classifier_with_own_optimizer(side):
-    """The form with a callback: metrics, early stopping, the best model, a schedule by the metric, and predict()."""
+    """Covers the callback form with metrics, early stopping, the best model, a metric-driven schedule and predict()."""
     model = hf.llama(transformers.LlamaForSequenceClassification)
     data = [{"input_ids": each["input_ids"], "labels": each["input_ids"][-1] % 2} for each in hf.lines(31)]
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
@@ -117,7 +119,7 @@ def classifier_with_own_optimizer(side):
 
 @compared
 def lora_on_a_stream(side):
-    """peft with an iterable data set, re-entrant gradient checkpointing and the best adapter at the end."""
+    """Covers peft with an iterable data set, re-entrant gradient checkpointing and loading the best adapter."""
     model = peft.get_peft_model(hf.llama(), peft.LoraConfig(r=2, task_type="CAUSAL_LM"))
     trainer = hf.trainer_of(
         side.folder,
@@ -158,7 +160,7 @@ def sft_trainer(folder, algorithm, **options):
 
 @compared
 def supervised_fine_tuning(side):
-    """SFTTrainer makes the adapter by itself. It trains in bf16, and resumes from its latest checkpoint."""
+    """SFTTrainer creates the adapter itself. It trains in bf16, and resumes from its latest checkpoint."""
     options = {"bf16": True, "gradient_accumulation_steps": 2, "save_steps": 2, "eval_strategy": "epoch"}
     sft_trainer(side.folder, algorithm_of(side), max_steps=2, **options).train()
     torch.distributed.barrier()
@@ -171,7 +173,7 @@ def supervised_fine_tuning(side):
 
 
 class Watcher(transformers.TrainerCallback):
-    """Asks for a checkpoint of its own at step 3, saves the model at step 5, and records what is evaluated."""
+    """Requests an extra checkpoint at step 3, saves the model at step 5, and records the weights that are evaluated."""
 
     def __init__(self):
         self.trainer, self.evaluated, self.gradients = None, {}, {}
@@ -248,7 +250,7 @@ def ranks_end_with_one_adapter(side):
 
 @only_pushreduce
 def own_data_weights_tokens_as_ddp_does(side):
-    """With pushreduce's own arguments. Rank 1 has data for a second step, which it takes alone."""
+    """Uses pushreduce's `TrainingArguments`. Rank 1 has data for a second step, which it takes alone."""
     data, reference = hf.lines(12), hf.llama()
     plain = torch.optim.SGD(reference.parameters(), lr=0.1)
     for batch in (data[:8], data[8:]):

@@ -1,13 +1,13 @@
-"""Accelerate: the program learns, and its checkpoint holds the consensus model."""
+"""Checks that the Accelerate example learns, and that its checkpoint holds the consensus model."""
 
 import torch
 from safetensors.torch import load_file
-from together import all_equal, digest, kept, page
+from shared_checks import all_equal, digest, report_success, run_example
 
-mine = page()
-model = mine["accelerator"].unwrap_model(mine["model"])
-assert torch.cat(mine["right"]).float().mean() > 0.9
-with mine["distributed"].consensus():
+example = run_example()
+model = example["accelerator"].unwrap_model(example["model"])
+assert torch.cat(example["right"]).float().mean() > 0.9
+with example["distributed"].consensus():
     assert all_equal(digest(model))
     torch.testing.assert_close(load_file("checkpoint/model.safetensors"), dict(model.state_dict()))
-kept()
+report_success()

@@ -1,20 +1,20 @@
-"""A plain loop by LASGD: ranks end at one consensus, also where they take different numbers of steps."""
+"""Checks that a plain loop with LASGD ends at one consensus model, even if the ranks take different numbers of steps."""
 
-from together import all_equal, digest, kept, page
+from shared_checks import all_equal, digest, report_success, run_example
 from torch import nn
 
-mine = page()
-model, optimizer, rank = mine["model"], mine["optimizer"], mine["rank"]
-assert mine["accuracy"] > 0.9, mine["accuracy"]
-assert all_equal(mine["accuracy"])
+example = run_example()
+model, optimizer, rank = example["model"], example["optimizer"], example["rank"]
+assert example["accuracy"] > 0.9, example["accuracy"]
+assert all_equal(example["accuracy"])
 with optimizer.consensus():
     assert all_equal(digest(model))
 for _ in range(3 + 5 * rank):
     optimizer.zero_grad()
-    nn.functional.cross_entropy(model(mine["inputs"][:16]), mine["targets"][:16]).backward()
+    nn.functional.cross_entropy(model(example["inputs"][:16]), example["targets"][:16]).backward()
     optimizer.step()
 optimizer.finish()
 with optimizer.consensus():
     assert all_equal(digest(model))
 optimizer.close()
-kept()
+report_success()

@@ -1,13 +1,13 @@
-"""A plain loop by OSGP: ReduceLROnPlateau decides alike on all ranks."""
+"""Checks that ReduceLROnPlateau makes the same decisions on all ranks in a plain loop with OSGP."""
 
-from together import all_equal, digest, kept, page
+from shared_checks import all_equal, digest, report_success, run_example
 
-mine = page()
-model, optimizer, scheduler = mine["model"], mine["optimizer"], mine["scheduler"]
+example = run_example()
+model, optimizer, scheduler = example["model"], example["optimizer"], example["scheduler"]
 assert all_equal(optimizer.param_groups[0]["lr"])
 assert all_equal(scheduler.state_dict())
-assert mine["hvd"].mean(mine["loss"]) < 0.3
-assert mine["hvd"].mean(mine["hvd"].local_rank()) == (mine["hvd"].size() - 1) / 2
+assert example["hvd"].mean(example["loss"]) < 0.3
+assert example["hvd"].mean(example["hvd"].local_rank()) == (example["hvd"].size() - 1) / 2
 with optimizer.consensus():
     assert all_equal(digest(model))
-kept()
+report_success()

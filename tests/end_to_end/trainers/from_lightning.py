@@ -1,4 +1,4 @@
-"""Lightning: consensus in validation and checkpoints, one writer, resume, early stopping, a rank that stops alone."""
+"""Checks validation, checkpoints, resuming, early stopping and a rank that stops alone under Lightning."""
 
 from pathlib import Path
 
@@ -7,19 +7,19 @@ import torch
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision
-from together import all_equal, digest, kept, page
+from shared_checks import all_equal, digest, report_success, run_example
 from torch import nn
 
 import pushreduce
 from pushreduce.integrations.lightning import PushReduceStrategy
 
-mine = page()
-trainer, model, checkpoint = mine["trainer"], mine["model"], mine["checkpoint"]
-loader, held_out = mine["loader"], mine["held_out"]
+example = run_example()
+trainer, model, checkpoint = example["trainer"], example["model"], example["checkpoint"]
+loader, held_out = example["loader"], example["held_out"]
 
 
 def loss_of(module: nn.Module) -> float:
-    """On all of the validation set, by no trainer."""
+    """Returns the loss on the whole validation set, computed without a trainer."""
     inputs, targets = held_out.dataset.tensors
     with torch.no_grad():
         return nn.functional.cross_entropy(module.eval().layers(inputs), targets).item()
@@ -35,7 +35,7 @@ assert all_equal(checkpoint.best_model_path)
 assert checkpoint.best_model_score < 0.3
 trainer.strategy.barrier()
 saved = torch.load(checkpoint.best_model_path, weights_only=False)
-best = mine["Classifier"]()
+best = example["Classifier"]()
 best.load_state_dict(saved["state_dict"])
 assert close(loss_of(best), checkpoint.best_model_score.item())
 assert sorted(path.name for path in Path("lightning_logs").iterdir()) == ["version_0"]
@@ -44,7 +44,7 @@ assert close(trainer.validate(model, held_out, verbose=False)[0]["validation_los
 
 
 class Watch(L.Callback):
-    """Whether all ranks validate one model."""
+    """Checks that all ranks validate the same model."""
 
     def __init__(self) -> None:
         self.num_validations = 0
@@ -57,7 +57,7 @@ class Watch(L.Callback):
 
 
 class StopsAlone(L.Callback):
-    """Rank 1 has had enough after 3 batches."""
+    """Stops rank 1 after 3 batches."""
 
     def on_train_batch_end(self, trainer, pl_module, outputs, batch, batch_idx):
         trainer.should_stop = trainer.should_stop or (pushreduce.rank() == 1 and batch_idx == 3)
@@ -75,10 +75,10 @@ def again(*callbacks, **arguments):
     )
 
 
-# It goes on from a checkpoint, and saves by steps, where no validation has put the consensus in place.
+# Training resumes from a checkpoint, and saves at steps at which no validation has loaded the consensus model.
 watch, by_steps = Watch(), ModelCheckpoint("by_steps", every_n_train_steps=3, save_top_k=-1)
 resumed = again(watch, by_steps, max_epochs=saved["epoch"] + 3, accumulate_grad_batches=2)
-resumed.fit(mine["Classifier"](), loader, held_out, ckpt_path=checkpoint.best_model_path)
+resumed.fit(example["Classifier"](), loader, held_out, ckpt_path=checkpoint.best_model_path)
 assert watch.num_validations >= 2
 assert all_equal(watch.num_validations)
 assert resumed.current_epoch == saved["epoch"] + 3
@@ -89,8 +89,8 @@ own = torch.load(by_steps.best_model_path, weights_only=False)["state_dict"]
 assert all_equal([tensor.double().sum().item() for tensor in own.values()])
 assert len(list(Path("csv/lightning_logs").iterdir())) == 1
 
-# Nothing improves at rate 0: all stop after the same validation.
-still = mine["Classifier"]()
+# Nothing improves at a learning rate of 0, so all ranks stop after the same validation.
+still = example["Classifier"]()
 still.configure_optimizers = lambda: pushreduce.DistributedOptimizer(
     torch.optim.SGD(still.parameters(), lr=0.0), still, algorithm="sgp"
 )
@@ -100,8 +100,8 @@ assert patient.current_epoch < 20
 assert all_equal(patient.current_epoch)
 
 
-# With a scaler, on the processor here: of rank 1's third step the gradient overflows, and replicas stay equal.
-class Overflows(mine["Classifier"]):
+# With a scaler on the CPU, the gradient of rank 1's third step overflows, and the replicas stay equal.
+class Overflows(example["Classifier"]):
     def training_step(self, batch, batch_idx):
         factor = torch.inf if pushreduce.rank() == 1 and batch_idx == 2 else 1.0
         return super().training_step(batch, batch_idx) * factor
@@ -118,10 +118,10 @@ again(max_epochs=1, accelerator="cpu", plugins=[MixedPrecision("16-mixed", "cpu"
 assert all(tensor.isfinite().all() for tensor in half.parameters())
 assert all_equal(digest(half))
 
-# One rank stops alone: the others are told of it, and nobody waits.
+# When one rank stops alone, the others are notified and do not wait for it.
 alone = again(StopsAlone(), max_epochs=50, check_val_every_n_epoch=1)
-stopped = mine["Classifier"]()
+stopped = example["Classifier"]()
 alone.fit(stopped, loader, held_out)
 assert alone.current_epoch < 50
 assert all_equal(digest(stopped))
-kept()
+report_success()

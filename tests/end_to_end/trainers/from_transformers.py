@@ -1,33 +1,33 @@
-"""Transformers: consensus in evaluation and checkpoints, one writer, the best model, resume, ends of all kinds."""
+"""Checks evaluation, checkpoints, the best model, resuming and every way of stopping under Transformers."""
 
 import json
 from pathlib import Path
 
 import torch
-from together import all_equal, digest, kept, page
+from shared_checks import all_equal, digest, report_success, run_example
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, get_cosine_schedule_with_warmup
 
 import pushreduce
 from pushreduce.integrations.transformers import PushReduceCallback, TrainingArguments
 
-mine = page()
+example = run_example()
 model, trainer, data, rank, size = (
-    mine["model"],
-    mine["trainer"],
-    mine["data"],
+    example["model"],
+    example["trainer"],
+    example["data"],
     pushreduce.rank(),
     pushreduce.size(),
 )
 
 
 def loss_of(classifier) -> float:
-    """On all of the validation set, by no trainer."""
+    """Returns the loss on the whole validation set, computed without a trainer."""
     with torch.no_grad():
         inputs = {name: torch.stack([each[name] for each in data[:128]]) for name in ("input_ids", "labels")}
         return classifier.eval()(**inputs).loss.item()
 
 
-# The model is the best of those that were evaluated, on all ranks; rank 0 wrote it, and no other wrote anything.
+# All ranks hold the best model that was evaluated. Rank 0 wrote it, and no other rank wrote anything.
 assert all_equal(digest(model))
 assert all_equal(trainer.state.best_metric)
 assert abs(loss_of(model) - trainer.state.best_metric) < 1e-4 * trainer.state.best_metric
@@ -41,7 +41,7 @@ assert metrics["eval_loss"] > 0
 
 
 class Watch(TrainerCallback):
-    """Whether all ranks evaluate one model; rank 1 may have had enough at some step."""
+    """Checks that all ranks evaluate the same model, and optionally stops rank 1 at a given step."""
 
     def __init__(self, stops_at: int | None = None) -> None:
         self.stops_at, self.num_evaluations = stops_at, 0
@@ -59,7 +59,7 @@ class Watch(TrainerCallback):
 
 
 def again(*callbacks, lr=1e-2, own=None, algorithm="lasgd", schedule=None, **arguments):
-    classifier = type(model)(mine["config"])
+    classifier = type(model)(example["config"])
     optimizer = pushreduce.DistributedOptimizer(
         torch.optim.AdamW(classifier.parameters(), lr=lr), classifier, algorithm=algorithm
     )
@@ -73,13 +73,14 @@ def again(*callbacks, lr=1e-2, own=None, algorithm="lasgd", schedule=None, **arg
     )
 
 
-# The rest uses pushreduce's own arguments, with data that the script shares out, whichever form the page shows.
+# The remaining checks use pushreduce's own arguments and let the script shard the data, whichever form the example
+# shows.
 first = again(max_steps=20, eval_strategy="steps", eval_steps=10, save_steps=10, load_best_model_at_end=True)
 first.train()
 assert all_equal(digest(first.model))
 assert abs(loss_of(first.model) - first.state.best_metric) < 1e-4 * first.state.best_metric
 
-# It goes on from a checkpoint, by another algorithm and a scheduler of Transformers, accumulating gradients.
+# Training resumes from a checkpoint with another algorithm, a Transformers scheduler and gradient accumulation.
 watch = Watch()
 resumed = again(
     watch,
@@ -95,10 +96,10 @@ resumed = again(
 )
 resumed.train(resume_from_checkpoint="again/checkpoint-20")
 assert resumed.state.global_step == 30
-assert watch.num_evaluations == 2  # at the start, and at step 30: the intervals are the checkpoint's
+assert watch.num_evaluations == 2  # at the start and at step 30, as the checkpoint's intervals say
 assert all_equal(digest(resumed.model))
 
-# Nothing improves at rate 0: all stop after the same evaluation.
+# Nothing improves at a learning rate of 0, so all ranks stop after the same evaluation.
 patient = again(
     EarlyStoppingCallback(early_stopping_patience=1),
     lr=0.0,
@@ -132,7 +133,7 @@ for algorithm in ("lasgd", "allreduce"):
     assert watch.num_evaluations == 2
     assert all_equal(digest(unequal.model))
 
-    # One rank stops alone: the others are told of it, and nobody waits.
+    # When one rank stops alone, the others are notified and do not wait for it.
     alone = again(
         Watch(stops_at=6),
         algorithm=algorithm,
@@ -144,4 +145,4 @@ for algorithm in ("lasgd", "allreduce"):
     alone.train()
     assert alone.state.global_step <= 8
     assert all_equal(digest(alone.model))
-kept()
+report_success()

@@ -25,8 +25,8 @@ def relative(path: Path) -> str:
     return path.relative_to(PACKAGE).as_posix()
 
 
-def test_the_import_rules_are_kept() -> None:
-    """The contracts in `pyproject.toml`: layers, no circles, independent oracles, MPI in one room."""
+def test_the_import_rules_hold() -> None:
+    """Checks the import-linter contracts in `pyproject.toml`, such as the layers and the independence of the oracles."""
     done = subprocess.run(
         ["lint-imports", "--config", ROOT / "pyproject.toml", "--no-cache"],
         capture_output=True,
@@ -39,8 +39,8 @@ def test_the_import_rules_are_kept() -> None:
 
 
 @cache
-def words_of_the_program(path: Path) -> set[str]:
-    """All strings but docstrings, and what is imported, cut into words."""
+def words_in_code(path: Path) -> set[str]:
+    """Returns the words in a module's imports and in its strings other than docstrings."""
     tree = ast.parse(path.read_text())
     docstrings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
     texts = [
@@ -55,15 +55,15 @@ def words_of_the_program(path: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("name", algorithms.specs())
-def test_an_algorithm_is_named_in_its_room_and_the_catalogue_only(name: str) -> None:
-    """Benchmarks measure named figures of named algorithms, as experiments do. `_compat` lists old names."""
+def test_an_algorithm_is_named_only_in_its_package_and_the_registry(name: str) -> None:
+    """Benchmarks are exempt because they measure particular algorithms, and `_compat` because it lists old names."""
     folder = algorithms.spec(name).section
     elsewhere = [
         path
         for path in MODULES
         if not relative(path).startswith((f"algorithms/{folder}/", "experiments/benchmark", "_compat/"))
     ]
-    naming = {relative(path) for path in elsewhere if {name, folder} & words_of_the_program(path)}
+    naming = {relative(path) for path in elsewhere if {name, folder} & words_in_code(path)}
     if name in pushreduce.__all__:  # Horovod's function has the name of an algorithm
         naming.remove("__init__.py")
     assert naming == {"algorithms/__init__.py"}
@@ -71,7 +71,7 @@ def test_an_algorithm_is_named_in_its_room_and_the_catalogue_only(name: str) -> 
 
 @cache
 def names_in(module: str) -> set[str]:
-    """What can be imported from a module of the package: what its top level binds, or the modules in its folder."""
+    """Returns the names that can be imported from a module: its top-level bindings, and the modules in its directory."""
     path = PACKAGE.parent.joinpath(*module.split("."))
     tree = ast.parse((path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text())
     names = {each.stem for each in path.glob("*")}
@@ -123,7 +123,7 @@ def test_an_algorithm_has_at_most_three_levels_of_classes(name: str) -> None:
 
 
 @pytest.mark.parametrize("path", MODULES, ids=relative)
-def test_modules_say_what_they_own(path: Path) -> None:
+def test_every_module_has_a_docstring(path: Path) -> None:
     text = path.read_text()
     assert not text.strip() or ast.get_docstring(ast.parse(text))
 
@@ -163,7 +163,7 @@ assert not started, started
 
 
 def test_a_run_is_read_and_compared_without_torch_or_mpi() -> None:
-    """`scripts/compare` answers at once, also where a run's directory was copied to and torch is not."""
+    """`pushreduce compare` must start quickly, and work on a machine that has a run's directory but not torch."""
     program = f"""
 import runpy, sys
 sys.path.insert(0, {str(PACKAGE.parent)!r})

@@ -131,8 +131,7 @@ class Coordinator:
                 self._step_seconds = self._left_step_at - begin
 
     def restart_is_requested(self) -> bool:
-        """Returns whether a rank waits in `RESTART`. One that is ahead does not count yet, as this rank may load too.
-        """
+        """Returns whether a rank waits in `RESTART`. One that is ahead does not count yet, as this rank may load too."""
         own = self._position
         return any(
             status.wants_restart

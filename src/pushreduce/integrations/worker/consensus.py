@@ -1,5 +1,4 @@
-"""Implements `DistributedOptimizer.consensus()`, which gives all ranks one model and keeps the script's writes to it.
-"""
+"""Implements `DistributedOptimizer.consensus()`, which gives all ranks one model and keeps the script's writes to it."""
 
 from __future__ import annotations
 

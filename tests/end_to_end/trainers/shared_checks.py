@@ -1,4 +1,4 @@
-"""What the checks of all trainers need: the page's names, and whether ranks agree."""
+"""Helpers for the checks of all trainers, which run an example from the docs and compare the ranks' results."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ import pushreduce
 from pushreduce.integrations import process
 
 
-def page() -> dict[str, Any]:
-    """Runs the page that the command line names; its global names."""
+def run_example() -> dict[str, Any]:
+    """Runs the example that the command line names, and returns its global variables."""
     return runpy.run_path(sys.argv[1], run_name="__main__")
 
 
 def all_equal(value: Any) -> bool:
-    """Whether all ranks have the same. Collective."""
+    """Returns whether all ranks have the same value. All ranks must call it."""
     return len(set(map(repr, process.own_communicator().allgather(value)))) == 1
 
 
 def digest(model: nn.Module) -> str:
-    """Of the parameters and floating-point buffers, bit for bit."""
+    """Returns a hash of the parameters and floating-point buffers."""
     numbers = [tensor for tensor in model.state_dict().values() if tensor.is_floating_point()]
     return hashlib.sha256(b"".join(tensor.detach().cpu().numpy().tobytes() for tensor in numbers)).hexdigest()
 
 
-def kept() -> None:
-    """The last line of all checks."""
+def report_success() -> None:
+    """Prints the line that shows that all checks have passed."""
     assert all_equal("done")
     if pushreduce.rank() == 0:
-        print("all promises kept", flush=True)
+        print("all promises report_success", flush=True)

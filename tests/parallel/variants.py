@@ -1,6 +1,7 @@
-"""Every registered algorithm, for tests that hold of all: with its default settings, and with those that `MORE` has.
+"""The algorithms and settings on which the shared tests run.
 
-A new room is tested by being in the catalogue of algorithms.
+Every registered algorithm runs with its default settings, so registering a new algorithm is enough to test it. It also
+runs with the settings that `EXTRA_SETTINGS` lists for it.
 """
 
 from __future__ import annotations
@@ -23,35 +24,36 @@ from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 from pushreduce.algorithms.preduce.settings import PReduceSettings
 from pushreduce.algorithms.sgp.settings import SGPSettings
 
-LAGS = LASGDSettings(tau_max=1, elastic_beta=0.5)
-"""A centre that remembers lags behind the mean: one worker is no plain SGD, and every round moves the workers."""
+LAGGING_CENTRE = LASGDSettings(tau_max=1, elastic_beta=0.5)
+"""The centre has memory and lags behind the mean, so one worker differs from plain SGD and every round moves workers.
+"""
 SLOWMO = LocalSGDSettings(local_steps=4, outer="slowmo", num_fragments=2, averaged_steps=3)
 DILOCO = LocalSGDSettings(local_steps=3, delay_steps=2, outer="nesterov", outer_lr=0.7, outer_momentum=0.9)
 DILOCO_ROUNDED = replace(DILOCO, num_fragments=2, wire_dtype="float16")
 GRADIENTS_ROUNDED = AllReduceSettings(wire_dtype="bfloat16")
-"""What rounding takes from the last gradients waits for the next ones."""
+"""The rounding error of the last gradients stays in the residual until the next step."""
 EASGD = EASGDSettings()
 EASGD_SHARED = EASGDSettings(communication_period=1, moving_rate=0.5, centre_shards=1)
-EASGD_TOGETHER = EASGDSettings(centre_update="synchronous", communication_period=3)
-ADPSGD, ADPSGD_AT_ONCE = ADPSGDSettings(), ADPSGDSettings(exchange_steps=0)
+EASGD_SYNCHRONOUS = EASGDSettings(centre_update="synchronous", communication_period=3)
+ADPSGD, ADPSGD_BLOCKING = ADPSGDSettings(), ADPSGDSettings(exchange_steps=0)
 SERVERS, STALE_SYNCHRONOUS = (
     ParameterServerSettings(),
     ParameterServerSettings(servers=1, push_steps=0, staleness_bound=1),
 )
-PREDUCE, PREDUCE_AT_ONCE = PReduceSettings(), PReduceSettings(group_steps=0)
-MORE = {
-    "preduce": [PREDUCE_AT_ONCE],
+PREDUCE, PREDUCE_BLOCKING = PReduceSettings(), PReduceSettings(group_steps=0)
+EXTRA_SETTINGS = {
+    "preduce": [PREDUCE_BLOCKING],
     "parameter-server": [STALE_SYNCHRONOUS],
-    "adpsgd": [ADPSGD_AT_ONCE],
+    "adpsgd": [ADPSGD_BLOCKING],
     "dpsgd": [
         DPSGDSettings(mixing="after", neighbours="bipartite-exponential"),
         DPSGDSettings(mixing="after", correction="d2"),
     ],
-    "easgd": [EASGD_SHARED, EASGD_TOGETHER],
+    "easgd": [EASGD_SHARED, EASGD_SYNCHRONOUS],
     "allreduce": [GRADIENTS_ROUNDED],
     "lasgd": [
         LASGDSettings(tau_max=3),
-        LAGS,
+        LAGGING_CENTRE,
         LASGDSettings(wire_dtype="bfloat16"),
         LASGDSettings(gradient_point=0.65),
     ],
@@ -63,7 +65,7 @@ MORE = {
     "pipesgd": [PipeSGDSettings(pipeline_steps=3, sent_rank=2)],
     "sgp": [SGPSettings(tau=1), SGPSettings(average_rounds=7)],
 }
-FORMS = {
+VARIANTS = {
     "adpsgd": [ADPSGDSettings(exchange_steps=steps) for steps in (0, 1, 4)],
     "dpsgd": [
         DPSGDSettings(),
@@ -84,7 +86,7 @@ FORMS = {
     ],
     "preduce": [PReduceSettings(size, steps) for size in (2, 3, 4) for steps in (0, 2)],
 }
-"""What these algorithms can be, for tests of what weights they conserve."""
+"""The variants of these algorithms, for the tests that check which weights they conserve."""
 
 SCHEDULES = {
     "lasgd": [
@@ -113,34 +115,34 @@ SCHEDULES = {
         SGPSettings(tau=1, slot_patience_seconds=0.001, num_peers=2),
     ],
 }
-"""Settings that decide who sends what to whom, and who waits, beside `MORE`: for the equality with the oracle alone."""
+"""Settings that change which ranks exchange messages or wait. Only the comparison with the oracle uses them."""
 
-AT_OWN_PACE = {EASGD, EASGD_SHARED, ADPSGD, ADPSGD_AT_ONCE, SERVERS, PREDUCE, PREDUCE_AT_ONCE}
-"""Settings with which nothing keeps ranks within some steps of each other."""
+UNBOUNDED_STALENESS = {EASGD, EASGD_SHARED, ADPSGD, ADPSGD_BLOCKING, SERVERS, PREDUCE, PREDUCE_BLOCKING}
+"""Settings that put no bound on how many steps one rank may be ahead of another."""
 
-DEPENDS_ON_TIME = {LASGDSettings(tau_max=3), SGPSettings(tau=1), STALE_SYNCHRONOUS, *AT_OWN_PACE}
-"""Settings with which a run is another one where messages take another time."""
+TIMING_DEPENDENT = {LASGDSettings(tau_max=3), SGPSettings(tau=1), STALE_SYNCHRONOUS, *UNBOUNDED_STALENESS}
+"""Settings with which the result of a run depends on how long messages take."""
 
 MOVES_THE_MEAN = {
-    *(LAGS, SCHEDULES["lasgd"][-1], SLOWMO, DILOCO, DILOCO_ROUNDED),
-    *(EASGD, EASGD_SHARED, EASGD_TOGETHER),
+    *(LAGGING_CENTRE, SCHEDULES["lasgd"][-1], SLOWMO, DILOCO, DILOCO_ROUNDED),
+    *(EASGD, EASGD_SHARED, EASGD_SYNCHRONOUS),
 }
-"""Settings with which something else than gradients moves the mean of the workers, and one worker alone, too."""
+"""Settings with which something other than gradients moves the mean of the workers, even if there is only one."""
 
 Trial = tuple[AlgorithmSpec, Any]
-"""An algorithm and its settings; None: it has none."""
+"""An algorithm and its settings, which are None if the algorithm has none."""
 
 
 def trials(
     *,
     with_oracle: bool = False,
-    whatever_the_time: bool = False,
+    timing_independent: bool = False,
     among_hosts: bool = False,
     but: tuple[str, ...] = (),
 ) -> list[Any]:
-    """Parameters `trial` of a test; `but`: names of algorithms that it does not hold of.
+    """Returns the values for a test's `trial` parameter, leaving out the algorithms that `but` names.
 
-    Those of `MORE` are marked `further_settings`; see `conftest.py` for where they run.
+    Trials from `EXTRA_SETTINGS` are marked `further_settings`. `conftest.py` explains where they run.
     """
     chosen = []
     for spec in algorithms.specs().values():
@@ -151,16 +153,16 @@ def trials(
         ):
             continue
         for number, settings in enumerate(
-            [spec.settings() if spec.settings else None, *MORE.get(spec.name, [])]
+            [spec.settings() if spec.settings else None, *EXTRA_SETTINGS.get(spec.name, [])]
         ):
-            if not (whatever_the_time and settings in DEPENDS_ON_TIME):
+            if not (timing_independent and settings in TIMING_DEPENDENT):
                 marks = [pytest.mark.further_settings] if number else []
                 chosen.append(pytest.param((spec, settings), id=f"{spec.name}-{number}", marks=marks))
     return chosen
 
 
 def with_hosts(**which: Any) -> list[Any]:
-    """Parameters `trial` and `worker`: those of `trials`, and hosts as workers where there can be any."""
+    """Returns values for `trial` and `worker`: those of `trials`, and again with hosts as workers where supported."""
     return [
         pytest.param(each.values[0], worker, id=f"{each.id}-{worker}", marks=each.marks)
         for worker in ("process", "host")
@@ -169,7 +171,7 @@ def with_hosts(**which: Any) -> list[Any]:
 
 
 def schedules() -> list[Any]:
-    """Parameters `trial` likewise, of `SCHEDULES`, called by what differs from the defaults."""
+    """Returns values for `trial` from `SCHEDULES`. Each is named after the settings that differ from the defaults."""
     chosen = []
     for name, all_settings in SCHEDULES.items():
         spec = algorithms.spec(name)
@@ -181,6 +183,6 @@ def schedules() -> list[Any]:
 
 
 def keywords(trial: Trial) -> dict[str, Any]:
-    """Its settings as `DistributedOptimizer` takes them."""
+    """Returns the trial's settings as keyword arguments for `DistributedOptimizer`."""
     settings = trial[1]
     return {item.name: getattr(settings, item.name) for item in fields(settings)} if settings else {}

@@ -1,4 +1,4 @@
-"""Two and three algorithms in one process, as a GAN has them: no name meets another's, no end waits for another's."""
+"""Runs several algorithms in one process, as a GAN does. Their messages must not collide, nor their ends deadlock."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ import least_squares
 import numpy as np
 import pytest
 import torch
-from catalogue import DEPENDS_ON_TIME, MOVES_THE_MEAN, trials
+from variants import MOVES_THE_MEAN, TIMING_DEPENDENT, trials
 
 from pushreduce import algorithms
 
-ALONE = ("preduce",)  # refuses company
+ALONE = ("preduce",)  # It cannot run beside another algorithm.
 PAIRS = [pytest.param([trial.values[0]] * 2, id=trial.id, marks=trial.marks) for trial in trials(but=ALONE)]
 DEFAULTS = [trial.values[0] for trial in trials(but=ALONE) if not trial.marks]
 ONE_OF_EACH = pytest.param(DEFAULTS, id="one-of-each")
-COMPANIES = pytest.mark.parametrize("company", [*PAIRS, ONE_OF_EACH])
+COMBINATIONS = pytest.mark.parametrize("combination", [*PAIRS, ONE_OF_EACH])
 
 
 def build(communicator, trial):
@@ -33,19 +33,20 @@ def step(algorithm, seed, number):
 
 
 def steps_of_a_round(index):
-    """What the member `index` of a company takes: neighbours never as many."""
+    """Returns the steps per round of the algorithm at `index`. Neighbouring algorithms never take the same number."""
     return index % 3 + 1
 
 
-def train(communicator, company, num_rounds, num_left_out=0):
-    """Rounds of one step of the first algorithm, two of the second, three of the third, one of the fourth and so on,
-    their ends out of order.
+def train(communicator, combination, num_rounds, num_left_out=0):
+    """Trains in rounds, and finishes the algorithms in a different order than they were created in.
+
+    In a round, the first algorithm takes one step, the second two, the third three, the fourth one, and so on.
 
     Args:
-        num_rounds: before each `finish()`.
-        num_left_out: of the first algorithm's steps on rank 0.
+        num_rounds: The number of rounds before each `finish()`.
+        num_left_out: The number of the first algorithm's steps that rank 0 skips.
     """
-    members = [build(communicator, trial) for trial in company]
+    members = [build(communicator, trial) for trial in combination]
     left_out = range(num_left_out if communicator.rank == 0 else 0)
     for first, end in pairwise([0, *accumulate(num_rounds)]):
         for number in range(first, end):
@@ -68,11 +69,11 @@ def train(communicator, company, num_rounds, num_left_out=0):
     return ends, consensus, [algorithm.progress.samples for algorithm in members]
 
 
-@COMPANIES
-def test_each_trains_as_if_it_were_alone(ranks, company):
-    together = ranks.run(lambda c: train(c, company, [6]))
-    for index, trial in enumerate(company):
-        if trial[1] in DEPENDS_ON_TIME and (ranks.size > 1 or trial[1] in MOVES_THE_MEAN):
+@COMBINATIONS
+def test_each_trains_as_if_it_were_alone(ranks, combination):
+    together = ranks.run(lambda c: train(c, combination, [6]))
+    for index, trial in enumerate(combination):
+        if trial[1] in TIMING_DEPENDENT and (ranks.size > 1 or trial[1] in MOVES_THE_MEAN):
             continue
 
         def alone(c, index=index, trial=trial):
@@ -88,18 +89,18 @@ def test_each_trains_as_if_it_were_alone(ranks, company):
             np.testing.assert_allclose(ends[index], end, rtol=1e-13, atol=1e-13)
 
 
-@COMPANIES
+@COMBINATIONS
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
-def test_ranks_that_take_different_numbers_of_steps_end_together(ranks, company, seed):
-    """Twice, the second time where the first has ended; and one leaves out steps, as an overflow makes it."""
+def test_ranks_that_take_different_numbers_of_steps_end_together(ranks, combination, seed):
+    """Trains twice, continuing from the first result. One rank skips steps, as it would after an overflow."""
     num_rounds = np.random.default_rng(seed).integers(2, 6, (64, 2)).tolist()
-    results = ranks.run(lambda c: train(c, company, num_rounds[c.rank], num_left_out=2), seed=seed)
+    results = ranks.run(lambda c: train(c, combination, num_rounds[c.rank], num_left_out=2), seed=seed)
     num_steps = sum(map(sum, num_rounds[: ranks.size]))
     for ends, consensus, samples in results:
-        for index, trial in enumerate(company):
+        for index, trial in enumerate(combination):
             assert samples[index] == 5 * (steps_of_a_round(index) * num_steps - (2 if index == 0 else 0))
             np.testing.assert_allclose(consensus[index], results[0][1][index], rtol=1e-12, atol=1e-12)
             if (
                 trial[0].name in ("lasgd", "allreduce") and trial[1] not in MOVES_THE_MEAN
-            ):  # all end at one point
+            ):  # All ranks end with the same weights.
                 np.testing.assert_allclose(ends[index], results[0][0][index], rtol=1e-12, atol=1e-12)

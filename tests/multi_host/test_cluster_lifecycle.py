@@ -1,4 +1,4 @@
-"""Clusters come and go, also when their programs are killed, and leave nothing on the machine."""
+"""Creating and removing an emulated cluster leaves nothing on the machine, even if its programs are killed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from emulated import Emulated, processes_in, wait_until
 
-# In each host one that no signal but SIGKILL ends and that has lost its environment, left behind by its parent.
+# Starts an orphan process in each host that has an empty environment and ends only on SIGKILL.
 STUBBORN = "env -i setsid sh -c 'trap : TERM; while :; do sleep 1000; done' >/dev/null 2>&1 &"
 
 
@@ -34,7 +34,7 @@ def inodes(cluster: Emulated) -> set[int]:
 
 
 def sleeps(pid: int) -> bool:
-    """Whether the process is `sleep 1000`, and no shell on its way there, which may swallow a signal."""
+    """Returns whether the process is `sleep 1000` itself. The shell that starts it could swallow a signal."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes() == b"sleep\x001000\x00"
     except OSError:
@@ -62,7 +62,7 @@ def test_down_leaves_nothing(own):
 
 @pytest.mark.parametrize("moment", ["cluster.json", "holders/node1", "bin/ssh"])
 @pytest.mark.parametrize("repair", ["down", "up"])
-def test_a_killed_up_is_cleaned_away(own, moment, repair):
+def test_a_killed_up_command_is_cleaned_up(own, moment, repair):
     while True:
         process = own.start("up", "--hosts", "3")
         wait_until((own.directory / moment).exists)
@@ -70,7 +70,7 @@ def test_a_killed_up_is_cleaned_away(own, moment, repair):
         process.communicate()
         if not (own.directory / "ready").exists():
             break
-        own.remove()  # it was faster than this test
+        own.remove()  # The command finished before the test could kill it.
     used = inodes(own)
     if repair == "up":
         own.up("--hosts", "2")
@@ -81,7 +81,7 @@ def test_a_killed_up_is_cleaned_away(own, moment, repair):
     assert_nothing_is_left(own, used)
 
 
-def test_an_up_that_is_interrupted_cleans_up_itself(own):
+def test_an_interrupted_up_command_cleans_up_after_itself(own):
     process = own.start("up", "--hosts", "8")
     wait_until((own.directory / "cluster.json").exists)
     process.send_signal(signal.SIGINT)
@@ -108,7 +108,7 @@ def test_a_cluster_with_a_dead_host_is_refused_and_replaced(own):
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, signal.SIGTERM, None], ids=["SIGINT", "SIGTERM", "own end"]
 )
-def test_what_a_run_started_ends_with_it(own, number):
+def test_processes_that_a_run_started_end_with_it(own, number):
     own.up("--hosts", "2")
     standing = own.pids()
     command = "ssh node1 sleep 1000 & ssh node1 sleep 1000 & "
@@ -121,7 +121,7 @@ def test_what_a_run_started_ends_with_it(own, number):
     assert own.pids() == standing
 
 
-def test_a_killed_run_takes_its_command_along(own):
+def test_killing_a_run_kills_its_command(own):
     own.up("--hosts", "1")
     standing = own.pids()
     process = own.start("run", "--", "sleep", "1000")
@@ -131,7 +131,7 @@ def test_a_killed_run_takes_its_command_along(own):
     wait_until(lambda: own.pids() == standing)
 
 
-def test_two_clusters_stand_side_by_side(own, cluster):
+def test_two_clusters_can_coexist(own, cluster):
     own.up("--hosts", "2", "--rate", "unlimited")
     addresses = [each.output("getent", "hosts", "node1").split()[0] for each in (own, cluster)]
     assert addresses[0] != addresses[1]

@@ -1,4 +1,4 @@
-"""What holds of every algorithm whatever the delays and however unequal the steps, and what a straggler costs."""
+"""Invariants of every algorithm under random delays and unequal step counts, and the cost of a straggler."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ import math
 import least_squares
 import numpy as np
 import pytest
-from catalogue import EASGD_TOGETHER, FORMS, GRADIENTS_ROUNDED, MOVES_THE_MEAN, Trial, trials
 from steps import build, step_along
+from variants import EASGD_SYNCHRONOUS, GRADIENTS_ROUNDED, MOVES_THE_MEAN, VARIANTS, Trial, trials
 
 from pushreduce import algorithms
 from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 AT_RANDOM = [
-    *(pytest.param(each.values[0], 0, id=each.id, marks=each.marks) for each in trials(but=tuple(FORMS))),
+    *(pytest.param(each.values[0], 0, id=each.id, marks=each.marks) for each in trials(but=tuple(VARIANTS))),
     *(
         pytest.param((algorithms.spec(name), settings), seed, id=f"{name}-form{number}-{seed}")
-        for name, forms in FORMS.items()
+        for name, forms in VARIANTS.items()
         for number, settings in enumerate(forms)
         for seed in range(3)
     ),
@@ -27,16 +27,17 @@ AT_RANDOM = [
 RATE = 0.25
 
 AVERAGE_GRADIENTS = {"allreduce", "pipesgd", "powersgd"}
-"""A step moves all by the mean of the gradients that there are, elsewhere (but in a hybrid's first steps) each by its
-own."""
-CENTRE_HAS_A_PART = {"easgd"}
-"""What gradients have moved is in the workers and in the consensus."""
+"""Algorithms whose step moves all workers by the mean of the available gradients. In the others, each worker moves by
+its own gradient, except during an all-reduce warm-up.
+"""
+SPLIT_WITH_CENTRE = {"easgd"}
+"""Algorithms in which the gradients' total effect is split between the workers and the consensus model."""
 END_EQUAL = {"allreduce", "pipesgd", "powersgd", "parameter-server"}
-"""After `finish()` all workers hold the same, bit for bit."""
+"""Algorithms whose workers have bitwise identical weights after `finish()`."""
 
 
 def gradients_of(trial: Trial, num_steps: list[int], first_step: int) -> float:
-    """The sum over ranks of the gradients that move them, where rank r takes so many steps, each with 1 + r."""
+    """Returns the sum of the gradients applied on all ranks, if rank r takes its given steps with the gradient 1 + r."""
     spec, settings = trial
     num_averaged = getattr(settings, "average_rounds", 0) + getattr(settings, "averaged_steps", 0)
     if spec.name in AVERAGE_GRADIENTS:
@@ -49,8 +50,8 @@ def gradients_of(trial: Trial, num_steps: list[int], first_step: int) -> float:
 
 
 @pytest.mark.parametrize(("trial", "seed"), AT_RANDOM)
-def test_ranks_end_together_and_gradients_alone_have_moved_them(ranks, trial: Trial, seed: int) -> None:
-    """Whatever the delays and however unequal the steps; and again in an algorithm that goes on from the state."""
+def test_ranks_finish_together_and_only_gradients_move_the_mean(ranks, trial: Trial, seed: int) -> None:
+    """It must hold for any delays and step counts, and again for an algorithm that resumes from the saved state."""
     spec, settings = trial
     if ranks.size == 1 and seed > 0:
         pytest.skip("one rank meets no other")
@@ -94,7 +95,7 @@ def test_ranks_end_together_and_gradients_alone_have_moved_them(ranks, trial: Tr
             assert all(np.array_equal(each, own[0]) for each in own)
         if settings in MOVES_THE_MEAN:
             continue
-        if spec.name in CENTRE_HAS_A_PART:
+        if spec.name in SPLIT_WITH_CENTRE:
             moved = sum(own) + consensus[0] - (ranks.size + 1) * x0
         else:
             moved = ranks.size * (consensus[0] - x0)
@@ -103,15 +104,15 @@ def test_ranks_end_together_and_gradients_alone_have_moved_them(ranks, trial: Tr
 
 
 STEPS_BESIDE_A_STRAGGLER = {"adpsgd": 49, "easgd": 49, "parameter-server": 49, "preduce": 46}
-"""Of the 50 or so that there is time for, at least: these find others to go on with. Elsewhere all wait for it."""
+"""The fewest steps, out of about 50, that the fast ranks must take. The other algorithms wait for the straggler."""
 
 
 @pytest.mark.parametrize(
-    "trial", [each for each in trials() if not each.marks or EASGD_TOGETHER in each.values[0]]
+    "trial", [each for each in trials() if not each.marks or EASGD_SYNCHRONOUS in each.values[0]]
 )
 @pytest.mark.parametrize("slow_rank", [2, 3])
-def test_a_straggler_costs_the_others_what_its_room_says(trial: Trial, slow_rank: int) -> None:
-    """One rank of four takes ten times as long."""
+def test_a_straggler_slows_the_others_only_under_synchronous_algorithms(trial: Trial, slow_rank: int) -> None:
+    """One of four ranks takes ten times as long per step."""
 
     def body(communicator):
         algorithm = build(communicator, trial, {"lr": 0.0})
@@ -127,7 +128,7 @@ def test_a_straggler_costs_the_others_what_its_room_says(trial: Trial, slow_rank
 
     others = SimulatedCluster(4).run(body)
     del others[slow_rank]
-    if trial[1] != EASGD_TOGETHER and trial[0].name in STEPS_BESIDE_A_STRAGGLER:
+    if trial[1] != EASGD_SYNCHRONOUS and trial[0].name in STEPS_BESIDE_A_STRAGGLER:
         assert min(others) >= STEPS_BESIDE_A_STRAGGLER[trial[0].name]
     else:
         assert max(others) <= 15
