@@ -43,7 +43,7 @@ def test_the_example_trains_and_passes_the_trainers_checks(name: str, num_ranks:
         env={"PYTHONPATH": str(ROOT / "src"), "HF_HUB_OFFLINE": "1"},
     )
     assert finished.exit_code == 0, finished.output
-    assert finished.output.count("all promises kept") == 1, finished.output
+    assert finished.output.count("all checks passed") == 1, finished.output
 
 
 @pytest.mark.parametrize("name", NAMES)

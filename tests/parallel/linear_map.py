@@ -31,7 +31,7 @@ def batch(rank: int, step: int, num_samples: int) -> tuple[np.ndarray, np.ndarra
 
 
 def gradient(rank: int, step: int, x: np.ndarray, num_samples: int) -> np.ndarray:
-    """Returns the gradient of the mean of |W a + c - y|^2 / 2 over samples. `x` holds W [outputs, inputs] and then c."""
+    """Returns the gradient of the mean of |W a + c - y|^2 / 2 over samples. `x` holds W [outputs, inputs], then c."""
     inputs, targets = batch(rank, step, num_samples)
     weight, bias = x[:-NUM_OUTPUTS].reshape(NUM_OUTPUTS, NUM_INPUTS), x[-NUM_OUTPUTS:]
     errors = (inputs @ weight.T + bias - targets) / num_samples

@@ -208,7 +208,7 @@ def test_devices_sum_and_copy(ranks):
 
 
 @pytest.mark.real
-def test_devices_without_a_common_back_end_are_refused_on_all_ranks(ranks):
+def test_unsupported_devices_are_refused_on_all_ranks(ranks):
     def body(communicator):
         with pytest.raises(ValueError, match="devices of type meta: use --device cpu"):
             communicator.split_by_host().host.on_devices(torch.empty(5, device="meta"))
@@ -229,5 +229,5 @@ def test_too_little_shared_memory_is_reported_on_all_ranks_and_leaves_no_files(r
             return list(Path(directory).iterdir())
 
     if ranks.size == 1:
-        pytest.skip("of several ranks: one alone shares no memory")
+        pytest.skip("needs several ranks, because a single rank shares no memory")
     assert ranks.run(body) == [[]] * ranks.size

@@ -45,7 +45,7 @@ def train(communicator, settings, num_steps, *, rates=None, optimizer=torch.opti
 
 @pytest.mark.parametrize("outer", ["slowmo", "nesterov"])
 def test_the_outer_step_matches_the_paper(ranks, outer):
-    """Takes 12 steps in blocks of 4 at a falling learning rate. SlowMo scales its momentum by it, and DiLoCo does not."""
+    """Takes 12 steps in blocks of 4 at a falling learning rate. SlowMo scales its momentum by it, unlike DiLoCo."""
     rates = [0.02 * 0.9**step for step in range(12)]
     settings = LocalSGDSettings(local_steps=4, outer=outer, outer_lr=0.7, outer_momentum=0.8)
 

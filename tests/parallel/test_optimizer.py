@@ -158,7 +158,7 @@ def test_a_mean_after_unequal_steps_drains_the_algorithm(ranks):
 @every_algorithm
 @pytest.mark.parametrize("is_unscaled_before", [False, True])
 def test_a_step_that_grad_scaler_skips_keeps_the_ranks_in_sync(ranks, name, settings, is_unscaled_before):
-    """Rank 0 overflows at steps 2 and 5, and the last rank at step 5. The trainer clips between unscaling and stepping."""
+    """Rank 0 overflows at steps 2 and 5, and the last rank at step 5. The trainer clips before each step."""
 
     def body(communicator):
         model = least_squares.model(torch.float32)

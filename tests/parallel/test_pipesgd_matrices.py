@@ -174,7 +174,7 @@ def test_rows_without_gradients_stay_and_a_two_class_head_has_the_full_learning_
 
 @both
 def test_matrices_of_one_shape_are_treated_independently(settings):
-    """The second of three matrices has a gradient in every other step. Alone, the others are too small to be affected."""
+    """The second of three matrices has a gradient in every other step. Alone, the others are too small to matter."""
 
     def run(communicator, large):
         shapes = [(10, 12) if index in large else (1,) for index in range(3)]
@@ -283,7 +283,7 @@ def test_resuming_with_other_settings_keeps_the_residual_or_is_refused():
 
 @both
 def test_workers_that_round_differently_do_not_diverge(settings):
-    """Each worker computes the directions itself. One worker's parameters get a float32 rounding error in every step."""
+    """Each worker computes the directions itself. One worker's weights are off by float32 rounding in every step."""
 
     def body(communicator):
         algorithm, random = build(communicator, settings), torch.Generator().manual_seed(0)

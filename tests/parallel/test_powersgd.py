@@ -185,7 +185,7 @@ def test_the_rounding_error_of_a_dependent_column_is_not_applied(ranks, settings
 
 @both
 def test_without_gradients_only_the_late_residual_moves_a_parameter(ranks, settings):
-    """The late residual is applied once. Momentum moves no parameter that has neither a gradient nor a late residual."""
+    """It is applied once. Momentum moves no parameter that has neither a gradient nor a late residual."""
 
     def body(communicator):
         algorithm = build(communicator, settings)

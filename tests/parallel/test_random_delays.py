@@ -37,7 +37,7 @@ END_EQUAL = {"allreduce", "pipesgd", "powersgd", "parameter-server"}
 
 
 def gradients_of(trial: Trial, num_steps: list[int], first_step: int) -> float:
-    """Returns the sum of the gradients applied on all ranks, if rank r takes its given steps with the gradient 1 + r."""
+    """Returns the sum of the gradients applied on all ranks, if rank r always has the gradient 1 + r."""
     spec, settings = trial
     num_averaged = getattr(settings, "average_rounds", 0) + getattr(settings, "averaged_steps", 0)
     if spec.name in AVERAGE_GRADIENTS:

@@ -23,7 +23,7 @@ def resident_bytes() -> int:
 
 @pytest.mark.real
 def test_ten_thousand_rounds(ranks):
-    """The ranks run at different speeds and sometimes fall far behind. Constant gradients determine the expected mean."""
+    """The ranks run at different speeds and sometimes fall far behind. Constant gradients fix the expected mean."""
     if ranks.size != 4:
         pytest.skip("of four ranks")
 

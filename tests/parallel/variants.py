@@ -25,8 +25,7 @@ from pushreduce.algorithms.preduce.settings import PReduceSettings
 from pushreduce.algorithms.sgp.settings import SGPSettings
 
 LAGGING_CENTRE = LASGDSettings(tau_max=1, elastic_beta=0.5)
-"""The centre has memory and lags behind the mean, so one worker differs from plain SGD and every round moves workers.
-"""
+"""The centre lags behind the mean, so one worker differs from plain SGD, and every round moves the workers."""
 SLOWMO = LocalSGDSettings(local_steps=4, outer="slowmo", num_fragments=2, averaged_steps=3)
 DILOCO = LocalSGDSettings(local_steps=3, delay_steps=2, outer="nesterov", outer_lr=0.7, outer_momentum=0.9)
 DILOCO_ROUNDED = replace(DILOCO, num_fragments=2, wire_dtype="float16")

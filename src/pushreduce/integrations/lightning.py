@@ -159,7 +159,7 @@ class PushReduceStrategy(ParallelStrategy):
         return wrapper
 
     def _let_lightning_unscale(self) -> None:
-        """Tells only the scaler that the optimizer handles overflows, because Lightning would otherwise refuse to clip."""
+        """Tells only the scaler that the optimizer handles overflows, or Lightning would refuse to clip."""
         for optimizer in self.optimizers:
             optimizer.trainer_unscales = True
         scaler = getattr(self.precision_plugin, "scaler", None)
@@ -186,7 +186,7 @@ class PushReduceStrategy(ParallelStrategy):
     # -- collective calls ------------------------------------------------------------------------------------------
 
     def _gather(self, purpose: str, value: Any = None, *, needs_all: bool = True) -> list[Any]:
-        """Returns every rank's value. If another rank has finished, stops training and returns only this rank's value."""
+        """Returns every rank's value. If another rank has finished, stops training and returns only `value`."""
         told = self._rendezvous.meet(purpose, value, needs_all=needs_all)
         if told is None:
             self.lightning_module.trainer.should_stop = True

@@ -294,7 +294,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return not self.trainer_unscales and not (early is not None and early.is_averaged)
 
     def _overflows(self) -> bool:
-        """Returns whether `GradScaler` found an overflow. If it found none, unscales gradients that are still scaled."""
+        """Returns whether `GradScaler` found an overflow. If not, unscales gradients that are still scaled."""
         found, scale = getattr(self, "found_inf", None), getattr(self, "grad_scale", None)
         if found is not None and found.item():
             return True

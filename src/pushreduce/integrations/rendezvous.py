@@ -38,8 +38,7 @@ class Rendezvous:
         self.communicator, self._optimizers = communicator, optimizers
         self._visit: ExitStack | None = None
         self.others_ended = False
-        """Whether another rank has finished training. This rank must then stop, and `meet` does not wait until it has.
-        """
+        """Whether another rank has finished training. If so, this rank must stop, and `meet` returns at once."""
 
     def meet(self, purpose: str, value: Any = None, *, needs_all: bool = True) -> list[Any] | None:
         """Waits until all ranks have called it with the same purpose, and exchanges their values.
@@ -87,7 +86,7 @@ class Rendezvous:
         return self._visit is not None
 
     def enter_consensus(self) -> None:
-        """Replaces the worker's model with the consensus model until `leave_consensus`. All ranks call it after `meet`."""
+        """Loads the consensus model until `leave_consensus`. All ranks call it after `meet`."""
         self._visit = ExitStack()
         for optimizer in self._optimizers:
             self._visit.enter_context(optimizer.consensus())

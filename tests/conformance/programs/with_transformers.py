@@ -1,4 +1,4 @@
-"""Scenarios for Transformers' Trainer, peft, TRL and Accelerate. They share a program because their imports are slow."""
+"""Scenarios for Transformers' Trainer, peft, TRL and Accelerate. They share a program as their imports are slow."""
 
 import gc
 from contextlib import nullcontext

@@ -1,4 +1,4 @@
-"""Checks that a plain loop with LASGD ends at one consensus model, even if the ranks take different numbers of steps."""
+"""Checks that a plain loop with LASGD ends at one consensus model, even after unequal numbers of steps."""
 
 from shared_checks import all_equal, digest, report_success, run_example
 from torch import nn

@@ -33,4 +33,4 @@ def report_success() -> None:
     """Prints the line that shows that all checks have passed."""
     assert all_equal("done")
     if pushreduce.rank() == 0:
-        print("all promises report_success", flush=True)
+        print("all checks passed", flush=True)

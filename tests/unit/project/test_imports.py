@@ -26,7 +26,7 @@ def relative(path: Path) -> str:
 
 
 def test_the_import_rules_hold() -> None:
-    """Checks the import-linter contracts in `pyproject.toml`, such as the layers and the independence of the oracles."""
+    """Checks the import-linter contracts in `pyproject.toml`, such as the layers and the oracles' independence."""
     done = subprocess.run(
         ["lint-imports", "--config", ROOT / "pyproject.toml", "--no-cache"],
         capture_output=True,
@@ -71,7 +71,7 @@ def test_an_algorithm_is_named_only_in_its_package_and_the_registry(name: str) -
 
 @cache
 def names_in(module: str) -> set[str]:
-    """Returns the names that can be imported from a module: its top-level bindings, and the modules in its directory."""
+    """What can be imported from a module of the package: what its top level binds, or the modules in its folder."""
     path = PACKAGE.parent.joinpath(*module.split("."))
     tree = ast.parse((path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text())
     names = {each.stem for each in path.glob("*")}

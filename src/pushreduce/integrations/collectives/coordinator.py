@@ -88,8 +88,7 @@ class Coordinator:
         self._algorithm_group = group_of(communicator)
         self.lock = self._algorithm_group.lock
         self.members: dict[int, Member] = {}
-        """The members by algorithm number. The references are strong, since ranks collect garbage at different times.
-        """
+        """The members by algorithm number. They are held strongly, as ranks collect garbage at different times."""
         self._position = Position()
         self._activity: _Activity | None = None
         self._status, self._status_at, self._was_urgent = Status(), -math.inf, False
@@ -131,7 +130,7 @@ class Coordinator:
                 self._step_seconds = self._left_step_at - begin
 
     def restart_is_requested(self) -> bool:
-        """Returns whether a rank waits in `RESTART`. One that is ahead does not count yet, as this rank may load too."""
+        """Returns whether a rank waits in `RESTART`. One that is ahead is not joined yet, as this one may load too."""
         own = self._position
         return any(
             status.wants_restart

@@ -1,4 +1,4 @@
-"""Implements `DistributedOptimizer.consensus()`, which gives all ranks one model and keeps the script's writes to it."""
+"""Implements `consensus()`, which gives all ranks one model and keeps the script's writes to it."""
 
 from __future__ import annotations
 

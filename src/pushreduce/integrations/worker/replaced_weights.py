@@ -36,7 +36,7 @@ class ReplacedWeights:
         _in_use.add(self)
 
     def are_loaded(self) -> bool:
-        """Returns whether `load_state_dict` set the current weights. Weights that were swapped in and out do not count."""
+        """Returns whether `load_state_dict` set the current weights. Weights swapped in and out do not count."""
         return self._has_loaded and (self.are_changed() or not self._load_has_changed_them)
 
     def are_replaced(self) -> bool:
@@ -53,7 +53,7 @@ class ReplacedWeights:
         self.accept()
 
     def note_step(self) -> None:
-        """Takes the values after a step as the reference. A jump to another rank's loaded weights is not a usual step."""
+        """Takes the values after a step as the reference. A jump to another rank's loaded weights is not counted."""
         distance = min(self._distance(), 2 * self._usual or math.inf)
         self._usual = max(_MEMORY * self._usual, distance)
         self.accept()

@@ -49,7 +49,7 @@ class Updates:
         algorithm.active_updater.step_optimizer = self._update
 
     def guarded(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-        """Returns `method`, or a function that raises an error if it is one of SAM's methods that update the weights."""
+        """Returns `method`, or a function that raises if it is one of SAM's methods that update the weights."""
         if name not in ("first_step", "second_step") or not self._needs_the_algorithm:
             return method
 
