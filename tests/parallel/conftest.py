@@ -30,8 +30,8 @@ SIMULATED_SIZES, FAST_SIZES = (1, 2, 3, 4), (1, 3)
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cluster", choices=["simulated", "real"], default="simulated")
-    parser.addoption("--default-settings", action="store_true", help="algorithms with their defaults only")
-    parser.addoption("--fast", action="store_true", help="simulated clusters of 1 and 3 ranks only")
+    parser.addoption("--default-settings", action="store_true", help="use only the default settings")
+    parser.addoption("--fast", action="store_true", help="simulate only clusters of 1 and 3 ranks")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -59,7 +59,7 @@ def test_equals_the_oracle(ranks, num_steps_of_rank, num_samples_of_rank):
 
 def test_one_rank_is_plain_sgd(ranks):
     if ranks.size > 1:
-        pytest.skip("of one rank")
+        pytest.skip("needs exactly one rank")
     (result,) = ranks.run(lambda c: run_allreduce(c, 50))
     expected = least_squares.train_plainly(50, **SGD)
     assert np.array_equal(result["x"], expected)  # bit for bit

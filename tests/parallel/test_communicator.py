@@ -77,7 +77,7 @@ def test_averages_match_by_name_in_any_order_of_posting(ranks):
 
 def test_a_name_that_is_in_flight_is_refused(ranks):
     if ranks.size == 1 and ranks.real:
-        pytest.skip("one real rank's average is done at once")
+        pytest.skip("one real rank's average completes immediately")
 
     def body(communicator):
         handle = communicator.average_async(torch.ones(2), "x")

@@ -55,7 +55,7 @@ def test_a_persistently_different_learning_rate_is_reported_once_on_its_rank(ran
 def test_ranks_at_different_steps_of_one_schedule_cause_no_warning(ranks, trial, caplog):
     """Each rank divides its learning rate by ten at a different step, as a rank that is ahead does so earlier."""
     if ranks.real and trial[1] in UNBOUNDED_STALENESS:
-        pytest.skip("on a busy machine one may be a whole stage of the schedule ahead")
+        pytest.skip("on a busy machine a rank may be a whole stage of the schedule ahead")
     assert warnings_of(ranks, caplog, trial, lambda rank, step: 0.01 * 0.1 ** ((step + 3 * rank) // 30)) == []
 
 

@@ -203,7 +203,7 @@ def test_a_step_that_grad_scaler_skips_keeps_the_ranks_in_sync(ranks, name, sett
 @pytest.mark.parametrize("skip_non_finite", [False, True])
 def test_a_non_finite_gradient_ends_the_run_or_is_skipped(ranks, name, settings, skip_non_finite):
     if ranks.real and not skip_non_finite:
-        pytest.skip("of simulated ranks: on real ones averages of the broken run would stay under way")
+        pytest.skip("needs simulated ranks, because real ones would leave averages in flight")
     kept: dict[int, nn.Module] = {}
 
     def body(communicator):

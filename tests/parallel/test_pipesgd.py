@@ -21,7 +21,7 @@ def rate(step: int) -> float:
 @pytest.mark.parametrize("pipeline_steps", [1, 3])
 def test_gradients_have_the_given_staleness_and_keep_their_learning_rate(ranks, pipeline_steps):
     if ranks.size == 1:
-        pytest.skip("one worker waits for nobody")
+        pytest.skip("a single worker has no stale gradients")
 
     def body(communicator):
         model = least_squares.model()

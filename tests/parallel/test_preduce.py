@@ -15,7 +15,7 @@ PREDUCE = algorithms.spec("preduce")
 def test_every_pair_of_workers_forms_a_group(ranks):
     """Groups form in the order in which ranks become ready, so no fixed graph keeps two workers apart."""
     if ranks.real or ranks.size < 3:
-        pytest.skip("of three simulated ranks or more")
+        pytest.skip("needs at least three simulated ranks")
     assert {*groups_of(ranks, lambda random: random.exponential(1e-3))} == {
         (i, j) for j in range(ranks.size) for i in range(j)
     }
@@ -24,7 +24,7 @@ def test_every_pair_of_workers_forms_a_group(ranks):
 def test_workers_of_similar_speed_do_not_stay_with_their_last_group(ranks):
     """Two workers that have just averaged become ready again at about the same time."""
     if ranks.real or ranks.size < 4:
-        pytest.skip("of four simulated ranks or more")
+        pytest.skip("needs at least four simulated ranks")
     last, num_repeated, pairs = {}, 0, groups_of(ranks, lambda random: random.normal(1e-3, 1e-5))
     for i, j in pairs:
         num_repeated += last.get(i) == j

@@ -54,9 +54,9 @@ def test_ranks_finish_together_and_only_gradients_move_the_mean(ranks, trial: Tr
     """It must hold for any delays and step counts, and again for an algorithm that resumes from the saved state."""
     spec, settings = trial
     if ranks.size == 1 and seed > 0:
-        pytest.skip("one rank meets no other")
+        pytest.skip("a single rank exchanges nothing")
     if 1 < ranks.size < getattr(settings, "group_size", 1):
-        pytest.skip("of at least as many ranks")
+        pytest.skip("these settings need more ranks")
 
     def body(communicator):
         random = np.random.default_rng([seed, communicator.rank])

@@ -25,7 +25,7 @@ def resident_bytes() -> int:
 def test_ten_thousand_rounds(ranks):
     """The ranks run at different speeds and sometimes fall far behind. Constant gradients fix the expected mean."""
     if ranks.size != 4:
-        pytest.skip("of four ranks")
+        pytest.skip("needs four ranks")
 
     def body(communicator):
         model = least_squares.model()
