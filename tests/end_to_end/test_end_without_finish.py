@@ -61,8 +61,8 @@ def test_a_rank_that_exits_while_others_need_it_reports_an_error(name, num_ranks
     finished = run(tmp_path, num_ranks, UNEQUAL_STEPS.format(name=name))
     assert finished.exit_code == 2, finished.output
     assert finished.error_lines == [
-        f"error: rank {num_ranks - 1} ended without finish() after 17 steps: call algorithm.finish() (or leave by "
-        "consensus()) on every rank"
+        f"error: rank {num_ranks - 1} ended without finish() after 17 steps: call algorithm.finish() "
+        "(or leave by consensus()) on every rank"
     ]
     assert "Traceback" not in finished.output
 
