@@ -1,1 +1,4 @@
-"""The experiments, benchmarks and table generators of pushreduce. They are not part of the wheel."""
+"""The experiments, benchmarks and table generators of pushreduce. They are not part of the wheel.
+
+Run a script from the repository root as `python -m experiments.FOLDER.MODULE`. Shared code is in `harness`.
+"""

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Makes English-German text for --dataset translation, without root, in data/gettext_en_de of the working directory (or the
-# directory given): 172 thousand pairs for training, messages of some eighty programs and LibreOffice's help. They are taken
-# from Debian 12's packages (331 MB are fetched). Needs the project's environment (source .venv/bin/activate).
+# Builds an English-German corpus for --dataset translation in DIRECTORY (default: data/gettext_en_de). Its 172,000 training
+# pairs are the messages of about eighty programs and LibreOffice's help, from 331 MB of Debian 12 packages.
+# It does not need root. Run it in the activated environment (source .venv/bin/activate).
 #
 #   scripts/get_gettext_corpus.sh [DIRECTORY]
 set -euo pipefail
@@ -10,7 +10,7 @@ fail() { echo "get_gettext_corpus.sh: $1" >&2; exit "${2-1}"; }
 
 case ${1-} in
     -h | --help) sed -n '2,/^set/s/^# \{0,1\}//p' "$0" | sed '/^set /d'; exit ;;
-    -*) fail "unknown option $1: give a directory, or nothing" 2 ;;
+    -*) fail "unknown option $1: pass a directory or no argument" 2 ;;
 esac
 target=${1:-data/gettext_en_de}
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -33,9 +33,9 @@ complete() { for file in "$target"/{train,validation,test}.{en,de} "$target/READ
 if complete; then echo "the text is in $target"; exit 0; fi
 # shellcheck disable=SC1091
 [[ $(. /etc/os-release 2> /dev/null; echo "${VERSION_CODENAME-}") = bookworm ]] ||
-    fail "the text is of Debian 12's packages, and this is another system: run it in a container of debian:12, and copy $target"
+    fail "the corpus needs Debian 12's packages: run this script in a debian:12 container, and copy $target"
 python -c 'import polib, tqdm' 2> /dev/null ||
-    fail "python has no polib or no tqdm: activate the project's environment (scripts/setup.sh makes it)"
+    fail "polib or tqdm is missing: activate the environment of scripts/setup.sh, or install the extra 'experiments'"
 
 { mkdir -p "$target" && packages=$(mktemp -d "$target/.packages.XXXXXX"); } 2> /dev/null ||
     fail "cannot write to $target: name another directory" 2
@@ -49,5 +49,5 @@ download train "${train[@]}"
 download validation "${validation[@]}"
 download test "${test[@]}"
 PYTHONPATH=$root/src:$root python -m experiments.corpora.gettext_corpus "$packages" "$target"
-complete || fail "the packages did not hold all of the text"
-echo "the text is in $target; next: scripts/prepare_translation $target --vocabulary-size 4000"
+complete || fail "the packages do not contain the whole corpus"
+echo "the text is in $target; next, run: pushreduce prepare-translation $target --vocabulary-size 4000"

@@ -1,1 +1,1 @@
-"""What the program promises of its own speed and memory, measured beside what a user would have instead."""
+"""Benchmarks of pushreduce's speed and memory against plain PyTorch, Horovod, DDP and raw MPI."""

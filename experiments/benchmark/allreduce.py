@@ -1,10 +1,10 @@
-"""Several ranks: images per second of SGD-AR over those of Horovod's DistributedOptimizer and of PyTorch DDP.
+"""Compares the throughput of SGD-AR with that of Horovod's DistributedOptimizer and PyTorch DDP, on several ranks.
 
     mpirun -np 2 python -m experiments.benchmark.allreduce --directory DIR --model cnn --pairs 20
 
-The three train the same model on the same batches in the same loop, in turn, in the same processes; only the averaging
-of gradients differs. A block of steps lasts from a barrier to a barrier. DDP averages over gloo (TCP), the other two
-over MPI.
+The three systems take turns training the same model on the same batches, in the same loop and the same processes.
+Only the averaging of gradients differs. A block of steps is timed from barrier to barrier. DDP averages over gloo
+(TCP), and the other two over MPI.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ NUM_IMAGES = 4096
 
 
 class OurLoop(workbench.BareLoop):
-    """The bare loop around `AllReduceSGD`."""
+    """The bare loop with `AllReduceSGD`."""
 
     def __init__(self, model_name: str, batch_size: int, communicator: Communicator) -> None:
         super().__init__(model_name, batch_size, NUM_IMAGES)
@@ -39,7 +39,7 @@ class OurLoop(workbench.BareLoop):
 
 
 class HorovodLoop(workbench.BareLoop):
-    """The bare loop around Horovod's optimizer."""
+    """The bare loop with Horovod's optimizer."""
 
     def __init__(self, model_name: str, batch_size: int) -> None:
         import horovod.torch as hvd
@@ -52,7 +52,7 @@ class HorovodLoop(workbench.BareLoop):
 
 
 class DDPLoop(workbench.BareLoop):
-    """The bare loop around PyTorch's wrapper of the model."""
+    """The bare loop with PyTorch's `DistributedDataParallel`."""
 
     def __init__(self, model_name: str, batch_size: int) -> None:
         super().__init__(model_name, batch_size, NUM_IMAGES)
@@ -60,9 +60,9 @@ class DDPLoop(workbench.BareLoop):
 
 
 def main() -> None:
-    """Measures and prints."""
+    """Runs the benchmark and prints its results."""
     arguments = parse_arguments(__doc__)
-    for message in ("`broadcast_buffers` is deprecated", "Grad strides do not match"):  # DDP's
+    for message in ("`broadcast_buffers` is deprecated", "Grad strides do not match"):  # DDP warns.
         warnings.filterwarnings("ignore", message)
     communicator = workbench.start()
     rendezvous = arguments.directory / communicator.allgather(f"gloo-{os.getpid()}")[0]
@@ -76,7 +76,7 @@ def main() -> None:
     ]
     for loop in loops:
         loop.run(arguments.warm_up)
-    check_same_model(loops)  # now: rounding errors grow over hundreds of steps
+    check_same_model(loops)  # Check early, because rounding errors grow over hundreds of steps.
     seconds: list[list[tuple[float, float]]] = [[] for _ in loops]
     for pair in range(arguments.pairs):
         order = range(len(loops)) if pair % 2 == 0 else reversed(range(len(loops)))
@@ -104,7 +104,7 @@ def main() -> None:
 def timed_block(
     communicator: Communicator, run: Callable[[int], None], num_steps: int
 ) -> tuple[float, float]:
-    """Wall-clock and this rank's processor seconds from the moment all ranks begin to the moment the last has ended."""
+    """Returns the wall-clock seconds and this rank's CPU seconds until the last rank has finished the block."""
     communicator.barrier()
     watch = pairs.Stopwatch()
     run(num_steps)
@@ -113,11 +113,11 @@ def timed_block(
 
 
 def check_same_model(loops: list[workbench.BareLoop]) -> None:
-    """All three have taken the same steps on the same samples: else the comparison is of different work."""
+    """Checks that all three loops took the same steps on the same samples, so that they did the same work."""
     vectors = [torch.cat([p.detach().reshape(-1) for p in loop.model.parameters()]) for loop in loops]
     for other in vectors[1:]:
         distance = float((vectors[0] - other).norm() / other.norm())
-        assert distance < 1e-2, f"the models differ by {distance:.1e} of their size"
+        assert distance < 1e-2, f"the models differ by {distance:.1e} of their norm"
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""Two ranks: what `DistributedOptimizer`'s checks cost in a step of a model of real size.
+"""Measures the cost per step of `DistributedOptimizer`'s checks, on two ranks and a model of realistic size.
 
     mpirun -np 2 python -m experiments.benchmark.checks --directory DIR --model resnet50 --algorithm lasgd
 
-The figure is the CPU time of the checks, as a percentage of that of the forward and backward pass of the same step
-(`--pairs` is the number of steps). It counts everything in `step()` outside the algorithm, the drift check, the votes
-of all-reduce SGD, and the thread of the side channel.
+The result is the CPU time of the checks as a percentage of the CPU time of the same step's forward and backward pass.
+`--pairs` is the number of steps. The checks include everything in `step()` outside the algorithm, the drift check,
+the votes of all-reduce SGD, and the thread of the side channel.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _TOKENS, _VOCABULARY = 128, 50257
 
 
 def model_and_loss(name: str, batch_size: int) -> tuple[nn.Module, Callable[[], torch.Tensor]]:
-    """A language model or a torchvision classifier, and its loss on a random batch."""
+    """Returns a language model or a torchvision classifier, and a function that computes its loss on a random batch."""
     model: nn.Module
     if name in SIZES:
         model = GPT(SIZES[name], _VOCABULARY, _TOKENS)
@@ -42,7 +42,7 @@ def model_and_loss(name: str, batch_size: int) -> tuple[nn.Module, Callable[[], 
 
 
 def main() -> None:
-    """Measures and prints."""
+    """Runs the benchmark and prints its results."""
     arguments = parse_arguments(__doc__)
     communicator = workbench.start()
     model, loss = model_and_loss(arguments.model, arguments.batch_size)

@@ -1,9 +1,9 @@
-"""One worker: images per second of the training loop over those of a bare PyTorch loop on the same model.
+"""Compares the throughput of the training loop with that of a bare PyTorch loop, on one worker.
 
     python -m experiments.benchmark.loop --directory DIR --algorithm lasgd --batch-size 32 --pairs 40 --steps 20
 
-A is `TrainingLoop` with its record, progress bar and TensorBoard; B takes the next batch from tensors in memory and
-runs forward, backward and SGD. B has no logging, no `.item()` and no normalisation of its images.
+A is `TrainingLoop` with its metrics file, progress bar and TensorBoard. B takes each batch from tensors in memory and
+runs the forward pass, the backward pass and SGD. B does not log, call `.item()` or normalise its images.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pushreduce.communication.mpi.health import shutdown
 
 
 def main() -> None:
-    """Measures and prints."""
+    """Runs the benchmark and prints its results."""
     arguments = parse_arguments(__doc__)
     communicator = workbench.start()
     clock = pairs.PausableClock()

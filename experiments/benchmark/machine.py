@@ -1,4 +1,4 @@
-"""What a measurement ran on, for its log."""
+"""Describes the machine that a measurement ran on, for its log."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pushreduce.communication.mpi.startup.environment import find_commit
 
 
 def describe_machine() -> dict[str, Any]:
-    """Hardware, versions and commit."""
+    """Returns the hardware, the software versions and the commit."""
     names = [line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")]
     return {
         "command": sys.argv,

@@ -1,17 +1,17 @@
-"""Measures what the program promises of its own speed and memory, and prints each figure beside its bound.
+"""Measures the speed and memory of pushreduce, and prints each result next to its target.
 
-    scripts/benchmark                                   all of it, about 15 minutes on two cores
+    scripts/benchmark                                              all parts, about 15 minutes on two cores
     scripts/benchmark loop|allreduce|memory|overhead|checks|put    one part
 
-Run it in the activated environment (scripts/setup.sh), on a machine that does nothing else. The pieces are the
-modules beside this one; each launches its ranks with the environment's mpirun. Writes results.csv and log.jsonl (every
-pair, the commands, versions and hardware) to --output. Exit code 0: all measured, whether or not the bounds are met.
+Run it in the activated environment (scripts/setup.sh) on an idle machine. Each part is a module of
+experiments/benchmark and is launched with the environment's mpirun. The results go to results.csv in --output, and
+every pair, the commands, the versions and the hardware go to log.jsonl. The exit code is 0 if everything was measured,
+even if a target was missed.
 """
 
 from __future__ import annotations
 
 import argparse
-import csv
 import json
 import os
 import signal
@@ -22,12 +22,15 @@ import time
 from pathlib import Path
 from typing import Any, TextIO
 
+from experiments.harness.checkout import python_path
+from experiments.harness.table_files import write_rows
+
 PACKAGE = "experiments.benchmark"
 TIMEOUT_SECONDS = 240
-# glibc otherwise gives memory back to the system and faults it in again at every step, by thousands of pages, or not,
-# as the order of frees has it: 20 to 30 % of a small model's step, in either of two equal loops.
+# Without these settings, glibc may return thousands of pages to the system and fault them in again at every step,
+# depending on the order of frees. That adds 20 to 30 % to a small model's step, in either of two equal loops.
 KEEP_FREED_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(1 << 25), "MALLOC_TRIM_THRESHOLD_": str(1 << 30)}
-# And here the peak would hold what was freed long before.
+# Without this setting, the peak would include memory that was freed long before.
 RETURN_FREED_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(1 << 20)}
 BOUNDS = {
     "images/s, loop over bare": (">=", 0.97),
@@ -45,19 +48,26 @@ COLUMNS = (
 
 
 def main() -> None:
-    """Runs the parts asked for."""
+    """Runs the requested parts."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("part", nargs="?", choices=["all", *PARTS], default="all")
-    parser.add_argument("--pairs", type=int, help="pairs of blocks of every figure, even (default: 16 to 40)")
     parser.add_argument(
-        "--repeats", type=int, default=3, help="of the memory's measurements (default: %(default)s)"
+        "--pairs", type=int, help="pairs of blocks per result, an even number (default: 16 to 40)"
     )
-    parser.add_argument("--output", type=Path, default=Path("runs/benchmark"), help="default: %(default)s")
+    parser.add_argument(
+        "--repeats", type=int, default=3, help="repetitions of the memory benchmark (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--output",
+        type=Path,
+        default=Path("runs/benchmark"),
+        help="directory for the results (default: %(default)s)",
+    )
     arguments = parser.parse_args()
     if arguments.pairs is not None and (arguments.pairs < 2 or arguments.pairs % 2):
-        parser.error("--pairs must be even and at least 2: every A B has its B A")
+        parser.error("--pairs must be even and at least 2, so that both orders are timed equally often")
     from experiments.benchmark import workbench  # imports torch
     from experiments.benchmark.machine import describe_machine
     from experiments.benchmark.pairs import judge
@@ -77,16 +87,13 @@ def main() -> None:
     for result in results:
         result["commit"] = facts["commit"]
         result["bound"], result["verdict"] = judge(result["median"], BOUNDS.get(result["figure"]))
-    with (arguments.output / "results.csv").open("w", newline="") as file:
-        writer = csv.DictWriter(file, COLUMNS, extrasaction="ignore", lineterminator="\n")
-        writer.writeheader()
-        writer.writerows({key: _rounded(value) for key, value in result.items()} for result in results)
+    write_rows(arguments.output / "results.csv", results, COLUMNS, num_digits=5)
     print_table(results, facts)
     print(f"\n{arguments.output / 'results.csv'}")
 
 
 class Bench:
-    """Launches pieces and reads their figures."""
+    """Launches the benchmark modules and reads their results."""
 
     def __init__(self, directory: Path, log: TextIO, pairs: int | None, repeats: int) -> None:
         self.directory, self.log, self.pairs, self.repeats = directory, log, pairs, repeats
@@ -101,16 +108,16 @@ class Bench:
         steps: int,
         **options: Any,
     ) -> list[dict[str, Any]]:
-        """The figures that `piece` prints. Its steps a block are `steps`."""
+        """Runs the module `piece` with `steps` steps per block, and returns the results that it prints."""
         options |= {"pairs": self.pairs or pairs, "steps": steps, "directory": self.directory}
         words = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
         launcher = ["mpirun", "-np", str(num_ranks)] if num_ranks > 1 else []
         command = [*launcher, sys.executable, "-m", f"{PACKAGE}.{piece}", *words]
         start, load = time.monotonic(), os.getloadavg()
-        output = run_in_group(command, {**os.environ, **environment})
+        output = run_in_group(command, {**os.environ, **python_path(), **environment})
         figures = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
         if not figures:
-            raise SystemExit(f"benchmark: no figures from {' '.join(command)}; its output was:\n{output}")
+            raise SystemExit(f"benchmark: {' '.join(command)} printed no results. Its output was:\n{output}")
         shown = [*launcher, "python", "-m", f"{PACKAGE}.{piece}", *words[:-1], "--directory=DIR"]
         run = {"command": shown, "environment": environment, "load_average": load}
         self.log.write(json.dumps({**run, "seconds": time.monotonic() - start, "figures": figures}) + "\n")
@@ -119,7 +126,7 @@ class Bench:
 
 
 def measure_loop(bench: Bench) -> list[dict[str, Any]]:
-    """One worker against a bare loop."""
+    """Compares the training loop with a bare loop, on one worker."""
     return [
         figure
         for algorithm in ("lasgd", "allreduce")
@@ -131,7 +138,7 @@ def measure_loop(bench: Bench) -> list[dict[str, Any]]:
 
 
 def measure_allreduce(bench: Bench) -> list[dict[str, Any]]:
-    """SGD-AR against Horovod and DDP, two ranks."""
+    """Compares SGD-AR with Horovod and DDP, on two ranks."""
     return [
         figure
         for model, batch_size, pairs, steps in (
@@ -153,12 +160,13 @@ def measure_allreduce(bench: Bench) -> list[dict[str, Any]]:
 
 
 def measure_memory(bench: Bench) -> list[dict[str, Any]]:
-    """Peaks of the variants less that of the bare loop, in model sizes; the largest rank's."""
+    """Measures the peak memory of each variant minus that of the bare loop, in model sizes, on the largest rank."""
     from experiments.benchmark.pairs import describe
 
     peaks: dict[tuple[str, int], list[dict[str, float]]] = {}
     variants = [(name, 5) for name in ("bare", "lasgd", "allreduce", "horovod", "sgp")]
-    variants += [("bare", 10), ("lasgd", 10)]  # does what exceeds two model sizes grow with the model?
+    # The larger model shows whether the excess over two model sizes grows with the model.
+    variants += [("bare", 10), ("lasgd", 10)]
     for _ in range(bench.repeats):
         for name, layers in variants:
             (line,) = bench.run("memory", 2, RETURN_FREED_MEMORY, algorithm=name, layers=layers, steps=6)
@@ -186,7 +194,7 @@ def measure_memory(bench: Bench) -> list[dict[str, Any]]:
 
 
 def measure_overhead(bench: Bench) -> list[dict[str, Any]]:
-    """The shares of a step."""
+    """Measures how the time of a step is divided."""
     return [
         figure
         for num_ranks in (1, 2)
@@ -198,7 +206,7 @@ def measure_overhead(bench: Bench) -> list[dict[str, Any]]:
 
 
 def measure_checks(bench: Bench) -> list[dict[str, Any]]:
-    """What `DistributedOptimizer` checks in every step, at real model sizes."""
+    """Measures the checks that `DistributedOptimizer` makes in every step, at realistic model sizes."""
     return [
         figure
         for model, batch_size in (("resnet50", 4), ("gpt2", 2))
@@ -218,7 +226,7 @@ def measure_checks(bench: Bench) -> list[dict[str, Any]]:
 
 
 def measure_put(bench: Bench) -> list[dict[str, Any]]:
-    """The mailbox against raw MPI, two ranks."""
+    """Compares the mailbox with raw MPI, on two ranks."""
     return bench.run("put", 2, KEEP_FREED_MEMORY, pairs=40, steps=1)
 
 
@@ -233,7 +241,7 @@ PARTS = {
 
 
 def run_in_group(command: list[str], environment: dict[str, str]) -> str:
-    """Standard output of `command`; its whole process group ends with it."""
+    """Returns the standard output of `command`. On a timeout or an interrupt, its process group is killed."""
     with subprocess.Popen(
         command, env=environment, stdout=subprocess.PIPE, text=True, start_new_session=True
     ) as process:
@@ -245,12 +253,12 @@ def run_in_group(command: list[str], environment: dict[str, str]) -> str:
                 raise SystemExit(f"benchmark: {' '.join(command)} took over {TIMEOUT_SECONDS} s") from None
             raise
     if process.returncode:
-        raise SystemExit(f"benchmark: {' '.join(command)} ended with code {process.returncode}")
+        raise SystemExit(f"benchmark: {' '.join(command)} exited with code {process.returncode}")
     return output
 
 
 def print_table(results: list[dict[str, Any]], facts: dict[str, Any]) -> None:
-    """One line a figure."""
+    """Prints one line per result."""
     rows = [
         [
             "figure",
@@ -287,5 +295,5 @@ def print_table(results: list[dict[str, Any]], facts: dict[str, Any]) -> None:
     print(f"\n{facts['processor']}, {facts['cores']} cores, torch {facts['torch']}, commit {facts['commit']}")
 
 
-def _rounded(value: Any) -> Any:
-    return float(f"{value:.5g}") if isinstance(value, float) else value
+if __name__ == "__main__":
+    main()

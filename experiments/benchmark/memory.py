@@ -1,11 +1,12 @@
-"""Two or more ranks: memory of a worker on a model of 100 MB (--layers 10: 200), to compare variants.
+"""Measures a worker's memory with a 100 MB model (200 MB with --layers 10), on two or more ranks.
 
     mpirun -np 2 python -m experiments.benchmark.memory --directory DIR --algorithm bare|NAME|horovod --steps 6
 
-Prints, in bytes, what each phase had at its highest above what the process had before its model: steps with finish()
-and consensus(), and an evaluation. The peak is the kernel's (VmHWM), set back before each phase. And what the process
-has after its last step, all (PSS: a page that k processes share counts a k-th for each) and its own alone; SGP, with
-tau 1 here, writes into the other's memory, which a peak would count twice.
+It prints the peak memory of two phases, in bytes above the memory that the process had before it built the model.
+The phases are training, including finish() and consensus(), and an evaluation. The peak is the kernel's VmHWM, which is
+reset before each phase. It also prints the private memory and the PSS after the last step. PSS counts a page that k
+processes share as 1/k for each. SGP (with tau 1 here) needs it, because SGP writes into the other rank's memory, which
+the peak would count twice.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ from pushreduce.workloads import build_workload
 from pushreduce.workloads.interface import Workload
 from pushreduce.workloads.settings import DataSettings
 
-WIDTH = 2236  # a layer of 20 MB
+WIDTH = 2236  # One layer has 20 MB.
 
 
 def wide_model(num_layers: int) -> nn.Module:
-    """A model of digits that is nearly all parameters."""
+    """Returns a model for the digits data set whose memory is almost entirely parameters."""
     layers: list[nn.Module] = [nn.Flatten(), nn.ZeroPad1d((0, WIDTH - 64))]
     for _ in range(num_layers):
         layers += [nn.Linear(WIDTH, WIDTH), nn.ReLU()]
@@ -42,7 +43,7 @@ def wide_model(num_layers: int) -> nn.Module:
 
 
 def main() -> None:
-    """Measures and prints a line of JSON."""
+    """Runs the benchmark and prints one line of JSON."""
     arguments = parse_arguments(__doc__)
     settings = None
     if arguments.algorithm in algorithms.specs():
@@ -104,7 +105,7 @@ def main() -> None:
 
 
 def warm_up_libraries(workload: Workload) -> None:
-    """A step of a tiny model: what torch allocates once is not the worker's."""
+    """Takes one step with a tiny model, so that torch's one-time allocations are not charged to the worker."""
     model = nn.Sequential(nn.Flatten(), nn.Linear(64, 64), nn.Linear(64, 10))
     optimizer = build_optimizer(workbench.OPTIMIZER, model)
     workload.loss(model, next(workload.train_batches())).backward()
@@ -112,7 +113,7 @@ def warm_up_libraries(workload: Workload) -> None:
 
 
 def resident_bytes(field: str) -> int:
-    """VmRSS or VmHWM of this process."""
+    """Returns VmRSS or VmHWM of this process."""
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith(field + ":"):
             return 1024 * int(line.split()[1])
@@ -120,14 +121,14 @@ def resident_bytes(field: str) -> int:
 
 
 def mapped_bytes() -> dict[str, int]:
-    """Of this process now, "pss" and "private"."""
+    """Returns the current "pss" and "private" memory of this process."""
     fields = dict(line.split(":") for line in Path("/proc/self/smaps_rollup").read_text().splitlines()[1:])
     kib = {name: int(value.split()[0]) for name, value in fields.items()}
     return {"pss": 1024 * kib["Pss"], "private": 1024 * (kib["Private_Clean"] + kib["Private_Dirty"])}
 
 
 def reset_peak() -> None:
-    """VmHWM := VmRSS. Not allowed in some containers; the peak since the process began then includes the set-up."""
+    """Resets VmHWM to VmRSS. Some containers forbid this, and the peak then includes the set-up."""
     with contextlib.suppress(PermissionError):
         Path("/proc/self/clear_refs").write_text("5")
 

@@ -1,12 +1,11 @@
-"""One or more ranks: what a step of the training loop costs outside compute, communication, waiting and the update.
+"""Measures the time of a training step outside compute, communication, waiting and the optimizer's update.
 
     mpirun -np 2 python -m experiments.benchmark.overhead --directory DIR --algorithm lasgd --pairs 20
 
-Each figure is a share of the compute time of the same block of steps (`--pairs` is the number of blocks):
-step():   the time of `algorithm.step()` outside the optimizer's update, communication and waiting;
-hooks:    SGD-AR's only, its work inside `backward()` outside communication (the hook's call is not in it);
-loop:     everything else from one step to the next: schedule, record, progress bar, TensorBoard;
-messages: communication that is not waiting (copies, posting, applying), for comparison.
+Each result is a fraction of the compute time of the same block of steps. `--pairs` is the number of blocks.
+step():   the time in `algorithm.step()` outside the optimizer's update, communication and waiting.
+loop:     all other time between two steps (schedule, metrics file, progress bar, TensorBoard).
+messages: communication other than waiting (copying, posting, applying), for comparison.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from pushreduce.training.reporting.metrics import read_records
 
 
 def main() -> None:
-    """Measures and prints."""
+    """Runs the benchmark and prints its results."""
     arguments = parse_arguments(__doc__)
     communicator = workbench.start()
     num_steps = arguments.warm_up + arguments.pairs * arguments.steps
@@ -33,7 +32,8 @@ def main() -> None:
     loop = workbench.build_loop(
         arguments.algorithm, arguments.batch_size, arguments.directory, communicator, after_step
     )
-    step, in_step = loop.algorithm.step, []  # seconds of each call, and its parts that are accounted for
+    # For each call, `in_step` gets its seconds and the part of them that the statistics account for.
+    step, in_step = loop.algorithm.step, []
 
     def timed_step(num_samples: int, *, loss_divisor: int | None = None) -> None:
         stats = loop.algorithm.stats
@@ -56,7 +56,7 @@ def main() -> None:
 
 
 def report_shares(arguments, num_ranks, records, in_step, ends) -> None:  # type: ignore[no-untyped-def]
-    """Prints the figures, from the steps after the warm-up in blocks."""
+    """Prints the results, computed from blocks of the steps after the warm-up."""
     shares: dict[str, list[float]] = {"step()": [], "loop": [], "messages": []}
     compute_ms = []
     for first in range(arguments.warm_up, len(ends) - arguments.steps + 1, arguments.steps):

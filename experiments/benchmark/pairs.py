@@ -1,7 +1,7 @@
-"""Pairs of equal pieces of work, A and B, done in turn in one process, and the ratio of their times.
+"""Paired timing of two equivalent tasks, A and B, that take turns in one process.
 
-The order is A B, B A, A B, ...: what drifts with time (a core's clock, other users of the machine) meets both alike.
-Each figure is the median over the pairs, with the range and a bootstrap interval.
+The order is A B, B A, A B and so on, so that drift (CPU frequency, other load on the machine) affects both equally.
+Each result is the median over the pairs, with the range and a bootstrap interval.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ import numpy as np
 
 NUM_RESAMPLES = 10_000
 STATISTICS = ("median", "ci_low", "ci_high", "min", "max", "n")
-"""What `describe` tells."""
+"""The keys that `describe` returns."""
 
 
 def describe(values: Sequence[float]) -> dict[str, Any]:
-    """Median, the 95 % bootstrap interval of the median, and the range of `values`."""
+    """Returns the median of `values`, its 95 % bootstrap interval, and the range."""
     sample = np.asarray(values, dtype=np.float64)
     resamples = np.random.default_rng(0).choice(sample, size=(NUM_RESAMPLES, len(sample)))
     low, high = np.percentile(np.median(resamples, axis=1), [2.5, 97.5])
@@ -34,7 +34,7 @@ def describe(values: Sequence[float]) -> dict[str, Any]:
 
 
 def judge(median: float, bound: tuple[str, float] | None) -> tuple[str, str]:
-    """A bound such as (">=", 0.97) in words, and whether a median meets it; both empty where there is none."""
+    """Returns a bound such as (">=", 0.97) as text, and whether the median meets it. Both are empty for None."""
     if bound is None:
         return "", ""
     sign, limit = bound
@@ -43,12 +43,12 @@ def judge(median: float, bound: tuple[str, float] | None) -> tuple[str, str]:
 
 
 def report(figure: str, *, values: Sequence[float], **facts: Any) -> None:
-    """Prints one figure for `scripts/benchmark`, which adds the bound: a line of JSON. On rank 0 only."""
+    """Prints one result as a line of JSON for `scripts/benchmark`, which adds the bound. Call it on rank 0 only."""
     print(json.dumps({"figure": figure, **facts, **describe(values), "values": list(values)}), flush=True)
 
 
 class Stopwatch:
-    """Wall-clock seconds and this process's processor seconds since it was made."""
+    """Counts the wall-clock seconds and this process's CPU seconds since its creation."""
 
     def __init__(self) -> None:
         self._wall, self._cpu = time.perf_counter(), time.process_time()
@@ -58,7 +58,7 @@ class Stopwatch:
 
 
 class PausableClock:
-    """The communicator's clock without the time in which the other piece of work runs."""
+    """A clock for the communicator that excludes the time in which the other task runs."""
 
     def __init__(self) -> None:
         self._paused_seconds = 0.0
@@ -74,14 +74,14 @@ class PausableClock:
 
 
 class Alternation:
-    """Runs blocks of B between blocks of steps of a training loop A, which calls it after every step.
+    """Runs blocks of task B between blocks of steps of a training loop A, which calls `after_step` after every step.
 
     Args:
-        other: does `num_steps` steps of B.
-        num_pairs: even.
-        steps_per_block: of A and of B.
-        warm_up_steps: of A and of B, left out.
-        clock: A's, which stands still while B runs.
+        other: a function that takes the given number of steps of B.
+        num_pairs: the number of pairs of blocks, which must be even.
+        steps_per_block: the steps in each block of A and of B.
+        warm_up_steps: the initial steps of A and of B, which are not measured.
+        clock: the clock of A, which is paused while B runs.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class Alternation:
         warm_up_steps: int,
         clock: PausableClock,
     ) -> None:
-        assert num_pairs % 2 == 0, "every A B needs its B A"
+        assert num_pairs % 2 == 0, "the number of pairs must be even"
         self._other, self._clock = other, clock
         self._num_pairs, self._steps_per_block, self._warm_up_steps = (
             num_pairs,
@@ -104,13 +104,13 @@ class Alternation:
         self._block = Stopwatch()
         self._warm = False
         self.a: list[tuple[float, float]] = []
-        """(wall-clock, processor) seconds of each block."""
+        """The wall-clock seconds and CPU seconds of each block."""
         self.b: list[tuple[float, float]] = []
 
     def after_step(self) -> int | None:
-        """The training loop's `stop_signal`: None, or 1 once all pairs are complete."""
+        """Serves as the training loop's `stop_signal`. Returns 1 once all pairs are complete, and None before."""
         if len(self.a) == self._num_pairs:
-            return 1  # all ranks agree to stop only in the loop's next step
+            return 1  # The ranks agree to stop only in the loop's next step.
         self._steps_left -= 1
         if self._steps_left:
             return None
@@ -122,8 +122,8 @@ class Alternation:
         else:
             self.a.append(seconds)
             if len(self.a) % 2:
-                self._run_other()  # this pair's, after its A
-                self._run_other()  # the next pair's, before its A
+                self._run_other()  # This pair's B comes after its A.
+                self._run_other()  # The next pair's B comes before its A.
         self._clock.pause(watch.read()[0])
         self._steps_left = self._steps_per_block
         self._block = Stopwatch()

@@ -1,11 +1,11 @@
-"""Two ranks: the rate of the mailbox's messages over that of raw Put + Flush, and what a computing receiver changes.
+"""Compares the mailbox's message rate with raw Put + Flush on two ranks, with an idle and with a busy receiver.
 
     mpirun -np 2 python -m experiments.benchmark.put --directory DIR --pairs 20
 
-Rank 0 sends to rank 1. A message lasts from `send` until its number has been set, and flushed, in the receiver's
-memory; a raw put of as many bytes, from and into memory of the same kind, from Put until Flush has returned. Inside a
-host a message has been written straight into its slot: so both are measured with the writing of what is sent, too. An
-idle receiver waits for the message or for a barrier, a busy one multiplies matrices; Horovod runs in both.
+Rank 0 sends to rank 1. A message is timed from `send` until its sequence number has been set and flushed in the
+receiver's memory. A raw put of the same size, between memory of the same kind, is timed from Put until Flush returns.
+Within a host, a message is written directly into its slot, so both are also timed including the writing of the
+payload. An idle receiver waits for the message or a barrier, and a busy one multiplies matrices. Horovod runs in both.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pushreduce.communication.mpi.health import shutdown
 from pushreduce.communication.mpi.rma.push_sum_window import PushSumWindow
 
 PUTS_PER_BLOCK = {1_000_000: 20, 100_000_000: 1}
-NUM_SLOTS = 2  # of both, since what the caches hold differs with it
+NUM_SLOTS = 2  # Both use as many slots, because the number affects the CPU caches.
 BUSY_SECONDS_OVER_IDLE = 4.0
 
 
@@ -44,7 +44,7 @@ class OneWay(Topology):
 
 
 class Messages:
-    """Messages through a mailbox of the run's own kind."""
+    """Sends messages through the kind of mailbox that a training run uses."""
 
     def __init__(self, communicator: Communicator, num_bytes: int) -> None:
         self._communicator = communicator
@@ -66,7 +66,7 @@ class Messages:
         publisher._publish = publish_and_note
 
     def one(self, receiver_does: Callable[[], None] = lambda: None, *, with_writing: bool = False) -> float:
-        """Seconds of one message; of use on rank 0."""
+        """Sends one message and returns its duration in seconds, which is meaningful on rank 0 only."""
         self._round += 1
         mailbox = self._mailbox
         if self._communicator.rank == 0:
@@ -92,7 +92,7 @@ class Messages:
 
 
 class RawPuts:
-    """The same bytes by MPI alone, from and to as many places in turn."""
+    """Sends the same bytes with plain MPI, cycling through the same number of buffers."""
 
     def __init__(self, communicator: Communicator, num_bytes: int) -> None:
         from mpi4py import MPI
@@ -105,7 +105,7 @@ class RawPuts:
         self._number = 0
 
     def one(self, *, with_writing: bool = False) -> float:
-        """Seconds of one put; of use on rank 0."""
+        """Makes one put and returns its duration in seconds, which is meaningful on rank 0 only."""
         slot = self._number % NUM_SLOTS
         self._number += 1
         source = self._sources[slot]
@@ -126,12 +126,12 @@ class RawPuts:
 
 
 def main() -> None:
-    """Measures and prints."""
+    """Runs the benchmark and prints its results."""
     arguments = parse_arguments(__doc__)
     communicator = workbench.start()
     for num_bytes, num_puts in PUTS_PER_BLOCK.items():
         messages, raw = Messages(communicator, num_bytes), RawPuts(communicator, num_bytes)
-        for _ in range(6):  # every slot and buffer has been touched
+        for _ in range(6):  # Touch every slot and buffer before timing.
             messages.one()
             raw.one()
         kinds: tuple[Messages | RawPuts, Messages | RawPuts] = (messages, raw)
@@ -141,7 +141,7 @@ def main() -> None:
             for kind in (0, 1) if pair % 2 == 0 else (1, 0):
                 block = sum(kinds[kind].one(with_writing=writing) for _ in range(num_puts))
                 seconds[writing][kind].append(block)
-        # The receiver begins to compute with the send, and ends well after it.
+        # The receiver starts computing when the send starts, and finishes well after it.
         idle = communicator.allgather(float(np.median(seconds[False][0])) / num_puts)[0]
         busy = [
             messages.one(lambda: multiply_for(BUSY_SECONDS_OVER_IDLE * idle + 0.02))  # noqa: B023
@@ -175,7 +175,7 @@ def main() -> None:
 
 
 def multiply_for(seconds: float) -> None:
-    """Computes; enters no MPI."""
+    """Computes for `seconds` without calling MPI."""
     matrix = torch.ones(128, 128)
     end = time.perf_counter() + seconds
     while time.perf_counter() < end:

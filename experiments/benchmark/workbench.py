@@ -1,4 +1,4 @@
-"""What the pieces of the benchmark are made of: data of Fashion-MNIST's shape, and a training loop as a user has it."""
+"""The shared parts of the benchmarks: data in the shape of Fashion-MNIST, the real training loop and a bare loop."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from pushreduce.workloads.settings import DataSettings
 
 NUM_IMAGES = 60_000
 OPTIMIZER = OptimizerSettings(base_lr=0.01)
-"""Momentum 0.9, Nesterov, weight decay: the defaults. The rate is low, since the labels are random."""
+"""The default momentum (0.9, Nesterov) and weight decay. The learning rate is low because the labels are random."""
 IMAGE_SHAPES = {"cnn": (1, 28, 28), "resnet18-cifar": (3, 32, 32)}
 
 
 def write_data(directory: Path) -> None:
-    """Random images and labels as the four idx files of Fashion-MNIST: the program reads them like the real ones."""
+    """Writes random images and labels as the four idx files of Fashion-MNIST, so that the real loader reads them."""
     rng = np.random.default_rng(0)
     for prefix, number in (("train", NUM_IMAGES), ("t10k", 1000)):
         images = rng.integers(256, size=(number, 28, 28), dtype=np.uint8)
@@ -47,17 +47,17 @@ def write_data(directory: Path) -> None:
 
 
 def start() -> Communicator:
-    """This rank's communicator."""
+    """Starts MPI and Horovod, and returns this rank's communicator."""
     shutdown.install_exception_hook()
     connection.start(quiet=True)
-    # Imported no earlier: it imports mpi4py.MPI, which would start MPI without the settings that `start` makes.
+    # This module imports mpi4py.MPI. An earlier import would start MPI without the settings that `start` makes.
     from pushreduce.communication.mpi.horovod_mpi import HorovodMPI
 
     return HorovodMPI()
 
 
 class _Terminal:
-    """A stream that passes for a terminal, so that the progress bar is drawn as for a user who watches it."""
+    """A stream that claims to be a terminal, so that the progress bar is drawn as it is for a user."""
 
     def __init__(self) -> None:
         self._file: TextIO = open(os.devnull, "w")  # noqa: SIM115  # until the process ends
@@ -76,7 +76,7 @@ def build_loop(
     communicator: Communicator,
     after_step: Callable[[], int | None],
 ) -> TrainingLoop:
-    """The program's own loop on the small CNN, with record, progress bar and TensorBoard; ends when told to."""
+    """Returns the real training loop on the small CNN, with all its logging. It runs until `after_step` stops it."""
     name = communicator.allgather(f"run-{algorithm}-{os.getpid()}")[0]
     settings = run_settings(
         algorithm=algorithm,
@@ -104,7 +104,7 @@ def build_loop(
 
 
 def run_to_stop(loop: TrainingLoop) -> None:
-    """Runs until `after_step` asks for the stop."""
+    """Runs the loop until `after_step` stops it."""
     ended = loop.run()
     assert not ended
     if loop.view:
@@ -112,15 +112,15 @@ def run_to_stop(loop: TrainingLoop) -> None:
 
 
 class BareLoop:
-    """The plainest PyTorch training on tensors in memory: what a program without this package would run."""
+    """A minimal PyTorch training loop on tensors in memory, which is the baseline without pushreduce."""
 
     def __init__(self, model_name: str, batch_size: int, num_images: int = NUM_IMAGES) -> None:
         channels, height, width = shape = IMAGE_SHAPES[model_name]
         torch.manual_seed(0)
         self.model: nn.Module = models.build_model(model_name, shape, 10)
         self.optimizer: Any = build_optimizer(OPTIMIZER, self.model)
-        # The program's images have their channels last in memory; with them first torch's convolutions are a
-        # quarter slower on a CPU, which is none of the loop's business.
+        # Use the channels-last layout, as pushreduce's loader does. With channels first, torch's convolutions are a
+        # quarter slower on a CPU, and that difference is not the loop's.
         self._inputs = torch.randn(num_images, height, width, channels).permute(0, 3, 1, 2)
         self._targets = torch.randint(10, (num_images,))
         self._batch_size = batch_size
@@ -128,7 +128,7 @@ class BareLoop:
         self._position = 0
 
     def next_batch(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """[batch, ...] and [batch]."""
+        """Returns the inputs [batch, ...] and the targets [batch]."""
         if self._position + self._batch_size > len(self._order):
             self._order, self._position = torch.randperm(len(self._order)), 0
         rows = self._order[self._position : self._position + self._batch_size]
@@ -145,5 +145,5 @@ class BareLoop:
             self.update()
 
     def update(self) -> None:
-        """What follows `backward()`."""
+        """Updates the model after `backward()`."""
         self.optimizer.step()

@@ -1,14 +1,13 @@
-"""How far apart workers may be before accuracy suffers: their distance early in training, and what is lost at its end.
+"""Relates the consensus distance early in training to the accuracy that is lost at the end.
 
-    OMP_NUM_THREADS=1 python experiments/consensus_distance/measure.py
+    OMP_NUM_THREADS=1 python -m experiments.consensus_distance.measure
 
-Trains an epoch of other experiments' runs, whose accuracies are in their results.csv. Finished runs are not repeated.
-Writes results.csv, results.md (also into README.md) and figure.png.
+It trains the first epoch of runs from other experiments, whose results.csv has their final accuracies. Finished runs
+are not repeated. It writes results.csv, results.md (also into README.md) and figure.png.
 """
 
 from __future__ import annotations
 
-import csv
 import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -16,13 +15,15 @@ from pathlib import Path
 
 import matplotlib
 
+from experiments.harness.checkout import EXPERIMENTS, ROOT
+from experiments.harness.table_files import read_rows, write_rows, write_table
+
 matplotlib.use("Agg")
 
 import matplotlib.pyplot as plt
 from matplotlib.ticker import FixedLocator, NullLocator, StrMethodFormatter
 
-from experiments.harness.experiment import ROOT, Run, read_plan, read_results, train
-from experiments.harness.readme_tables import insert_table
+from experiments.harness.experiment import Run, read_plan, read_results, train
 from experiments.tables.point_labels import Named, name_points
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 from pushreduce.training.reporting.intervals import half_width_95
@@ -33,7 +34,7 @@ FOLDER = Path(__file__).resolve().parent
 OPTIONS = "--epochs 1 --evaluate-every-epochs 0.5"
 BASELINE = "SGD-AR"
 OF_ALGORITHMS = ["LASGD(1)", "SGP", "OSGP(1)", "Local SGD(8)"]
-RUNS = (  # experiment, its group, variants, what the picture calls them
+RUNS = (  # The experiment, its group, the variants, and their label in the plot.
     ("fashion_mnist/algorithms", "8 workers, iid", [*OF_ALGORITHMS, "EASGD(4), synchronous"], "8 workers"),
     ("fashion_mnist/algorithms", "8 workers, skewed", OF_ALGORITHMS, "8 workers, skewed data"),
     ("many_workers", "", ["LASGD", "LASGD, gradient point 0.65"], "32 workers"),
@@ -41,38 +42,44 @@ RUNS = (  # experiment, its group, variants, what the picture calls them
 )
 
 NAMES = {"SGP": "OSGP(1)", "LASGD": "LASGD(1)", "LASGD, gradient point 0.65": "LASGD(1), point 0.65"}
-"""Of those with 32 workers, whose experiments call them otherwise."""
+"""The usual names of the variants with 32 workers, whose experiments name them differently."""
 
 
 @dataclass(frozen=True)
 class Row:
-    """One run of an epoch, seed 0, and the paired differences of top-1 at the end of whole runs."""
+    """The consensus distance of a one-epoch run with seed 0, and the paired top-1 difference of the full runs."""
 
     workers: str
     variant: str
     updates_apart: float
-    """After an epoch."""
+    """The consensus distance after one epoch, in updates of the mean model."""
     points: float
     half_width: float
-    """Of the 95 % interval."""
+    """The half-width of the 95 % interval of `points`."""
     seeds: int
 
 
 def main() -> None:
     rows = [row for of_group in RUNS for row in measure(*of_group)]
-    with (FOLDER / "results.csv").open("w", newline="") as file:
-        writer = csv.writer(file, lineterminator="\n")
-        writer.writerow(Row.__dataclass_fields__)
-        writer.writerows(vars(row).values() for row in rows)
-    (FOLDER / "results.md").write_text(table(rows))
-    insert_table(FOLDER / "README.md", FOLDER / "results.md")
+    write_rows(FOLDER / "results.csv", map(vars, rows))
+    report()
+
+
+def report() -> None:
+    """Writes the table and the plot from results.csv."""
+    types = (str, str, float, float, float, int)
+    rows = [
+        Row(*(convert(text) for convert, text in zip(types, row.values(), strict=True)))
+        for row in read_rows(FOLDER / "results.csv")
+    ]
+    write_table(FOLDER / "results.md", table(rows))
     draw(rows, FOLDER / "figure.png")
     print(table(rows))
 
 
 def measure(experiment: str, group: str, variants: Sequence[str], workers: str) -> Iterator[Row]:
-    """Trains what has not been, and reads the rest."""
-    folder = ROOT / "experiments" / experiment
+    """Trains the runs that are missing, and yields one row per variant."""
+    folder = EXPERIMENTS / experiment
     plan, results = read_plan(folder), read_results(folder)
     settings = plan["groups"][group]
     settings = {**settings, "options": f"{settings.get('options', '')} {OPTIONS}"}
@@ -101,9 +108,10 @@ def measure(experiment: str, group: str, variants: Sequence[str], workers: str) 
 
 
 def table(rows: Sequence[Row]) -> str:
-    """The closest first."""
+    """Returns the Markdown table, sorted by consensus distance."""
     lines = [
-        "| workers | variant | apart after an epoch, updates | top-1 less SGD-AR's at the end, points | seeds |",
+        "| Workers | Variant | Consensus distance after one epoch (updates) "
+        "| Final top-1 minus SGD-AR's (points) | Seeds |",
         "|---|---|---|---|---|",
     ]
     for row in sorted(rows, key=lambda row: row.updates_apart):
@@ -113,7 +121,7 @@ def table(rows: Sequence[Row]) -> str:
 
 
 def draw(rows: Sequence[Row], png: Path) -> None:
-    """Accuracy against distance, a colour a kind of cluster."""
+    """Plots accuracy against consensus distance, with one colour per kind of cluster."""
     with plt.rc_context(STYLE):
         figure, axes = plt.subplots(figsize=(9, 5))
         named: list[Named] = []
@@ -127,10 +135,10 @@ def draw(rows: Sequence[Row], png: Path) -> None:
                 Named(row.variant, row.updates_apart, row.points, row.half_width, colour) for row in own
             ]
         axes.axhline(0, color="black", linewidth=0.8)
-        axes.axvline(FAR_APART, color="black", linestyle=":", label="a run warns from here on")
+        axes.axvline(FAR_APART, color="black", linestyle=":", label="warning threshold")
         axes.set_xscale("log")
-        axes.set_xlabel("distance of the workers from their mean after an epoch, in updates of it")
-        axes.set_ylabel(f"top-1 less {BASELINE}'s at the end, points")
+        axes.set_xlabel("Consensus distance after one epoch (in updates of the mean model)")
+        axes.set_ylabel(f"Final top-1 minus {BASELINE}'s (points, with 95 % interval)")
         axes.xaxis.set_major_locator(FixedLocator([2, 3, 4, 5, 10, 20, 50]))
         axes.xaxis.set_minor_locator(NullLocator())
         axes.xaxis.set_major_formatter(StrMethodFormatter("{x:.0f}"))

@@ -1,10 +1,10 @@
-"""Writes the documentation inside installed Python packages as plain text, for language models to learn from.
+"""Writes the documentation of installed Python packages as plain text, as a corpus for language models.
 
     scripts/get_documentation_text [DIRECTORY]
 
-Who has the versions of requirements.txt has the same text as everybody: the docstrings of torch, numpy, scipy,
-scikit-learn and matplotlib, and what they add to compiled functions, a file a module. They are read from the sources,
-nothing is imported, and what stands in several places is kept once. README.md beside them has versions and licences.
+The corpus has one file per module, with the docstrings of torch, numpy, scipy, scikit-learn and matplotlib, including
+those of compiled functions. With the versions in requirements.txt, the text is the same on every machine. The sources
+are parsed, not imported, and duplicates are kept once. A README.md lists the versions and licences.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ PACKAGES = {
     "sklearn": "scikit-learn",
     "matplotlib": "matplotlib",
 }
-"""Name when imported: name when installed."""
+"""Maps each import name to its distribution name."""
 _ADDED_BY = ("add_docstr", "add_newdoc")
 """Functions of torch, numpy and scipy that give compiled functions their docstrings."""
 
@@ -40,7 +40,11 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
     parser.add_argument(
-        "directory", nargs="?", type=Path, default=Path("data/documentation"), help="default: %(default)s"
+        "directory",
+        nargs="?",
+        type=Path,
+        default=Path("data/documentation"),
+        help="output directory (default: %(default)s)",
     )
     directory: Path = parser.parse_args().directory
     with clean_exit("get_documentation_text"):
@@ -49,14 +53,19 @@ def main() -> None:
             return
         with atomic_directory(directory) as unfinished:
             num_characters, num_unread = write_documentation(unfinished)
-    print(f"{num_characters:,} characters in {directory}; {num_unread} modules are for another Python")
+    print(
+        f"wrote {num_characters:,} characters to {directory}; skipped {num_unread} modules for a newer Python"
+    )
 
 
 def write_documentation(directory: Path, packages: dict[str, str] = PACKAGES) -> tuple[int, int]:
-    """Writes MODULE.txt for every module with documentation, and README.md; returns characters and modules not read.
+    """Writes MODULE.txt for every documented module, and README.md.
+
+    Returns:
+        The number of characters written and the number of modules that could not be parsed.
 
     Raises:
-        ValueError: a package is not installed.
+        ValueError: if a package is not installed.
     """
     modules = [(name, path) for package in packages for name, path in modules_of(package)]
     seen: set[str] = set()
@@ -64,9 +73,9 @@ def write_documentation(directory: Path, packages: dict[str, str] = PACKAGES) ->
     for name, path in tqdm(modules, unit=" modules", disable=None, leave=False):
         try:
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # theirs, on backslashes in strings
+                warnings.simplefilter("ignore")  # Their sources have invalid escape sequences.
                 tree = ast.parse(path.read_bytes())
-        except SyntaxError:  # a newer Python's
+        except SyntaxError:  # The module needs a newer Python.
             num_unread += 1
             continue
         new = [text for text in dict.fromkeys(docstrings(tree)) if text not in seen]
@@ -80,7 +89,7 @@ def write_documentation(directory: Path, packages: dict[str, str] = PACKAGES) ->
 
 
 def modules_of(package: str) -> list[tuple[str, Path]]:
-    """Name and source of all modules of a package, in order; it is not imported."""
+    """Returns the sorted names and source files of a package's modules, without importing it."""
     found = importlib.util.find_spec(package)
     if found is None or found.origin is None:
         raise ValueError(f"{package} is not installed: install requirements.txt")
@@ -90,7 +99,7 @@ def modules_of(package: str) -> list[tuple[str, Path]]:
 
 
 def docstrings(tree: ast.AST) -> Iterator[str]:
-    """Those of a module, its classes and functions, and the texts that it adds to compiled functions."""
+    """Yields the docstrings of a module, its classes and functions, and those that it adds to compiled functions."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
             if text := ast.get_docstring(node):
@@ -105,12 +114,12 @@ def docstrings(tree: ast.AST) -> Iterator[str]:
 
 
 def describe(distributions: Iterable[str]) -> str:
-    """What README.md says: where the text is from, and under which licences."""
+    """Returns the README.md, which gives the sources of the text and their licences."""
     lines = [
         "# Documentation of Python packages as plain text",
         "",
-        "Taken from their sources by `scripts/get_documentation_text`. The text is their authors', under each",
-        "package's licence, whose full text lies in the installed package:",
+        "`scripts/get_documentation_text` extracted this text from the sources. It belongs to its authors, under each",
+        "package's licence, whose full text is in the installed package:",
         "",
     ]
     for name in distributions:
@@ -121,3 +130,7 @@ def describe(distributions: Iterable[str]) -> str:
         licence = ", ".join(facts.get_all("License-Expression", classifiers))
         lines.append(f"- {name} {facts['Version']}: {licence}")
     return "\n".join(lines) + "\n"
+
+
+if __name__ == "__main__":
+    main()

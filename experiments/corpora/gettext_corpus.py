@@ -1,11 +1,11 @@
-"""Makes parallel text of the messages that programs are translated by. Started by scripts/get_gettext_corpus.sh.
+"""Builds a parallel corpus from the translated messages of programs. scripts/get_gettext_corpus.sh runs it.
 
     python -m experiments.corpora.gettext_corpus PACKAGES DIRECTORY
 
-PACKAGES/SPLIT/ holds Debian packages with German catalogues (.mo), and the two of LibreOffice's help, whose paragraphs
-have the same numbers in both languages. Written are DIRECTORY/SPLIT.en and .de, a message or paragraph a line, and a
-README that names the packages, whose licences lie beside it. A sentence of which an earlier split has either half is
-left out: what validates and tests is new to the model.
+PACKAGES/SPLIT/ holds Debian packages with German catalogues (.mo) and the two packages of LibreOffice's help, whose
+paragraphs have the same numbers in both languages. The output is DIRECTORY/SPLIT.en and SPLIT.de, with one message or
+paragraph per line, a README that lists the packages, and their licences. A pair is dropped if either of its sentences
+is in an earlier split, so that the validation and test data are new to the model.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pushreduce.settings.atomic_file import write_atomically
 SPLITS = ("train", "validation", "test")
 _MIN_WORDS, _MAX_WORDS = 3, 60
 _MAX_RATIO = 3
-"""Of the characters of a message and its translation."""
+"""The largest ratio between the lengths of a message and its translation, in characters."""
 _WANTED = re.compile(r"(/de/LC_MESSAGES/[^/]+|de_DE)\.mo$|/help/(en-US|de)/.*\.html$|/copyright$")
 _NUMBERED = re.compile(r'<(p|h\d) id="((?:par|hd)_id\w+)"[^>]*>(.*?)</\1>', re.DOTALL)
 _BLOCK = re.compile(r"</?(?:p|para|br|nl|li|ul|ol|qt|div|h\d|title|tr|td|table)\b[^<>]*>", re.IGNORECASE)
@@ -51,7 +51,7 @@ def main() -> None:
 
 
 def write_corpus(packages: Path, directory: Path) -> None:
-    """The text of the packages in `packages`, by split, in `directory`; its README comes last."""
+    """Writes the text of the packages in `packages` to `directory`, by split. The README is written last."""
     pairs = {}
     readme = _README
     for split in SPLITS:
@@ -76,7 +76,7 @@ def write_corpus(packages: Path, directory: Path) -> None:
 
 
 def unpack(deb: Path, folder: Path) -> None:
-    """Puts the catalogues, help pages and licence of a package into `folder`, each where no other package has one."""
+    """Extracts the catalogues, help pages and licence of a package into `folder`, at the package's own paths."""
     with (
         subprocess.Popen(["dpkg-deb", "--fsys-tarfile", deb], stdout=subprocess.PIPE) as process,
         tarfile.open(fileobj=process.stdout, mode="r|") as archive,
@@ -87,7 +87,7 @@ def unpack(deb: Path, folder: Path) -> None:
 
 
 def messages(folder: Path) -> Iterator[tuple[str, str]]:
-    """All that a package has in both languages, as it stands there."""
+    """Yields every unprocessed message and help paragraph that exists in both languages."""
     for path in sorted(folder.rglob("*.mo")):
         for entry in polib.mofile(str(path)):
             if entry.msgid_plural:
@@ -105,12 +105,12 @@ def messages(folder: Path) -> Iterator[tuple[str, str]]:
 
 
 def numbered_paragraphs(page: str) -> dict[str, str]:
-    """Those of a page of help that read the same in all programs: of others, scripts hide some words."""
+    """Returns a help page's paragraphs by number, except those in which scripts hide words for some programs."""
     return {number: text for _, number, text in _NUMBERED.findall(page) if "hidden=" not in text}
 
 
 def sentences(pairs: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
-    """What can be learnt from of messages and their translations, without markup and the marks of keys."""
+    """Yields the useful sentence pairs of translated messages, without markup and mnemonic markers."""
     for pair in pairs:
         source, target = (paragraphs(text) for text in pair)
         if len(source) != len(target):
@@ -122,7 +122,7 @@ def sentences(pairs: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
 
 
 def paragraphs(text: str) -> list[str]:
-    """Each as a line, without markup. A <name> is no markup where nothing ends it, but a program's placeholder."""
+    """Returns each paragraph as one line without markup. A <name> without a closing tag is a placeholder and stays."""
     if "</" in text or _BLOCK.search(text):
         text = _TAG.sub("", _BLOCK.sub("\n\n", text))
     text = _ENTITY.sub(lambda found: chr(int(found[1])) if found[1] else _CHARACTERS[found[2]], text)
@@ -130,7 +130,7 @@ def paragraphs(text: str) -> list[str]:
 
 
 def without_mnemonic(text: str, other: str) -> str:
-    """Without the sign before the letter that a label is reached by: E_xit. A technical_name is in both languages."""
+    """Removes a mnemonic marker, as in E_xit. A technical_name stays, because it occurs in both languages."""
     marks = list(_MNEMONIC.finditer(text))
     if len(marks) != 1:
         return text
@@ -142,7 +142,7 @@ def without_mnemonic(text: str, other: str) -> str:
 
 
 def is_useful(source: str, target: str) -> bool:
-    """Whether it is a sentence or the like, mostly of letters, that has been translated, without anybody's address."""
+    """Returns whether a pair is sentence-like, consists mostly of letters, is translated and has no e-mail address."""
     shorter, longer = sorted((len(source), len(target)))
     return (
         _MIN_WORDS <= len(source.split()) <= _MAX_WORDS
@@ -155,7 +155,7 @@ def is_useful(source: str, target: str) -> bool:
 
 
 def unseen(splits: dict[str, list[tuple[str, str]]]) -> dict[str, list[tuple[str, str]]]:
-    """Every source once, and nothing of which an earlier split has either half."""
+    """Keeps each source sentence once, and drops pairs that share a sentence with an earlier split."""
     earlier: set[str] = set()
     result = {}
     for split, pairs in splits.items():
@@ -166,7 +166,7 @@ def unseen(splits: dict[str, list[tuple[str, str]]]) -> dict[str, list[tuple[str
 
 
 def _key(sentence: str) -> str:
-    """The same for sentences that differ in case, digits and signs only."""
+    """Returns a key that ignores case, digits and punctuation."""
     return " ".join(re.findall(r"[^\W\d_]+", sentence.casefold()))
 
 

@@ -1,10 +1,9 @@
-"""Makes a miniature ImageNet of real photographs: 40 classes, 4000 images for training and 1000 for validation.
+"""Builds a miniature ImageNet from real photographs: 40 classes, 4000 training and 1000 validation images.
 
-A class is a photograph, its images are crops of several scales: for validation from the middle third of the
-photograph, for training from the thirds beside it. So what is learnt is how a scene looks, not where a crop lies.
-Names, folders and sizes are those of ImageNet, and so are the files that give trouble (`ODD_FILES`).
-
-scripts/get_miniature_imagenet.sh fetches the photographs and starts this.
+Each class is one photograph, and its images are crops at several scales. Validation crops come from the middle third
+of the photograph and training crops from the outer thirds, so a model must learn how the scene looks. Names,
+directories and sizes follow ImageNet, and so do the troublesome files (`ODD_FILES`).
+scripts/get_miniature_imagenet.sh downloads the photographs and runs this module.
 """
 
 from __future__ import annotations
@@ -49,27 +48,27 @@ PHOTOGRAPHS = {
     ],
     _SCIKIT_LEARN: ["china.jpg", "flower.jpg"],
 }
-"""Debian's packages, and what each holds that is a photograph; those of scikit-learn are in the environment."""
+"""The photographs in each Debian package. Those of scikit-learn come from the Python environment."""
 
-_LARGEST_SIDE = 900  # of a photograph, so that crops have up to 300 pixels
-_SMALLEST_CROP = 0.4  # of a third
+_LARGEST_SIDE = 900  # Photographs are shrunk to this, so crops have up to 300 pixels.
+_SMALLEST_CROP = 0.4  # A fraction of the width of one third.
 _NUM_SHARDS = {"train": 8, "val": 2}
 
 
 class LabelledFile(NamedTuple):
     split: str
-    """train or val."""
+    """Either "train" or "val"."""
     label: int
     class_name: str
     name: str
-    """Without extension."""
+    """The file name without its extension."""
     content: bytes
 
 
 def draw_box(
     size: tuple[int, int], *, for_validation: bool, rng: np.random.Generator
 ) -> tuple[int, int, int, int]:
-    """Left, top, right and bottom of a crop, in the middle third of `size` (width, height), or beside it."""
+    """Returns a random crop (left, top, right, bottom) in the middle or an outer third of `size` (width, height)."""
     third, height = size[0] // 3, size[1]
     first = 1 if for_validation else 2 * int(rng.integers(2))
     crop_width = int(third * rng.uniform(_SMALLEST_CROP, 1))
@@ -80,16 +79,16 @@ def draw_box(
 
 
 def make_images(photographs: Sequence[Path], num_train: int, num_validation: int) -> Iterator[LabelledFile]:
-    """The images of every photograph, the same ones every time.
+    """Yields the images of every photograph, deterministically.
 
     Args:
-        photographs: one a class; what they show must be wider than a few pixels.
-        num_train, num_validation: images a class. The first training images of the first class are `ODD_FILES`.
+        photographs: one file per class, each more than a few pixels wide.
+        num_train, num_validation: images per class. The first training images of the first class are `ODD_FILES`.
     """
     numbers = np.random.default_rng(0).permutation(len(photographs) * num_validation) + 1
     for label, path in enumerate(photographs):
         rng = np.random.default_rng([1, label])
-        class_name = f"n{90_000_000 + label}"  # as WordNet's names, but none of them
+        class_name = f"n{90_000_000 + label}"  # WordNet's format, but no real WordNet ID.
         with Image.open(path) as photograph:
             photograph.thumbnail((_LARGEST_SIDE, _LARGEST_SIDE))
             image = photograph.convert("L" if photograph.mode in ("L", "I") else "RGB")
@@ -111,7 +110,7 @@ def _as_jpeg(image: Image.Image, **options: object) -> bytes:
 
 def _rotated(image: Image.Image) -> bytes:
     exif = Image.Exif()
-    exif[0x0112] = 6  # "turn it clockwise to look at it"
+    exif[0x0112] = 6  # The EXIF orientation "rotate clockwise".
     return _as_jpeg(image.transpose(Image.Transpose.ROTATE_90), exif=exif)
 
 
@@ -129,11 +128,11 @@ ODD_FILES: dict[str, Callable[[Image.Image], bytes]] = {
     "cut off": lambda image: _as_jpeg(image)[:1000],
     "empty": lambda image: b"",
 }
-"""What a file can be beside a JPEG in colour, and how it is made."""
+"""The kinds of file other than a colour JPEG, and the function that makes each."""
 
 
 def write_folders(images: Iterable[LabelledFile], target: Path, *, flat_validation: bool = False) -> None:
-    """train/CLASS/* and val/CLASS/*; or val/* with its classes as Kaggle has them."""
+    """Writes train/CLASS/* and val/CLASS/*. With `flat_validation`, it writes val/* and Kaggle's label file."""
     solution = ["ImageId,PredictionString"]
     for image in images:
         folder = target / image.split
@@ -148,7 +147,7 @@ def write_folders(images: Iterable[LabelledFile], target: Path, *, flat_validati
 
 
 def write_shards(images: Iterable[LabelledFile], target: Path) -> None:
-    """train-*.tar and val-*.tar, images dealt to them in turn."""
+    """Writes train-*.tar and val-*.tar, and distributes the images round-robin."""
     target.mkdir(parents=True, exist_ok=True)
     shards = {
         split: [tarfile.open(target / f"{split}-{i:04}.tar", "w") for i in range(number)]  # noqa: SIM115
@@ -173,7 +172,7 @@ def _find_photographs(unpacked: Path) -> list[Path]:
     missing = [path for path in paths if not path.is_file()]
     if missing:
         raise ValueError(
-            f"no {missing[0]}: start scripts/get_miniature_imagenet.sh, which unpacks the packages"
+            f"{missing[0]} is missing: run scripts/get_miniature_imagenet.sh, which unpacks the packages"
         )
     return paths
 
@@ -200,7 +199,7 @@ def _write_readme(photographs: Sequence[Path], unpacked: Path, target: Path) -> 
             for label, (path, package) in enumerate(zip(photographs, packages, strict=True))
         ),
         "",
-        "The first images of class 0 are files as ImageNet has a few, too: " + ", ".join(ODD_FILES) + ".",
+        "The first images of class 0 are unusual files, as in ImageNet: " + ", ".join(ODD_FILES) + ".",
     ]
     (target / "README.md").write_text("\n".join(lines) + "\n")
 
@@ -209,13 +208,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("unpacked", type=Path, help="folder with one folder a package")
-    parser.add_argument("target", type=Path, help="new folder for the images")
+    parser.add_argument("unpacked", type=Path, help="directory with one unpacked package per subdirectory")
+    parser.add_argument("target", type=Path, help="new directory for the images")
     parser.add_argument(
         "--form",
         choices=("folders", "flat", "shards"),
         default="folders",
-        help="flat: validation images in one folder; shards: WebDataset's (default: %(default)s)",
+        help="flat puts all validation images in one directory, and shards writes WebDataset files "
+        "(default: %(default)s)",
     )
     arguments = parser.parse_args()
     with clean_exit("miniature_imagenet"):

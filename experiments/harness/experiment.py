@@ -1,25 +1,26 @@
-"""Runs an experiment: every variant with every seed, and the table and figure of the results.
+"""Runs every variant of an experiment with every seed, and writes the table and plots of the results.
 
     scripts/experiment experiments/fashion_mnist
 
-Reads settings.yaml and runs.yaml of the experiment's folder, trains in runs/EXPERIMENT/GROUP-VARIANT-seedN, and writes
-results.csv, results.md and figure.png into the folder, and the table into the documents that ask for it. Runs that are
-finished are not repeated, and a run that was interrupted goes on from its newest checkpoint: the command can be
-stopped and given again at any time. What results.csv has of runs that are not on this machine stays there.
+It reads settings.yaml and runs.yaml from the experiment's directory and trains in runs/EXPERIMENT/GROUP-VARIANT-seedN.
+It writes results.csv, results.md and figure.png into the directory, and copies the table into the pages that mark it.
+You can stop and restart it at any time. Finished runs are not repeated, and an interrupted run resumes from its newest
+checkpoint. Rows of results.csv whose runs are not on this machine are kept.
 
-runs.yaml: `seeds`; `variants`, name: options; and `num_ranks`, or `groups`, name: {num_ranks, options}, each of which
-has all variants. With `baseline`, a variant, the table has the paired differences to it, with their 95 % intervals, and
-differences.png shows them. With `known_to_plan: true` besides, they are what scripts/plan knows of accuracy, once
-`scripts/algorithms --write` has been given.
-
-With `cluster`, a file of the folder, runs are simulated on that cluster (scripts/simulate), in virtual time: there is
-then `num_hosts` instead of `num_ranks`, and a variant may be {options, ranks_per_host}.
+Keys of runs.yaml:
+    seeds           a list of integers
+    variants        a mapping from each name to its training options
+    num_ranks       the number of ranks, unless `groups` is given
+    groups          a mapping from each name to {num_ranks, options}; every group runs all variants
+    baseline        a variant; the table and differences.png show paired differences to it, with 95 % intervals
+    known_to_plan   if true, `scripts/algorithms --write` passes those differences on to `pushreduce plan`
+    cluster         a file in the directory; runs are then simulated on that cluster, `num_hosts` replaces
+                    `num_ranks`, and a variant may be {options, ranks_per_host}
 """
 
 from __future__ import annotations
 
 import argparse
-import csv
 import json
 import re
 import shlex
@@ -32,8 +33,10 @@ from typing import Any
 
 import yaml
 
+from experiments.harness.checkout import ROOT, TRAIN
 from experiments.harness.experiment_plot import draw_differences
 from experiments.harness.readme_tables import documents, insert_table
+from experiments.harness.table_files import read_rows, write_rows, write_table
 from pushreduce import workloads
 from pushreduce._compat.formats.old_keys import OLD_RESULT_COLUMNS, summary_with_old_keys
 from pushreduce._compat.formats.results import migrate_summary
@@ -44,7 +47,6 @@ from pushreduce.training.reporting.intervals import show_interval
 from pushreduce.training.settings.run import load
 from pushreduce.workloads.metric import Metric
 
-ROOT = Path(__file__).resolve().parents[2]
 COLUMNS_BEFORE = (
     "group",
     "variant",
@@ -63,14 +65,14 @@ COLUMNS_AFTER = (
     "wall_seconds",
     "commit",
 )
-"""Between the two: the workload's headline metric, by its name."""
+"""The workload's headline metric goes between COLUMNS_BEFORE and COLUMNS_AFTER."""
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("experiment", type=Path, help="folder with settings.yaml and runs.yaml")
+    parser.add_argument("experiment", type=Path, help="directory with settings.yaml and runs.yaml")
     experiment = parser.parse_args().experiment
     try:
         plan = read_plan(experiment)
@@ -79,7 +81,7 @@ def main() -> None:
         sys.exit(2)
     groups = plan["groups"]
     name = experiment.resolve().relative_to(ROOT / "experiments").as_posix().replace("/", "-")
-    runs = [  # seed by seed: a table that is not complete yet has all variants
+    runs = [  # Seeds are the outer loop, so that an incomplete table already has all variants.
         Run(ROOT / "runs" / name, group, variant, seed)
         for seed in plan["seeds"]
         for group in groups
@@ -88,7 +90,7 @@ def main() -> None:
     of_path: dict[Path, Run] = {}
     for run in runs:
         if (other := of_path.setdefault(run.path, run)) != run:
-            print(f"error: {other.key} and {run.key} would both be {run.path}: rename one", file=sys.stderr)
+            print(f"error: {other.key} and {run.key} would both use {run.path}: rename one", file=sys.stderr)
             sys.exit(2)
     try:
         write_results(experiment, runs, plan.get("baseline"))
@@ -103,10 +105,12 @@ def main() -> None:
 
 
 def read_plan(experiment: Path) -> dict[str, Any]:
-    """The folder's runs.yaml, always with `groups`; ValueError, in one line, where something is missing."""
+    """Returns the experiment's runs.yaml, always with `groups`. Raises a one-line ValueError if it is invalid."""
     for name in ("settings.yaml", "runs.yaml"):
         if not (experiment / name).is_file() or ROOT / "experiments" not in experiment.resolve().parents:
-            raise ValueError(f"{experiment} has no {name} or is elsewhere: name a folder of experiments/")
+            raise ValueError(
+                f"{experiment} has no {name} or is outside experiments/: name an experiment's directory"
+            )
     path = experiment / "runs.yaml"
     try:
         plan = yaml.safe_load(path.read_text())
@@ -120,14 +124,14 @@ def read_plan(experiment: Path) -> dict[str, Any]:
         or any(type(seed) is not int for seed in seeds)
         or len({*seeds}) < len(seeds)
     ):
-        raise ValueError(f"{path}: seeds must be a list of different whole numbers, as [0, 1, 2]")
+        raise ValueError(f"{path}: seeds must be a list of distinct integers, such as [0, 1, 2]")
     if not variants:
-        raise ValueError(f"{path}: give at least one variant, name: options")
+        raise ValueError(f"{path}: list at least one variant as `name: options`")
     for variant, content in variants.items():
         options = content.get("options") if isinstance(content, dict) else content
         if not isinstance(variant, str) or not isinstance(options, str):
             raise ValueError(
-                f"{path}: variant {variant} needs a name and options that are text ('' for none)"
+                f"{path}: variant {variant} needs a string as its name and as its options ('' for none)"
             )
     count = "num_hosts" if "cluster" in plan else "num_ranks"
     groups = plan["groups"] = plan.get("groups") or {"": {count: plan.get(count)}}
@@ -135,9 +139,11 @@ def read_plan(experiment: Path) -> dict[str, Any]:
         raise ValueError(f"{path}: groups must be a mapping of names to {{{count}, options}}")
     for group, content in groups.items():
         if not isinstance(content, dict) or type(content.get(count)) is not int or content[count] < 1:
-            raise ValueError(f"{path}: {f'group {group}' if group else 'it'} needs {count}, a whole number")
+            raise ValueError(
+                f"{path}: {f'group {group}' if group else 'the plan'} needs {count}, a positive integer"
+            )
     if plan.get("baseline", next(iter(plan["variants"]))) not in plan["variants"]:
-        raise ValueError(f"{path}: the baseline {plan['baseline']} is none of the variants")
+        raise ValueError(f"{path}: the baseline {plan['baseline']} is not one of the variants")
     return plan
 
 
@@ -166,6 +172,7 @@ class Run:
 
 
 def train(experiment: Path, run: Run, plan: dict[str, Any], group: dict[str, Any]) -> None:
+    """Starts or resumes one run, and exits if it fails."""
     variant = plan["variants"][run.variant]
     variant = variant if isinstance(variant, dict) else {"options": variant}
     is_resumed = (run.path / "settings.yaml").exists()
@@ -176,7 +183,7 @@ def train(experiment: Path, run: Run, plan: dict[str, Any], group: dict[str, Any
         options += shlex.split(f"{group.get('options', '')} {variant['options']}")
     options += ["--run-dir", str(run.path)]
     if "cluster" not in plan:
-        command = ["mpirun", "-np", str(group["num_ranks"]), sys.executable, str(ROOT / "src" / "train.py")]
+        command = ["mpirun", "-np", str(group["num_ranks"]), sys.executable, str(TRAIN)]
     else:
         ranks_per_host = variant.get("ranks_per_host", 1)
         command = [
@@ -191,26 +198,21 @@ def train(experiment: Path, run: Run, plan: dict[str, Any], group: dict[str, Any
     print("$", shlex.join(command), flush=True)
     code = subprocess.run(command).returncode
     if code:
-        sys.exit(f"error: {run.path} ended with code {code}, see above: give the command again to go on")
-
-
-def read_rows(path: Path) -> list[dict[str, Any]]:
-    """Of a CSV file, by its first line's names."""
-    with path.open(newline="") as file:
-        return list(csv.DictReader(file))
+        sys.exit(f"error: {run.path} failed with exit code {code} (see above): rerun this command to resume")
 
 
 def read_results(experiment: Path) -> dict[tuple[str, str, int], dict[str, Any]]:
-    """The rows of results.csv by group, variant and seed."""
+    """Returns the rows of results.csv by group, variant and seed."""
     path = experiment / "results.csv"
     if not path.exists():
         return {}
-    rows = [{"group": "", **row} for row in read_rows(path)]  # files of earlier versions have no groups
+    rows = [{"group": "", **row} for row in read_rows(path)]  # Older files have no groups.
     return {(row["group"], row["variant"], int(row["seed"])): row for row in rows}
 
 
 def write_results(experiment: Path, runs: list[Run], baseline: str | None) -> None:
-    headline = workloads.spec(load(experiment / "settings.yaml").data.dataset).metrics[0]
+    """Merges the finished runs into results.csv, and updates the table and the plots."""
+    headline = _headline(experiment)
     results = read_results(experiment)
     columns_of_earlier_versions = [name for row in results.values() for name in row]
     for run in runs:
@@ -219,24 +221,15 @@ def write_results(experiment: Path, runs: list[Run], baseline: str | None) -> No
     rows = [results[run.key] for run in sorted(runs, key=lambda run: run.key) if run.key in results]
     if not rows:
         return
-    with (experiment / "results.csv").open("w", newline="") as file:
-        columns = (
-            *COLUMNS_BEFORE,
-            headline.name,
-            *COLUMNS_AFTER,
-            *columns_of_earlier_versions,
-            *OLD_RESULT_COLUMNS,
-        )
-        writer = csv.DictWriter(
-            file, list(dict.fromkeys(columns)), extrasaction="ignore", lineterminator="\n"
-        )
-        writer.writeheader()
-        writer.writerows(map(summary_with_old_keys, rows))
-    (experiment / "results.md").write_text(table(rows, baseline, headline))
-    for document in (experiment / "README.md", *documents(ROOT)):
-        insert_table(document, experiment.resolve() / "results.md")
-    if baseline:
-        draw_differences(rows, baseline, headline, experiment / "differences.png")
+    columns = (
+        *COLUMNS_BEFORE,
+        headline.name,
+        *COLUMNS_AFTER,
+        *columns_of_earlier_versions,
+        *OLD_RESULT_COLUMNS,
+    )
+    write_rows(experiment / "results.csv", map(summary_with_old_keys, rows), list(dict.fromkeys(columns)))
+    report(experiment, rows, baseline)
     shown = [
         run.path for run in runs if run.seed == runs[0].seed and run.group == runs[0].group and run.summary
     ]
@@ -244,13 +237,27 @@ def write_results(experiment: Path, runs: list[Run], baseline: str | None) -> No
         draw_curves(shown, experiment / "figure.png")
 
 
-def table(rows: list[dict[str, Any]], baseline: str | None, headline: Metric) -> str:
-    """Mean, spread and extremes of every variant, as Markdown; with a baseline the paired differences to it."""
-    columns = ["variant", "ranks", "seeds", f"{headline.label}, mean ± std. dev. (min … max)"]
+def report(experiment: Path, rows: list[dict[str, Any]], baseline: str | None) -> None:
+    """Writes results.md and differences.png from the rows of results.csv, and copies the table into the pages."""
+    headline = _headline(experiment)
+    write_table(experiment / "results.md", table(rows, baseline, headline))
+    for document in documents(ROOT):
+        insert_table(document, experiment.resolve() / "results.md")
     if baseline:
-        columns += [f"less {baseline}, paired by seed: mean [95 % interval]"]
-        columns += [f"validation loss less {baseline}'s, x 1000, likewise"]
-    columns += ["iteration, ms, mean: median (min … max)"]
+        draw_differences(rows, baseline, headline, experiment / "differences.png")
+
+
+def _headline(experiment: Path) -> Metric:
+    return workloads.spec(load(experiment / "settings.yaml").data.dataset).metrics[0]
+
+
+def table(rows: list[dict[str, Any]], baseline: str | None, headline: Metric) -> str:
+    """Returns a Markdown table with each variant's mean, spread and range, and its paired differences to a baseline."""
+    columns = ["Variant", "Ranks", "Seeds", f"{headline.label}, mean ± std. dev. (min … max)"]
+    if baseline:
+        columns += [f"Difference to {baseline}, paired by seed, mean [95 % interval]"]
+        columns += [f"Validation loss minus {baseline}'s (x 1000), mean [95 % interval]"]
+    columns += ["Mean iteration time (ms), median over seeds (min … max)"]
     lines = ["| " + " | ".join(columns) + " |", "|" + "---|" * len(columns)]
     by_key = {(row["group"], row["variant"], int(row["seed"])): row for row in rows}
     for group, variant in dict.fromkeys((row["group"], row["variant"]) for row in rows):
@@ -264,7 +271,7 @@ def table(rows: list[dict[str, Any]], baseline: str | None, headline: Metric) ->
                 cells += [
                     show_interval(differences, num_digits) if variant != baseline and differences else ""
                 ]
-        # Runs of earlier versions have another number, the median of a run's iterations: it stays in results.csv.
+        # Older runs recorded the median iteration time instead of the mean. That column stays in results.csv.
         milliseconds = [float(row["iteration_ms_mean"]) for row in own if row.get("iteration_ms_mean")]
         cells += [
             f"{statistics.median(milliseconds):.1f} ({min(milliseconds):.1f} … {max(milliseconds):.1f})"
@@ -278,3 +285,7 @@ def table(rows: list[dict[str, Any]], baseline: str | None, headline: Metric) ->
 def spread(values: list[float]) -> str:
     deviation = f"{statistics.stdev(values):.2f}" if len(values) > 1 else "-"
     return f"{statistics.mean(values):.2f} ± {deviation} ({min(values):.2f} … {max(values):.2f})"
+
+
+if __name__ == "__main__":
+    main()

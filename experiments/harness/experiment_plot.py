@@ -1,4 +1,4 @@
-"""A wide table of an experiment as a picture: what every variant gains or loses against the baseline, by group."""
+"""Plots how much each variant of an experiment gains or loses against the baseline."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ _COLUMNS = 2
 
 
 def draw_differences(rows: Sequence[Mapping[str, Any]], baseline: str, headline: Metric, png: Path) -> None:
-    """Draws, a panel a group, the headline metric of every variant less the baseline's of the same seed.
+    """Plots each variant's headline metric minus the baseline's at the same seed, with one panel per group.
 
-    Dots are seeds, the diamond is their mean, the bar its 95 % interval. Every panel has its own scale, since groups
-    differ by more than variants do.
+    Dots are seeds, the diamond is their mean, and the bar is its 95 % interval. Each panel has its own scale, because
+    groups differ more than variants do.
 
     Args:
-        rows: of results.csv: group, variant, seed and the headline metric.
-        png: the file to write; none is written where there is nothing to compare yet.
+        rows: the rows of results.csv, with group, variant, seed and the headline metric.
+        png: the file to write. Nothing is written if there is nothing to compare yet.
     """
     values = {(row["group"], row["variant"], int(row["seed"])): float(row[headline.name]) for row in rows}
     differences: dict[str, dict[str, list[float]]] = {}
@@ -59,12 +59,13 @@ def draw_differences(rows: Sequence[Mapping[str, Any]], baseline: str, headline:
             axis.set_ylim(len(variants) - 0.5, -0.5)
             axis.set_title(group, fontsize=9, loc="left")
         figure.supxlabel(
-            f"{headline.label} less {baseline}, paired by seed: mean, 95 % interval, seeds", fontsize=9
+            f"{headline.label} minus {baseline}'s at the same seed (diamond: mean, bar: 95 % interval, dots: seeds)",
+            fontsize=9,
         )
         figure.savefig(png)
         plt.close(figure)
 
 
 def _by_number(name: str) -> list[tuple[str, int]]:
-    """Sorts "8 nodes" before "32 nodes"."""
+    """Returns a key that sorts "8 nodes" before "32 nodes"."""
     return [(word, int(number or 0)) for word, number in re.findall(r"(\D*)(\d*)", name)]

@@ -1,4 +1,4 @@
-"""The tables of experiments/ in README files and docs/: copied by whoever makes them, so that no second one exists."""
+"""Copies generated tables into the README files and docs/, so that no table is maintained by hand."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from pathlib import Path
 
 
 def documents(root: Path) -> list[Path]:
-    """What tells users about the project as a whole: README.md and docs/ of the checkout `root`."""
+    """Returns the pages that describe the whole project: README.md and docs/*.md of the checkout `root`."""
     return [root / "README.md", *sorted((root / "docs").glob("*.md"))]
 
 
 def insert_table(readme: Path, source: Path) -> None:
-    """Puts the table `source` between the marks `<!-- table: SOURCE -->` and `<!-- end of table -->` of `readme`.
+    """Copies the table `source` between `<!-- table: SOURCE -->` and `<!-- end of table -->` in `readme`.
 
-    A file that is not there, or has no such mark, asks for none.
+    It does nothing if `readme` does not exist or has no such marker.
 
     Raises:
-        ValueError: the table has no end: all that follows it would be lost.
+        ValueError: if the end marker is missing, because the rest of the page would be lost.
     """
     if not readme.exists():
         return
@@ -26,5 +26,5 @@ def insert_table(readme: Path, source: Path) -> None:
     if found:
         _, end, rest = after.partition("<!-- end of table -->")
         if not end:
-            raise ValueError(f"{readme}: no <!-- end of table --> after {mark.strip()}: add it")
+            raise ValueError(f"{readme} has no <!-- end of table --> after {mark.strip()}: add it")
         readme.write_text(before + mark + source.read_text() + end + rest)

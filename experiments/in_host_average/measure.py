@@ -1,15 +1,15 @@
 #!/usr/bin/env python
-"""Whether the average of gradients inside a host waits for an average between hosts that is under way (--worker host).
+"""Tests whether the gradient average within a host waits for an average between hosts (--worker host).
 
-    mpirun -np 4 -machinefile FILE python experiments/in_host_average/measure.py      two ranks a host, on two hosts
+    mpirun -np 4 -machinefile FILE python -m experiments.in_host_average.measure      two hosts with two ranks each
 
-Two kinds of blocks in turn: in-host averages of 1 MB alone, and the same while 10 MB are averaged between hosts by
-Horovod, among the leaders as in training or among all ranks. Writes results.csv and environment.json.
+Two kinds of block alternate. One times in-host averages of 1 MB alone. The other times them while Horovod averages
+10 MB between hosts, either among the leaders (as in training) or among all ranks. The script writes results.csv and
+environment.json.
 """
 
 from __future__ import annotations
 
-import csv
 import json
 import os
 import time
@@ -19,22 +19,21 @@ from typing import Any
 import torch
 
 from experiments.benchmark import pairs
+from experiments.harness.table_files import write_rows
 from pushreduce.communication.interface.communicator import Communicator, HostSplit
 from pushreduce.communication.mpi import connection
 from pushreduce.communication.mpi.health import shutdown
 from pushreduce.communication.mpi.startup.environment import describe_environment
 
-ROOT = Path(__file__).resolve().parents[2]
-
 NUM_PAIRS, AVERAGES_PER_BLOCK, NUM_WARM_UPS = 40, 10, 5
 IN_HOST_ELEMENTS, BETWEEN_ELEMENTS = 1_000_000 // 4, 10_000_000 // 4
-SETTLING_SECONDS = 0.05  # from the posting of the long average until it is surely on its way
+SETTLING_SECONDS = 0.05  # After this time, the large average is certainly in flight.
 BOUND = 1.2
 HERE = Path(__file__).parent
 
 
 class InHost:
-    """Averages of 1 MB inside the host, each rank's from a buffer of its own, as a step of `HostWorker` does them."""
+    """Averages 1 MB within the host, from a separate buffer on each rank, as a step of `HostWorker` does."""
 
     def __init__(self, split: HostSplit) -> None:
         self._host = split.host
@@ -43,22 +42,25 @@ class InHost:
         self._rows = shared.view(split.host.size, IN_HOST_ELEMENTS)
 
     def block(self) -> float:
-        """Seconds of one average, the mean of a block."""
+        """Returns the mean seconds per average over one block."""
         start = time.perf_counter()
         for _ in range(AVERAGES_PER_BLOCK):
             self._rows[self._host.rank].copy_(self._own)
             self._host.sum_rows(self._rows)
             self._host.barrier()
         seconds = time.perf_counter() - start
-        assert bool((self._rows[0] == self._host.size).all()), "not the sum"
+        assert bool((self._rows[0] == self._host.size).all()), "the result is not the sum"
         return seconds / AVERAGES_PER_BLOCK
 
 
 def measure(everyone: Communicator, in_host: InHost, between: Communicator | None) -> tuple[list, list, int]:
-    """(seconds alone, seconds meanwhile) of every pair, the slowest rank's; how many long averages outlasted theirs.
+    """Times pairs of blocks, without and with a large average in flight.
 
     Args:
-        between: what this rank takes part in between hosts; None: nothing.
+        between: this rank's communicator between hosts, or None if it takes no part in that average.
+
+    Returns:
+        The slowest rank's seconds without and with the large average, and how many large averages outlasted a block.
     """
     payload = torch.ones(BETWEEN_ELEMENTS)
     seconds: tuple[list[float], list[float]] = ([], [])
@@ -72,10 +74,10 @@ def measure(everyone: Communicator, in_host: InHost, between: Communicator | Non
             outlasts = handle is None or not handle.done()
             if handle is not None:
                 handle.wait()
-            told = everyone.allgather((own, outlasts))
+            gathered = everyone.allgather((own, outlasts))
             if pair >= NUM_WARM_UPS:
-                seconds[is_in_flight].append(max(each for each, _ in told))
-                num_outlasting += is_in_flight and all(outlasted for _, outlasted in told)
+                seconds[is_in_flight].append(max(each for each, _ in gathered))
+                num_outlasting += is_in_flight and all(outlasted for _, outlasted in gathered)
     return *seconds, num_outlasting
 
 
@@ -84,7 +86,7 @@ def main() -> None:
     split = communicator.split_by_host()
     num_hosts = max(split.host_of_rank) + 1
     if num_hosts < 2 or num_hosts == communicator.size:
-        shutdown.exit_with_bad_input("start it on two hosts or more, with two ranks or more on each")
+        shutdown.exit_with_bad_input("run this on at least two hosts, with at least two ranks on each")
     in_host = InHost(split)
     environment = describe_environment(communicator.size)
     figures: list[dict[str, Any]] = []
@@ -108,13 +110,10 @@ def main() -> None:
         if communicator.rank == 0:
             print(json.dumps(figure), flush=True)
     if communicator.rank == 0:
-        with (HERE / "results.csv").open("w", newline="") as file:
-            writer = csv.DictWriter(file, list(figures[0]), lineterminator="\n")
-            writer.writeheader()
-            writer.writerows(
-                {k: f"{v:.4g}" if isinstance(v, float) else v for k, v in figure.items()}
-                for figure in figures
-            )
+        write_rows(
+            HERE / "results.csv",
+            ({k: f"{v:.4g}" if isinstance(v, float) else v for k, v in figure.items()} for figure in figures),
+        )
         (HERE / "environment.json").write_text(json.dumps(environment, indent=2) + "\n")
     shutdown.shut_down()
 

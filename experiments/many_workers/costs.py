@@ -1,6 +1,6 @@
-"""Memory and bytes a step of the rules, as their rooms state them and as two real ranks have them; writes costs.md.
+"""Compares the memory and traffic that algorithms declare with measurements on two real ranks, and writes costs.md.
 
-python experiments/many_workers/costs.py        two minutes
+python -m experiments.many_workers.costs        two minutes
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tqdm import tqdm
 from experiments.benchmark import memory
 from experiments.benchmark.machine import describe_machine
 from experiments.benchmark.main import RETURN_FREED_MEMORY, Bench
-from experiments.harness.readme_tables import insert_table
+from experiments.harness.table_files import write_table
 from pushreduce import algorithms
 from pushreduce.training.settings.command_line import parse
 
@@ -26,15 +26,15 @@ RULES = (
     "lasgd --gradient-point 1",
     "lasgd --gradient-point 0.65",
     "pipesgd",
-    "pipesgd --sent-rank 8",
-    "powersgd --gradient-rest late",
-    "powersgd --gradient-rest feedback",
+    "pipesgd --compression-rank 8",
+    "powersgd --residual late",
+    "powersgd --residual feedback",
     "sgp --tau 1 --momentum-correction 0.1",
 )
 
 
 def measure(rule: str) -> dict[str, Any]:
-    """What the benchmark of memory prints of an algorithm with its options."""
+    """Returns the output of the memory benchmark for an algorithm with its options."""
     name, _, options = rule.partition(" ")
     bench = Bench(Path(tempfile.gettempdir()), log=io.StringIO(), pairs=None, repeats=1)
     (line,) = bench.run(
@@ -44,14 +44,15 @@ def measure(rule: str) -> dict[str, Any]:
 
 
 def model_sizes(measured: dict[str, Any], kind: str) -> float:
-    """Of memory, the ranks' mean."""
+    """Returns the mean memory of the ranks, in model sizes."""
     return statistics.mean(each[kind] for each in measured["peaks_by_rank"]) / measured["model_bytes"]
 
 
 def main() -> None:
     shapes, bare = [each.shape for each in memory.wide_model(NUM_LAYERS).parameters()], measure("bare")
     lines = [
-        "| `--algorithm` | memory, stated | after the steps | at its peak | sent a step, stated | counted |",
+        "| `--algorithm` | Declared memory | Memory after the steps | Peak memory "
+        "| Declared payload per step | Counted payload per step |",
         "|---" * 6 + "|",
     ]
     for rule in tqdm(RULES, unit="rule"):
@@ -64,9 +65,10 @@ def main() -> None:
             f"{measured['sent_bytes_per_step'] / measured['model_bytes']:.4f}",
         ]
         lines.append(f"| `{rule}` | {' | '.join(cells)} |")
-    text = "\n".join([*lines, "", f"(Commit {describe_machine()['commit']}.)", ""])
-    (FOLDER / "costs.md").write_text(text)
-    insert_table(FOLDER / "README.md", FOLDER / "costs.md")
+    text = "\n".join(
+        [*lines, "", f"All values are in model sizes, measured at commit {describe_machine()['commit']}.", ""]
+    )
+    write_table(FOLDER / "costs.md", text)
     print(text)
 
 

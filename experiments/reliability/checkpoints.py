@@ -1,29 +1,29 @@
 #!/usr/bin/env python
-"""For how long training stands still for a checkpoint, written in the background or not.
+"""Measures how long a checkpoint stalls training, with and without background writing.
 
-    python experiments/reliability/checkpoints.py --ranks 2
-    python experiments/reliability/checkpoints.py --ranks 4 --epochs 3 --only-in-background
+    python -m experiments.reliability.checkpoints --ranks 2
+    python -m experiments.reliability.checkpoints --ranks 4 --epochs 3 --only-in-background
 
-Trains VGG-11 (129 million parameters) on a few synthetic images by SGD-AR, and writes checkpoints.csv, a line a
-checkpoint; those of other numbers of ranks stay. Needs 4 GB of memory and, for a while, 4 GB of disk for each rank.
+It trains VGG-11 (129 million parameters) with SGD-AR on a few synthetic images and writes one row per checkpoint to
+checkpoints.csv. Rows for other numbers of ranks are kept. Each rank needs 4 GB of memory and, briefly, 4 GB of disk.
 """
 
 from __future__ import annotations
 
 import argparse
-import csv
 import os
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
+from experiments.harness.checkout import ROOT, TRAIN
+from experiments.harness.table_files import read_rows, write_rows
 from pushreduce.training.reporting.metrics import read_records
 
-ROOT = Path(__file__).resolve().parents[2]
 STEPS_PER_EPOCH = 4
 STEP_SECONDS = 3.0
-"""Slept in every step: the disk has a real run's time, and the processors need not compute for it."""
+"""Every step sleeps this long, which gives the disk as much time as in a real run without using the CPUs."""
 
 
 def train(run_dir: Path, num_ranks: int, num_epochs: int, *, in_background: bool) -> None:
@@ -38,7 +38,7 @@ def train(run_dir: Path, num_ranks: int, num_epochs: int, *, in_background: bool
         "-np",
         str(num_ranks),
         sys.executable,
-        str(ROOT / "src" / "train.py"),
+        str(TRAIN),
         *options.split(),
     ]
     subprocess.run(command, check=True, timeout=900, env={"OMP_NUM_THREADS": "1", **os.environ})
@@ -49,15 +49,14 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--epochs", type=int, default=5, help="with a checkpoint each")
-    parser.add_argument("--only-in-background", action="store_true", help="not while training waits, too")
+    parser.add_argument("--epochs", type=int, default=5, help="number of epochs, each with a checkpoint")
+    parser.add_argument("--only-in-background", action="store_true", help="skip blocking checkpoints")
     arguments = parser.parse_args()
     num_ranks = arguments.ranks
     path = Path(__file__).with_suffix(".csv")
-    with path.open(newline="") as file:
-        rows = [row for row in csv.DictReader(file) if row["ranks"] != str(num_ranks)]
+    rows = [row for row in read_rows(path) if row["ranks"] != str(num_ranks)]
     for in_background in (True,) if arguments.only_in_background else (False, True):
-        with tempfile.TemporaryDirectory(dir=ROOT) as folder:  # on the disk: /tmp may be memory
+        with tempfile.TemporaryDirectory(dir=ROOT) as folder:  # Use the disk, because /tmp may be in memory.
             run_dir = Path(folder, "run")
             train(run_dir, num_ranks, arguments.epochs, in_background=in_background)
             num_bytes = sum(path.stat().st_size for path in run_dir.glob("checkpoints/*/*"))
@@ -74,10 +73,7 @@ def main() -> None:
                     "pause_seconds": f"{seconds:.2f}",
                 }
             )
-    with path.open("w", newline="") as file:
-        writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
-        writer.writeheader()
-        writer.writerows(rows)
+    write_rows(path, rows)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,9 @@
-"""Real runs to which something is done: their start, their processes, and what is promised of any of them."""
+"""Starts the real runs into which faults are injected, finds their processes, and checks their checkpoints."""
 
 from __future__ import annotations
 
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -13,23 +12,21 @@ import psutil
 import torch
 from torch.utils._pytree import tree_leaves
 
+from experiments.harness.checkout import ROOT, TRAIN
+from experiments.harness.emulated_cluster import Emulated
+from experiments.harness.jobs import Job, is_open_mpi, python
+from pushreduce.cluster.emulated.plan import MARK
+from pushreduce.cluster.supervise import checkpoints
+from pushreduce.training.checkpointing.checkpoint import damage_of_state
+from pushreduce.training.checkpointing.verified_files import load_state, read_sealed_json
+
 FOLDER = Path(__file__).resolve().parent
-ROOT = FOLDER.parents[1]
-sys.path[:0] = [str(ROOT / "tests" / "end_to_end"), str(ROOT / "tests" / "multi_host")]
-
-from emulated import Emulated  # noqa: E402
-from launch import TRAIN, Job, is_open_mpi, python  # noqa: E402
-
-from pushreduce.cluster.emulated.plan import MARK  # noqa: E402
-from pushreduce.cluster.supervise import checkpoints  # noqa: E402
-from pushreduce.training.checkpointing.checkpoint import damage_of_state  # noqa: E402
-from pushreduce.training.checkpointing.verified_files import load_state, read_sealed_json  # noqa: E402
 
 START_SECONDS = 300.0
 
 
 class BrokenPromiseError(Exception):
-    """What was promised and did not come, in one line."""
+    """A promised behaviour did not occur. The message is one line."""
 
 
 def promise(is_kept: object, what: str) -> None:
@@ -38,13 +35,13 @@ def promise(is_kept: object, what: str) -> None:
 
 
 def ranks_of(folder: Path) -> dict[int, psutil.Process]:
-    """The processes that write a run's metrics, by rank: started cold or warm, on whichever emulated host."""
+    """Returns the processes that write a run's metrics, by rank, after a cold or warm start on any emulated host."""
     found: dict[int, psutil.Process] = {}
     for process in psutil.process_iter():
         with suppress(psutil.Error):
             for file in process.open_files():
                 match = re.fullmatch(re.escape(f"{folder}/run/metrics.rank") + r"(\d+)\.jsonl", file.path)
-                if match:  # processes of a loader are younger
+                if match:  # Data loader processes are younger than their rank.
                     found[int(match[1])] = min(
                         process, found.get(int(match[1]), process), key=lambda each: each.create_time()
                     )
@@ -57,7 +54,7 @@ def newest_checkpoint(folder: Path) -> Path | None:
 
 
 def check_checkpoint(folder: Path) -> None:
-    """Every file of the run's newest one is whole, loads, and has finite numbers."""
+    """Checks that every file of the run's newest checkpoint is intact, loads, and holds only finite numbers."""
     checkpoint = newest_checkpoint(folder)
     assert checkpoint is not None
     manifest, damage = read_sealed_json(checkpoint / "manifest.json")
@@ -67,7 +64,9 @@ def check_checkpoint(folder: Path) -> None:
         damage = damage_of_state(state, manifest)
         promise(not damage, f"the newest checkpoint is damaged: {damage}")
         numbers = [each for each in tree_leaves(load_state(state)) if torch.is_tensor(each)]
-        promise(all(each.isfinite().all() for each in numbers), f"not all of {state.name} is finite")
+        promise(
+            all(each.isfinite().all() for each in numbers), f"{state.name} has values that are not finite"
+        )
 
 
 def check_replay(folder: Path) -> None:
@@ -78,7 +77,7 @@ def check_replay(folder: Path) -> None:
 
 
 def is_of_job(process: psutil.Process, folder: Path) -> bool:
-    """Whether a process works in the job's folder, or was started by one that did (as watchdogs are)."""
+    """Returns whether a process runs in the job's directory, or was started by one that did (such as a watchdog)."""
     with suppress(psutil.Error):
         return process.cwd() == str(folder) or process.environ().get("PWD") == str(folder)
     return False
@@ -95,7 +94,7 @@ def started(command: list[str], folder: Path) -> Iterator[Job]:
 
 @contextmanager
 def on_two_hosts(options: list[str], folder: Path) -> Iterator[tuple[Emulated, Job]]:
-    """A run on emulated hosts that has saved a checkpoint."""
+    """Starts a run on two emulated hosts, and yields it once it has saved a checkpoint."""
     cluster = Emulated("reliability")
     cluster.up("--hosts", "2", "--rate", "100mbit")
     try:
@@ -108,7 +107,7 @@ def on_two_hosts(options: list[str], folder: Path) -> Iterator[tuple[Emulated, J
             "--name",
             cluster.name,
             "--",
-            *("env", "-u", MARK),  # else the cluster would clear away what a job leaves behind
+            *("env", "-u", MARK),  # Otherwise the cluster would clean up the job's leftovers.
             "mpirun",
             "-np",
             "2",

@@ -1,4 +1,4 @@
-"""src/train.py, but a rank's gradients are NaN as soon as there is a file poison.PID of its process."""
+"""Runs src/train.py, but makes a rank's gradients NaN once a file poison.PID exists for its process."""
 
 import os
 import runpy
@@ -12,5 +12,7 @@ def poison(_module: torch.nn.Module, _inputs: object, output: torch.Tensor) -> N
         output.register_hook(lambda gradient: gradient * torch.nan)
 
 
-torch.nn.modules.module.register_module_forward_hook(poison)
-runpy.run_path(str(Path(__file__).resolve().parents[2] / "src" / "train.py"), run_name="__main__")
+if __name__ == "__main__":
+    torch.nn.modules.module.register_module_forward_hook(poison)
+    # This file is started by its path from a trial's directory, where `experiments` may not be importable.
+    runpy.run_path(str(Path(__file__).resolve().parents[2] / "src" / "train.py"), run_name="__main__")

@@ -1,11 +1,11 @@
 #!/usr/bin/env python
-"""Provokes faults in real runs of every algorithm, and counts how often what is promised was kept.
+"""Injects faults into real runs of every algorithm, and counts how often the run behaves as promised.
 
-    python experiments/reliability/provoke.py --faults killed --times 50
-    sudo env PATH="$PATH" python experiments/reliability/provoke.py        every fault once
+    python -m experiments.reliability.provoke --faults killed --times 50
+    sudo env PATH="$PATH" python -m experiments.reliability.provoke        every fault once
 
-Every try is kept in tries.csv and not repeated, so that it can be stopped and given again. Faults of links and disks
-need root. What each fault is and what is promised: faults.py, and README.md.
+Every trial is stored in tries.csv and not repeated, so you can stop and restart the script. Link and disk faults need
+root. faults.py and README.md describe each fault and the promised behaviour.
 """
 
 from __future__ import annotations
@@ -19,11 +19,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-from faults import FAULTS
-from jobs import FOLDER, BrokenPromiseError
-
 from experiments.benchmark.machine import describe_machine
-from experiments.harness.readme_tables import insert_table
+from experiments.harness.table_files import read_rows, write_table
+from experiments.reliability.faults import FAULTS
+from experiments.reliability.jobs import FOLDER, BrokenPromiseError
 from pushreduce import algorithms
 
 COLUMNS = ("algorithm", "fault", "seconds", "commit", "broken_promise")
@@ -33,8 +32,7 @@ def read_tries() -> list[dict[str, str]]:
     path = FOLDER / "tries.csv"
     if not path.exists():
         return []
-    with path.open(newline="") as file:
-        return list(csv.DictReader(file))
+    return read_rows(path)
 
 
 def add_try(algorithm: str, fault: str, commit: str) -> None:
@@ -43,9 +41,10 @@ def add_try(algorithm: str, fault: str, commit: str) -> None:
         folder = Path(name).resolve()
         try:
             seconds = FAULTS[fault](algorithm, folder)
-        except (BrokenPromiseError, AssertionError) as error:  # of `Job`: it does not end, or ends too early
+        # `Job` raises AssertionError if the job hangs or ends too early.
+        except (BrokenPromiseError, AssertionError) as error:
             if not (folder / "log").exists():
-                sys.exit(f"{fault} cannot be tried: {error}")
+                sys.exit(f"{fault} cannot be injected: {error}")
             broken = " ".join(str(error).split())[:300]
             print((folder / "log").read_text(errors="replace")[-5000:])
     is_first = not (FOLDER / "tries.csv").exists()
@@ -58,9 +57,9 @@ def add_try(algorithm: str, fault: str, commit: str) -> None:
 
 
 def report() -> None:
-    """Writes results.md from all tries, and the table into README.md."""
+    """Writes results.md from all trials, and copies the table into README.md."""
     tries = read_tries()
-    titles = "fault | algorithms | tried | as promised | seconds until the last rank was gone: median | most"
+    titles = "Fault | Algorithms | Trials | Handled as promised | Median time to exit (s) | Longest time to exit (s)"
     lines = [f"| {titles} |\n", "|---" * 6 + "|\n"]
     for fault in FAULTS:
         own = [each for each in tries if each["fault"] == fault]
@@ -69,8 +68,7 @@ def report() -> None:
         num_kept = sum(not each["broken_promise"] for each in own)
         cells = (fault, len({each["algorithm"].split()[0] for each in own}), len(own), num_kept, *times)
         lines.append(f"| {' | '.join(map(str, cells))} |\n")
-    (FOLDER / "results.md").write_text("".join(lines))
-    insert_table(FOLDER / "README.md", FOLDER / "results.md")
+    write_table(FOLDER / "results.md", "".join(lines))
 
 
 def main() -> None:
@@ -79,17 +77,21 @@ def main() -> None:
     )
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
     parser.add_argument(
-        "--algorithms", nargs="+", default=list(algorithms.specs()), help="names, or such as 'sgp --tau 1'"
+        "--algorithms",
+        nargs="+",
+        default=list(algorithms.specs()),
+        help="algorithm names, optionally with options, such as 'sgp --tau 1'",
     )
     parser.add_argument(
-        "--times", type=int, default=1, help="tries of each fault with each algorithm, earlier ones included"
+        "--times", type=int, default=1, help="trials per fault and algorithm, including stored ones"
     )
     arguments = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(1))  # what a try has started ends with it
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # else every rank of every try compiles all modules anew
+    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(1))  # This also ends a trial's processes.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # Otherwise every rank recompiles all modules.
     commit = describe_machine()["commit"]
     for fault in arguments.faults:
-        for index in range(arguments.times):  # in turn, so that a stopped experiment has tried all alike
+        # Round-robin, so that an interrupted experiment covers all algorithms equally.
+        for index in range(arguments.times):
             for algorithm in arguments.algorithms:
                 own = [
                     each for each in read_tries() if (each["algorithm"], each["fault"]) == (algorithm, fault)

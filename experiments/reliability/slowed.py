@@ -1,10 +1,10 @@
 #!/usr/bin/env python
-"""What a straggler and lost packets cost those who are well, and that nothing is lost by them.
+"""Measures how much a straggler or packet loss slows the healthy ranks, and checks the result against the oracle.
 
-    python experiments/reliability/slowed.py                                 a rank that computes 2 and 10 times as long
-    sudo env PATH="$PATH" python experiments/reliability/slowed.py --faults loss     1 % of all packets are lost
+    python -m experiments.reliability.slowed                                       one rank is 2 or 10 times slower
+    sudo env PATH="$PATH" python -m experiments.reliability.slowed --faults loss   1 % of all packets are lost
 
-Every try is kept in slowed.csv and not repeated, so that it can be stopped and given again. See README.md.
+Every trial is stored in slowed.csv and not repeated, so you can stop and restart the script. See README.md.
 """
 
 from __future__ import annotations
@@ -19,10 +19,18 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from jobs import FOLDER, START_SECONDS, check_replay, newest_checkpoint, on_two_hosts, promise, started
-from launch import TRAIN, launched, python
-
-from experiments.harness.readme_tables import insert_table
+from experiments.harness.checkout import TRAIN
+from experiments.harness.jobs import launched, python
+from experiments.harness.table_files import read_rows, write_table
+from experiments.reliability.jobs import (
+    FOLDER,
+    START_SECONDS,
+    check_replay,
+    newest_checkpoint,
+    on_two_hosts,
+    promise,
+    started,
+)
 from pushreduce import algorithms
 from pushreduce.training.reporting.metrics import read_records
 
@@ -43,10 +51,10 @@ VARIANTS = {
 TRACED = "--trace --dtype float64 --evaluate-every-epochs 1000 --run-dir run"
 NUM_RANKS, SLOW_RANK, STEP_SECONDS = 4, 2, 0.1
 WAIT_FOR_IT = ("SGD-AR", "LASGD(1)", "OSGP(1)", "D-PSGD", "Local SGD(8)", "Pipe-SGD(1)", "PowerSGD(4)")
-"""Their slow rank takes as many steps as the others: a shorter run will do."""
+"""In these variants the slow rank takes as many steps as the others, so a shorter run is enough."""
 LOSS_PERCENT = 1
 NUM_LEAD_IN = 3
-"""Steps that do not count, at the beginning and after a change."""
+"""The number of steps that are not timed at the start and after a change."""
 
 Step = dict[str, float]
 
@@ -58,15 +66,15 @@ def steps_of(folder: Path, ranks: Sequence[int]) -> Iterator[list[Step]]:
 
 
 def iteration_seconds(steps: Sequence[Step]) -> float:
-    """The mean of a rank's steps but the first few."""
+    """Returns a rank's mean iteration time, without the lead-in steps."""
     first, last = steps[NUM_LEAD_IN - 1], steps[-1]
     return (last["wall_seconds"] - first["wall_seconds"]) / (len(steps) - NUM_LEAD_IN)
 
 
 def straggler(factor: int, variant: str, folder: Path) -> tuple[float, float]:
-    """The same run with and without a slow rank; it is named, and the oracle finds nothing lost."""
+    """Runs with and without a slow rank. The run must name that rank and match the oracle."""
     seconds = []
-    # The slow rank must lose some seconds to be named. After 5 epochs all meet it for a checkpoint.
+    # The slow rank is named only after it has lost some seconds. After 5 epochs, all ranks wait for it at a checkpoint.
     epochs = 6 if factor <= 2 else 1.75 if variant in WAIT_FOR_IT else 4
     others = [rank for rank in range(NUM_RANKS) if rank != SLOW_RANK]
     for slowness in (1, factor):
@@ -82,14 +90,14 @@ def straggler(factor: int, variant: str, folder: Path) -> tuple[float, float]:
         promise(finished.exit_code == 0, f"exit code {finished.exit_code}: {finished.output[-300:]}")
         warned = re.findall(r"warning: rank (\d+) on .* works", finished.output)
         expected = [str(SLOW_RANK)] if slowness > 1 else []
-        promise(warned == expected, f"named as slow: {warned}")
+        promise(warned == expected, f"the warnings name these ranks as slow: {warned}")
         seconds.append(statistics.mean(map(iteration_seconds, steps_of(own, others))))
     check_replay(own)
     return seconds[0], seconds[1]
 
 
 def loss(variant: str, folder: Path) -> tuple[float, float]:
-    """Links of two hosts begin to lose packets at a run's first checkpoint; the oracle finds nothing lost."""
+    """Makes the links of two hosts drop packets from the first checkpoint on. The run must match the oracle."""
     options = f"""
         {VARIANTS[variant]} {TRACED} --dataset synthetic --model mlp --image-size 32 --num-synthetic-samples 1280
         --epochs 4 --checkpoint-every-epochs 2 --emulated-step-seconds {STEP_SECONDS}
@@ -115,22 +123,21 @@ FAULTS: dict[str, Callable[[str, Path], tuple[float, float]]] = {
     "straggler-10": partial(straggler, 10),
     "loss": loss,
 }
-"""Each returns the seconds of an iteration without and with the fault, of the ranks that are not slow themselves."""
+"""Each function returns the healthy ranks' iteration seconds without and with the fault."""
 COLUMNS = ("variant", "fault", "iteration_ms_without", "iteration_ms_with")
 
 
 def read_tries(variant: str, fault: str) -> list[float]:
-    """How many times as long an iteration took with the fault, in every try."""
+    """Returns the slowdown that the fault caused in each trial."""
     path = FOLDER / "slowed.csv"
     if not path.exists():
         return []
-    with path.open(newline="") as file:
-        tries = [row for row in csv.DictReader(file) if (row["variant"], row["fault"]) == (variant, fault)]
+    tries = [row for row in read_rows(path) if (row["variant"], row["fault"]) == (variant, fault)]
     return [float(row["iteration_ms_with"]) / float(row["iteration_ms_without"]) for row in tries]
 
 
 def add_try(variant: str, fault: str) -> None:
-    """A promise that is broken ends the experiment: there is something to mend."""
+    """Runs and stores one trial. A broken promise ends the experiment, because it shows a bug."""
     with tempfile.TemporaryDirectory(prefix="reliability-") as name:
         without, with_fault = FAULTS[fault](variant, Path(name).resolve())
     path = FOLDER / "slowed.csv"
@@ -144,13 +151,13 @@ def add_try(variant: str, fault: str) -> None:
 
 
 def report() -> None:
-    """Writes slowed.md from all tries, and the table into README.md."""
+    """Writes slowed.md from all trials, and copies the table into README.md."""
     titles = (
-        "",
-        "a straggler costs the others: declared",
-        "one of 2 times",
-        "of 10 times",
-        "with lost packets",
+        "Variant",
+        "Declared effect of a straggler",
+        "Slowdown with one rank 2 times slower",
+        "Slowdown with one rank 10 times slower",
+        "Slowdown with 1 % packet loss",
     )
     lines = [f"| {' | '.join(titles)} |\n", "|---" * len(titles) + "|\n"]
     for variant, options in VARIANTS.items():
@@ -160,10 +167,9 @@ def report() -> None:
             median = f"{statistics.median(tries):.2f} times" if tries else "-"
             spread = f"{min(tries):.2f} … {max(tries):.2f}, " if len(tries) > 1 else ""
             times.append(median + (f" ({spread}n = {len(tries)})" if tries else ""))
-        run_metadata = algorithms.spec(options.split()[1]).straggler
-        lines.append(f"| {variant} | {run_metadata} | {' | '.join(times)} |\n")
-    (FOLDER / "slowed.md").write_text("".join(lines))
-    insert_table(FOLDER / "README.md", FOLDER / "slowed.md")
+        declared = algorithms.spec(options.split()[1]).straggler
+        lines.append(f"| {variant} | {declared} | {' | '.join(times)} |\n")
+    write_table(FOLDER / "slowed.md", "".join(lines))
 
 
 def main() -> None:
@@ -172,7 +178,9 @@ def main() -> None:
     )
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=["straggler-2", "straggler-10"])
     parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=list(VARIANTS))
-    parser.add_argument("--times", type=int, default=2, help="tries of each, earlier ones included")
+    parser.add_argument(
+        "--times", type=int, default=2, help="trials per fault and variant, including stored ones"
+    )
     arguments = parser.parse_args()
     for fault in arguments.faults:
         for index in range(arguments.times):

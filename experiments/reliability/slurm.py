@@ -1,11 +1,11 @@
 #!/usr/bin/env python
-"""Does a run go on after all that Slurm does to a job? Real daemons of Slurm, two nodes of it on this machine.
+"""Tests that a run resumes after each way in which Slurm interrupts a job, with two real Slurm nodes on this machine.
 
-    sudo env PATH="$PATH" python experiments/reliability/slurm.py | tee experiments/reliability/slurm.log
+    sudo env PATH="$PATH" python -m experiments.reliability.slurm | tee experiments/reliability/slurm.log
 
-Needs Debian's slurm-wlm and munge, but not their services: daemons are started here, with files and ports (of the
-loopback) of their own, and end with this program. `scripts/slurm.sbatch` is submitted as it is; its job is interrupted
-in each way once, and has to reach its end with no step missing or done twice.
+It needs Debian's slurm-wlm and munge, but not their services. It starts its own daemons, with their own files and
+loopback ports, and stops them at the end. It submits `scripts/slurm.sbatch` unchanged and interrupts the job once in
+each way. The job must finish with no step missing or repeated.
 """
 
 from __future__ import annotations
@@ -22,18 +22,17 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from soak import newest_step, say, steps, top1
-
+from experiments.harness.checkout import ROOT
+from experiments.reliability.soak import newest_step, say, steps, top1
 from pushreduce.cli.entry import clean_exit
 
-ROOT = Path(__file__).resolve().parents[2]
-NODES = ("node0", "node1")  # names that no ssh can reach
+NODES = ("node0", "node1")  # ssh cannot reach these names.
 TRAINING = (
     "--dataset digits --model mlp --emulated-step-seconds 0.1 --evaluate-every-epochs 5 --epochs 30".split()
 )
 GIVEN_UP_AFTER_SECONDS = 300.0
 
-# A job of `urgent` takes the nodes from those of `spare`. Who is queued again may start after cred_expire seconds.
+# A job in `urgent` preempts the jobs in `spare`. A requeued job may start after cred_expire seconds.
 CONFIGURATION = """\
 ClusterName=reliability
 SlurmctldHost={host}(127.0.0.1)
@@ -62,7 +61,7 @@ PartitionName=urgent Nodes=ALL PriorityTier=2 PreemptMode=OFF
 
 
 def slurm(*words: str, check: bool = True) -> str:
-    """What a command of Slurm says."""
+    """Runs a Slurm command and returns its output."""
     return subprocess.run(words, check=check, capture_output=True, text=True, cwd=ROOT).stdout.strip()
 
 
@@ -70,7 +69,7 @@ def wait_until(what: str, condition: Callable[[], object]) -> None:
     start = time.monotonic()
     while not condition():
         if time.monotonic() > start + GIVEN_UP_AFTER_SECONDS:
-            sys.exit(f"lost: waited in vain until {what}")
+            sys.exit(f"error: timed out while waiting until {what}")
         time.sleep(0.2)
 
 
@@ -87,10 +86,10 @@ def daemon(folder: Path, *words: str) -> Iterator[None]:
 
 @contextmanager
 def cluster() -> Iterator[None]:
-    """Slurm's commands, and this program's children, speak to a cluster of its own meanwhile."""
+    """Starts a private cluster, which Slurm's commands and this script's children use inside the block."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="slurm-")))
-        folder.chmod(0o711)  # munge wants its socket to be reached by all
+        folder.chmod(0o711)  # munge requires that all users can reach its socket.
         for name in ("state", *NODES):
             (folder / name).mkdir()
         key = folder / "munge.key"
@@ -133,7 +132,7 @@ def free_ports(number: int) -> list[int]:
 
 
 class Job:
-    """`scripts/slurm.sbatch` with one rank on each node."""
+    """A job of `scripts/slurm.sbatch` with one rank on each node."""
 
     def __init__(self, run_dir: Path, *options: str) -> None:
         shape = "--nodes=2 --ntasks-per-node=1 --cpus-per-task=1 --gpus-per-node=0 --time=60".split()
@@ -147,45 +146,46 @@ class Job:
         return next(word.partition("=")[2] for word in words if word.startswith(f"{field}="))
 
     def is_queued_again(self, restarts: int) -> bool:
-        """For the `restarts`-th time, and no process of it is left."""
+        """Returns whether the job has been requeued `restarts` times and its old processes have exited."""
         is_new = self.about("JobState") in ("PENDING", "RUNNING")
         return is_new and self.about("Restarts") == str(restarts)
 
     def train(self) -> None:
-        """Returns once it has done some steps since it was started last."""
+        """Returns once the job has taken some steps since its latest start."""
         known = newest_step(self._run_dir)
         record = self._run_dir / "metrics.rank0.jsonl"
         wait_until("it trains", lambda: record.exists() and len(steps(self._run_dir, 0)) > known + 10)
 
 
-def make_room(job: Job) -> None:
+def preempt(job: Job) -> None:
     slurm("sbatch", "--partition=urgent", "--nodes=2", "--exclusive", "--output=/dev/null", "--wrap=true")
 
 
-def make_room_at_once(job: Job) -> None:
+def preempt_at_once(job: Job) -> None:
     slurm("scontrol", "update", "partitionname=spare", "gracetime=0")
-    make_room(job)
+    preempt(job)
 
 
 def reach_the_time_limit(job: Job) -> None:
-    slurm("scontrol", "update", f"jobid={job.number}", "timelimit=2")  # the signal is due two minutes before
+    # The signal is due two minutes earlier.
+    slurm("scontrol", "update", f"jobid={job.number}", "timelimit=2")
 
 
 INTERRUPTIONS = {
-    "another job needs the nodes, in two minutes": make_room,
+    "another job needs the nodes, in two minutes": preempt,
     "the time limit is near": reach_the_time_limit,
-    "another job needs the nodes, at once": make_room_at_once,
+    "another job needs the nodes, at once": preempt_at_once,
 }
 
 
 def main() -> None:
     missing = [name for name in ("munged", "slurmctld", "slurmd", "sbatch") if shutil.which(name) is None]
     if os.getuid() != 0 or missing:
-        raise ValueError("needs root, and Slurm: apt-get install slurm-wlm munge")
+        raise ValueError("this experiment needs root and Slurm: apt-get install slurm-wlm munge")
     with cluster():
         say(slurm("sinfo", "--version"))
         run_dir = ROOT / "runs" / time.strftime("slurm-%Y%m%d-%H%M%S")
-        run_dir.parent.mkdir(exist_ok=True)  # Slurm makes no folder for a job's log
+        run_dir.parent.mkdir(exist_ok=True)  # Slurm does not create the directory of a job's log.
         job = Job(run_dir, *TRAINING)
         for restarts, (what, interrupt) in enumerate(INTERRUPTIONS.items(), start=1):
             job.train()
@@ -203,8 +203,8 @@ def main() -> None:
         say(f"submitted again with --resume: {job.about('JobState')}, exit code {job.about('ExitCode')}")
         for rank in range(len(NODES)):
             done = steps(run_dir, rank)
-            assert done == list(range(1, len(done) + 1)), f"rank {rank} has lost steps, or has some twice"
-        say(f"{len(done)} steps a rank, none missing or twice; top-1 {top1(run_dir):.2f} %")
+            assert done == list(range(1, len(done) + 1)), f"rank {rank} has missing or repeated steps"
+        say(f"{len(done)} steps per rank, none missing or repeated; top-1 {top1(run_dir):.2f} %")
 
 
 if __name__ == "__main__":

@@ -1,14 +1,15 @@
 #!/usr/bin/env python
-"""Does a run survive a long time of random faults? Eight ranks on this machine, under scripts/supervise.
+"""Tests that a run of eight local ranks survives a long series of random faults under `pushreduce supervise`.
 
-    python experiments/reliability/soak.py --minutes 10 | tee -a experiments/reliability/soak.log      again and again
-    python experiments/reliability/soak.py --minutes 10 --compare | tee -a experiments/reliability/soak.log     the last
+    python -m experiments.reliability.soak --minutes 10              repeat as often as you like
+    python -m experiments.reliability.soak --minutes 10 --compare    the last time
 
-A fault comes up to ten seconds after a new checkpoint, wherever the ranks then are; all kinds come in turn. Then
-SIGTERM stops the run, and the next call goes on with it. `--compare` takes it up to an end, and holds it against a run
-of as many epochs without faults. That is simulated: the same algorithm and gradients, with another timing.
+Append the output to experiments/reliability/soak.log. Each fault comes up to ten seconds after a new checkpoint, and
+the kinds of fault take turns. At the end SIGTERM stops the run, and the next call resumes it. `--compare` finishes the
+run and compares it with a fault-free run of as many epochs. That run is simulated, so it has the same algorithm and
+gradients but different timing.
 
-Ranks mostly sleep while they compute, and start warm (tests/end_to_end/warm_start.py): two cores suffice for eight.
+Ranks mostly sleep instead of computing and start warm (harness/warm_start.py), so two cores are enough.
 """
 
 from __future__ import annotations
@@ -25,10 +26,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import psutil
-from jobs import ROOT, ranks_of
-from launch import TRAIN, environment
-from warm_start import warm_path
 
+from experiments.harness.checkout import ROOT, TRAIN
+from experiments.harness.jobs import environment
+from experiments.harness.warm_start import warm_path
+from experiments.reliability.jobs import ranks_of
 from pushreduce.cluster.supervise import checkpoints
 from pushreduce.training.reporting.metrics import read_records
 
@@ -36,11 +38,11 @@ NUM_RANKS = 8
 TRAINING = "--dataset digits --model mlp --checkpoint-every-epochs 5 --evaluate-every-epochs 20".split()
 EMULATED = "--emulated-step-seconds 0.2".split()
 LONGEST_PAUSE_SECONDS = 10.0
-GIVEN_UP_AFTER_SECONDS = 900.0  # Horovod itself ends a job that hangs after 600
+GIVEN_UP_AFTER_SECONDS = 900.0  # Horovod itself ends a hanging job after 600 s.
 
 
 class SupervisedRun:
-    """A run under scripts/supervise, whose output goes to a file beside its directory."""
+    """A run under the supervisor, whose output goes to a file next to the run directory."""
 
     def __init__(self, run_dir: Path, *options: str) -> None:
         self.run_dir = run_dir
@@ -62,13 +64,13 @@ class SupervisedRun:
     def wait_until(self, condition: Callable[[], object]) -> None:
         start = time.monotonic()
         while not condition():
-            self.say_news()
+            self.print_new_messages()
             if self.process.poll() is not None or time.monotonic() > start + GIVEN_UP_AFTER_SECONDS:
-                sys.exit(f"lost: ended, or waited for in vain; see {self._log}")
+                sys.exit(f"error: the run ended or stalled: see {self._log}")
             time.sleep(0.1)
 
-    def say_news(self) -> None:
-        """What the supervisor has said since the last call."""
+    def print_new_messages(self) -> None:
+        """Prints the supervisor's messages since the previous call."""
         with self._log.open("rb") as log:
             log.seek(self._num_read)
             new = log.read()
@@ -79,7 +81,7 @@ class SupervisedRun:
 
     def end(self) -> int:
         code = self.process.wait(GIVEN_UP_AFTER_SECONDS)
-        self.say_news()
+        self.print_new_messages()
         return code
 
 
@@ -108,14 +110,14 @@ def kill_the_launcher(run: SupervisedRun) -> str:
 def kill_the_launchers_child(run: SupervisedRun) -> str:
     launcher = run.launcher()
     assert launcher is not None
-    child = random.choice(launcher.children())  # MPICH's proxy, or one of Open MPI's
+    child = random.choice(launcher.children())  # MPICH's proxy, or a child of Open MPI's mpirun.
     name = child.name()
     child.kill()
-    return f"{name}, beside the ranks, killed"
+    return f"{name} (a child of mpirun) killed"
 
 
 def in_turn() -> Iterator[Callable[[SupervisedRun], str]]:
-    """Without end; all kinds in a random order, then in another."""
+    """Yields all kinds of fault in a random order, again and again."""
     kinds = [kill_a_rank, stop_a_rank, kill_the_launcher, kill_the_launchers_child]
     while True:
         yield from random.sample(kinds, len(kinds))
@@ -155,10 +157,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--minutes", type=float, default=30.0, help="of faults (default: %(default)g)")
-    parser.add_argument("--compare", action="store_true", help="then end the run, and compare it")
     parser.add_argument(
-        "--folder", type=Path, default=ROOT / "runs" / "soak", help="of a run to begin or go on with"
+        "--minutes", type=float, default=30.0, help="how long to inject faults (default: %(default)g)"
+    )
+    parser.add_argument(
+        "--compare", action="store_true", help="finish the run and compare it with one without faults"
+    )
+    parser.add_argument(
+        "--folder", type=Path, default=ROOT / "runs" / "soak", help="directory of the run to start or resume"
     )
     arguments = parser.parse_args()
     folder = arguments.folder.resolve()
@@ -178,18 +184,18 @@ def main() -> None:
     facts = json.loads((newest / "manifest.json").read_text())["facts"]
     for rank, num_saved in enumerate(facts["steps_by_rank"]):
         done = steps(disturbed, rank)
-        assert done == list(range(1, len(done) + 1)), f"rank {rank} has lost steps, or has some twice"
-        assert len(done) >= num_saved, f"the record of rank {rank} ends early"
-    say(f"no step of any rank is missing or twice, of {len(done)} each")
+        assert done == list(range(1, len(done) + 1)), f"rank {rank} has missing or repeated steps"
+        assert len(done) >= num_saved, f"the metrics of rank {rank} end early"
+    say(f"no step is missing or repeated, of {len(done)} per rank")
     if arguments.compare:
         compare(disturbed, folder / "undisturbed")
 
 
 def compare(disturbed: Path, undisturbed: Path) -> None:
-    """Takes the run up to an end, and holds it against one without faults."""
+    """Finishes the run, and compares it with a run without faults."""
     *_, last = read_records(disturbed / "metrics.rank0.jsonl")
     epochs = str(math.ceil(last["epoch"]) + 1)
-    say(f"taken up to epoch {epochs}: code {SupervisedRun(disturbed, '--resume', '--epochs', epochs).end()}")
+    say(f"resumed to epoch {epochs}: code {SupervisedRun(disturbed, '--resume', '--epochs', epochs).end()}")
     say(f"top-1 {top1(disturbed):.2f} %")
     simulate = [sys.executable, str(ROOT / "scripts/simulate"), "--num-workers", str(NUM_RANKS), "--"]
     options = [*TRAINING, "--run-dir", str(undisturbed), "--epochs", epochs]

@@ -1,6 +1,7 @@
-"""The program's update rules for all workers at once, as rows of one tensor, where every message takes its usual time.
+"""The update rules of pushreduce for all workers at once, with one row of a tensor per worker.
 
-Owns the arithmetic only: no messages, no clock. `tests/unit/experiment_code/test_screening.py` holds each rule against its page.
+The rules are pure arithmetic, without messages or a clock, and assume that every message takes its usual time.
+`tests/unit/experiment_code/test_screening.py` checks each rule against the real implementation.
 """
 
 from __future__ import annotations
@@ -18,24 +19,24 @@ from pushreduce.training.settings.run import Settings
 
 
 class AveragedGradients:
-    """SGD-AR: one row, whose gradient is that of all workers' samples.
+    """SGD-AR as a single row, whose gradient is computed on the samples of all workers.
 
     Args:
-        parameters: of the initial model.
-        settings: of a run with SGD, as the program would take them.
+        parameters: the parameters of the initial model.
+        settings: the settings of a training run with SGD.
     """
 
     ARE_IDENTICAL = True
 
     def __init__(self, parameters: Sequence[Tensor], num_workers: int, settings: Settings) -> None:
         self.settings, self._own = settings, settings.for_workers(num_workers).of_algorithm
-        _refuse_what_is_left_out(settings)
+        _reject_unsupported_settings(settings)
         self._shapes = [each.shape for each in parameters]
         initial = torch.cat([each.detach().flatten() for each in parameters])
         self.points = initial.repeat(1 if self.ARE_IDENTICAL else num_workers, 1)
-        """Where gradients are taken, [rows, num_parameters]."""
+        """The points at which gradients are computed, [rows, num_parameters]."""
         self.gradients = self.points.grad = torch.zeros_like(self.points)
-        """To be filled before each step."""
+        """The caller fills this before each step."""
         sgd = settings.optimizer
         self._optimizer = torch.optim.SGD(
             [self.points],
@@ -48,28 +49,28 @@ class AveragedGradients:
         self._begin()
 
     def by_parameter(self, rows: Tensor) -> list[Tensor]:
-        """Views [rows, *shape] of a tensor [rows, num_parameters]."""
+        """Returns one view [rows, *shape] per parameter of a tensor [rows, num_parameters]."""
         parts = rows.split([shape.numel() for shape in self._shapes], dim=1)
         return [part.view(-1, *shape) for part, shape in zip(parts, self._shapes, strict=True)]
 
     def step(self, learning_rate: float) -> None:
-        """Of all workers."""
+        """Takes one step on all workers."""
         self._optimizer.param_groups[0]["lr"] = learning_rate
         self._take_step()
         self._num_steps += 1
 
     def consensus(self) -> Tensor:
-        """The mean model, [num_parameters]."""
+        """Returns the mean model, [num_parameters]."""
         return self.points.mean(dim=0)
 
     def _begin(self) -> None:
-        """Makes the rule's state."""
+        """Initialises the rule's state."""
 
     def _take_step(self) -> None:
         self._optimizer.step()
 
     def _larger_than_factors(self, rank: int) -> dict[int, Tensor]:
-        """Those gradients of the one row, by the parameter's index."""
+        """Returns the gradients of the single row that are larger than their low-rank factors, by parameter index."""
         return {
             index: each[0]
             for index, each in enumerate(self.by_parameter(self.gradients))
@@ -77,28 +78,28 @@ class AveragedGradients:
         }
 
     def _normal(self, length: int, rank: int, index: int) -> Tensor:
-        """Where a power iteration begins, [length, rank]."""
+        """Returns the start of a power iteration, [length, rank]."""
         random = np.random.default_rng([self.settings.seed, index])
         return self.points.new_tensor(random.standard_normal((length, rank)))
 
 
 class PowerSGD(AveragedGradients):
-    """All that a worker does to its gradient is linear: the mean of the rests is the rest of the mean."""
+    """PowerSGD is linear in each worker's gradient, so the mean of the residuals is the residual of the mean."""
 
     def _begin(self) -> None:
         rank = self._own.matrix_rank
         self._matrices = self._larger_than_factors(rank)
-        self._rests = {index: torch.zeros_like(each) for index, each in self._matrices.items()}
+        self._residuals = {index: torch.zeros_like(each) for index, each in self._matrices.items()}
         self._factors = {i: self._normal(each.shape[1], rank, i) for i, each in self._matrices.items()}
 
     def _take_step(self) -> None:
         is_late = self._own.gradient_rest == "late"
         for index, gradient in self._matrices.items():
-            rest = self._rests[index]
-            matrix = gradient if is_late else gradient + rest
+            residual = self._residuals[index]
+            matrix = gradient if is_late else gradient + residual
             at_once = self._low_rank_part(index, matrix)
-            self._rests[index] = matrix - at_once
-            gradient.copy_(at_once + rest if is_late else at_once)
+            self._residuals[index] = matrix - at_once
+            gradient.copy_(at_once + residual if is_late else at_once)
         self._optimizer.step()
 
     def _low_rank_part(self, index: int, matrix: Tensor) -> Tensor:
@@ -108,7 +109,7 @@ class PowerSGD(AveragedGradients):
 
 
 class AlternatingPowerSGD(PowerSGD):
-    """One all-reduce a step, of P and of Q in turn (ACP-SGD, Zhang et al. 2023). The program does not have it."""
+    """ACP-SGD (Zhang et al. 2023), which all-reduces P and Q in alternate steps. It is not part of pushreduce."""
 
     def _low_rank_part(self, index: int, matrix: Tensor) -> Tensor:
         basis, is_turned = torch.linalg.qr(self._factors[index]).Q, self._num_steps % 2
@@ -117,10 +118,10 @@ class AlternatingPowerSGD(PowerSGD):
 
 
 class TorchPowerSGD(AveragedGradients):
-    """PyTorch's own hook, in a process group of one: it is linear, too.
+    """PyTorch's PowerSGD hook in a process group of one, which suffices because the hook is linear too.
 
     Args:
-        warmup_steps: with gradients that are averaged in full; 2 at least.
+        warmup_steps: the initial steps without compression, at least 2.
     """
 
     def __init__(
@@ -152,10 +153,10 @@ class _GivenGradients(nn.Module):
 
 
 class PipeSGD(AveragedGradients):
-    """Its factors are linear in the gradients, as PowerSGD's.
+    """Pipe-SGD, whose low-rank factors are linear in the gradients, like those of PowerSGD.
 
     Args:
-        is_late: False: SGD-AR with the same damping, which the program does not have.
+        is_late: if False, the rule is SGD-AR with the same damping, which is not part of pushreduce.
     """
 
     def __init__(
@@ -170,21 +171,22 @@ class PipeSGD(AveragedGradients):
             if len(shape) == 2 and own.damped_rank
         }
         self._factored = self._larger_than_factors(own.sent_rank) if own.sent_rank else {}
-        self._rests = {index: torch.zeros_like(each) for index, each in self._factored.items()}
+        self._residuals = {index: torch.zeros_like(each) for index, each in self._factored.items()}
         first = {
             i: (each.new_zeros(len(each), own.sent_rank), self._normal(each.shape[1], own.sent_rank, i))
             for i, each in self._factored.items()
         }
-        self._factors = deque(dict(first) for _ in range(self._length + 1))  # the next round's first
+        # The next round's factors come first.
+        self._factors = deque(dict(first) for _ in range(self._length + 1))
 
     def _take_step(self) -> None:
         for index, gradient in self._factored.items():
             left, right = (torch.linalg.qr(each).Q * each.any(dim=0) for each in self._factors[0][index])
-            matrix = gradient + self._rests[index]
+            matrix = gradient + self._residuals[index]
             self._factors[0][index] = matrix @ right, matrix.T @ left if left.any() else right
-            rest = matrix - left @ (left.T @ matrix)
-            self._rests[index] = rest - rest @ right @ right.T
-            torch.sub(matrix, self._rests[index], out=gradient)
+            residual = matrix - left @ (left.T @ matrix)
+            self._residuals[index] = residual - residual @ right @ right.T
+            torch.sub(matrix, self._residuals[index], out=gradient)
         self._factors.rotate(-1)
         self._in_flight.append((self.gradients.clone(), self._optimizer.param_groups[0]["lr"]))
         if len(self._in_flight) > self._length:
@@ -202,7 +204,7 @@ class PipeSGD(AveragedGradients):
             points[index][0].addmm_(left, self._rights[index].T, alpha=self._own.damped_share - 1.0)
 
     def consensus(self) -> Tensor:
-        """After what is under way and an empty round, as `finish()` has them."""
+        """Returns the model after the gradients in flight and an empty round have been applied, as in `finish()`."""
         while self._in_flight:
             self._update()
         self._factors.rotate(-1)
@@ -210,28 +212,28 @@ class PipeSGD(AveragedGradients):
 
 
 class LASGD(AveragedGradients):
-    """Every all-reduce takes `tau_max` steps. x - s is what the points have moved since it began."""
+    """LASGD in which every all-reduce takes `tau_max` steps. x - s is the movement since the all-reduce began."""
 
     ARE_IDENTICAL = False
 
     def _begin(self) -> None:
-        self._at_sending, self._mean_under_way = self.points.clone(), self.points[0].clone()
+        self._at_sending, self._mean_in_flight = self.points.clone(), self.points[0].clone()
 
     def _take_step(self) -> None:
         self._optimizer.step()
         if self._num_steps % self._own.tau_max == 0:
             moved = torch.sub(self.points, self._at_sending, out=self._at_sending)
             if self._num_steps > 0:
-                torch.add(self._mean_under_way, moved, alpha=self._own.gradient_point, out=self.points)
-            self._mean_under_way += moved.mean(dim=0)
+                torch.add(self._mean_in_flight, moved, alpha=self._own.gradient_point, out=self.points)
+            self._mean_in_flight += moved.mean(dim=0)
             self._at_sending.copy_(self.points)
 
     def consensus(self) -> Tensor:
-        return self._mean_under_way + (self.points - self._at_sending).mean(dim=0)
+        return self._mean_in_flight + (self.points - self._at_sending).mean(dim=0)
 
 
 class SGP(AveragedGradients):
-    """One peer of the exponential graph; with `tau` 1 every message comes in the next round. All have the same w."""
+    """SGP with one peer on the exponential graph. All workers have the same w, and `tau` 1 delays by one round."""
 
     ARE_IDENTICAL = False
 
@@ -254,7 +256,7 @@ class SGP(AveragedGradients):
         points.copy_(mixed)
 
     def _received(self, rows: Tensor) -> Tensor:
-        """Each worker's sender's row, in this round."""
+        """Returns for each worker the row of its sender in this round."""
         return rows.roll(2 ** (self._num_steps % (len(rows) - 1).bit_length()), dims=0)
 
     def consensus(self) -> Tensor:
@@ -262,11 +264,11 @@ class SGP(AveragedGradients):
 
 
 class TrackingSGP(SGP):
-    """Steps by y = mixed y + g - the g before (DIGing, Nedic et al. 2017). The program does not have it."""
+    """SGP with gradient tracking, y = mixed y + g - previous g (DIGing, Nedic et al. 2017). Not part of pushreduce."""
 
     def _begin(self) -> None:
         super()._begin()
-        self._corrections = torch.zeros_like(self.points)  # y - g, whose mean stays 0
+        self._corrections = torch.zeros_like(self.points)  # y - g, whose mean stays 0.
 
     def _take_step(self) -> None:
         tracked = self.gradients.add_(self._corrections)
@@ -275,7 +277,7 @@ class TrackingSGP(SGP):
 
 
 class DiLoCo(AveragedGradients):
-    """Local SGD with an outer step of Nesterov's form."""
+    """Local SGD with a Nesterov outer step."""
 
     ARE_IDENTICAL = False
 
@@ -291,8 +293,8 @@ class DiLoCo(AveragedGradients):
             self.points.copy_(self._common)
 
 
-def _refuse_what_is_left_out(settings: Settings) -> None:
-    """ValueError where the program would train by something that the rules here do not know."""
+def _reject_unsupported_settings(settings: Settings) -> None:
+    """Raises ValueError if a setting would change real training but is not modelled by these rules."""
     known = {"matrix_rank", "gradient_rest", "gradient_point", "momentum_correction"}
     known |= {"local_steps", "outer_lr", "outer_momentum"}
     known |= {"pipeline_steps", "damped_rank", "damped_share", "sent_rank"}
@@ -303,7 +305,9 @@ def _refuse_what_is_left_out(settings: Settings) -> None:
     allowed |= {"decay_norms_and_biases": [True]}
     for name, value in (*leaves(own), *leaves(settings.optimizer)):
         if name in allowed and value not in allowed[name]:
-            raise ValueError(f"the screening has no {option(name)} {value}: take scripts/simulate")
+            raise ValueError(
+                f"the screening does not support {option(name)} {value}: use `pushreduce simulate`"
+            )
 
 
 RULES: dict[str, type[AveragedGradients]] = {
@@ -317,4 +321,4 @@ RULES: dict[str, type[AveragedGradients]] = {
     "tracking sgp": TrackingSGP,
     "pytorch's powersgd": TorchPowerSGD,
 }
-"""By `--algorithm`; then those that the program does not have."""
+"""The rules by `--algorithm`, followed by those that are not part of pushreduce."""

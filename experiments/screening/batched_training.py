@@ -1,4 +1,4 @@
-"""Trains a perceptron of one hidden layer by a rule of `batched_rules.py`, with the program's shards and schedule."""
+"""Trains a perceptron with one hidden layer by a rule of `batched_rules.py`, with the real shards and schedule."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from functools import cache
 
 import numpy as np
 import torch
-from batched_rules import AveragedGradients
 from torch import Tensor, nn
 
+from experiments.screening.batched_rules import AveragedGradients
 from pushreduce.training.schedule import LearningRate
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.batches import Batch, Request
@@ -22,7 +22,7 @@ from pushreduce.workloads.settings import DataSettings
 
 @cache
 def fashion_mnist() -> tuple[Batch, ...]:
-    """All training images, and all test images, [N, 784]; ValueError where they have not been fetched."""
+    """Returns all training images and all test images, [N, 784]. Raises ValueError if they were not downloaded."""
     dataset = open_fashion_mnist(DataSettings(), ImageSettings(), 0)
     whole = [
         split[Request(np.arange(len(split.labels)), None)].batch
@@ -32,7 +32,7 @@ def fashion_mnist() -> tuple[Batch, ...]:
 
 
 def perceptron(num_inputs: int, width: int, seed: int) -> nn.Module:
-    """For ten classes; with a width of 64 the program's `--model mlp`."""
+    """Returns a classifier for ten classes. With a width of 64, it equals `--model mlp`."""
     torch.manual_seed(seed)
     return nn.Sequential(nn.Linear(num_inputs, width), nn.ReLU(), nn.Linear(width, 10))
 
@@ -40,7 +40,7 @@ def perceptron(num_inputs: int, width: int, seed: int) -> nn.Module:
 def train(
     rule: AveragedGradients, model: nn.Module, num_workers: int, training: Batch, test: Batch
 ) -> list[float]:
-    """Top-1 % of the consensus model after every `evaluate_every_epochs` of the rule's settings."""
+    """Trains, and returns the top-1 % of the consensus model after every `evaluate_every_epochs`."""
     settings, num_samples = rule.settings, len(training.targets)
     batch_size = num_workers * settings.data.batch_size_per_rank
     epochs, every = settings.training.epochs, settings.training.evaluate_every_epochs
@@ -60,10 +60,10 @@ def train(
 
 
 def take_gradients(rule: AveragedGradients, inputs: Tensor, targets: Tensor) -> None:
-    """Of the mean cross-entropy, at the rule's points; by hand, so that they are written where the rule has them.
+    """Writes the gradients of the mean cross-entropy at the rule's points directly into the rule's buffer.
 
     Args:
-        inputs: [samples, num_inputs], one worker's after the other's; `targets` [samples] likewise.
+        inputs: [samples, num_inputs], ordered by worker. `targets` [samples] has the same order.
     """
     inputs, targets = (each.unflatten(0, (len(rule.points), -1)) for each in (inputs, targets))
     first, first_bias, second, second_bias = rule.by_parameter(rule.points)
@@ -79,7 +79,7 @@ def take_gradients(rule: AveragedGradients, inputs: Tensor, targets: Tensor) -> 
 
 
 def _batches(settings: Settings, num_workers: int, labels: Tensor) -> Iterator[Tensor]:
-    """The numbers of a step's samples, one worker's after the other's; every pass over a shard has another order."""
+    """Yields the sample indices of each step, ordered by worker. Each pass over a shard is shuffled anew."""
     data, sizes = settings.data, compute_shard_sizes(len(labels), num_workers)
     if data.shards == "dirichlet":
         shards = partition_dirichlet(labels.numpy(), sizes, data.dirichlet_alpha, settings.seed)

@@ -1,8 +1,8 @@
-"""Trains every variant of trials.yaml in its groups, with every seed; writes results.csv and the table.
+"""Trains every variant of trials.yaml in its groups with every seed, and writes results.csv and the table.
 
-    OMP_NUM_THREADS=1 python experiments/screening/screen.py
+    OMP_NUM_THREADS=1 python -m experiments.screening.screen
 
-Runs that results.csv has are not repeated: the command can be stopped and given again.
+Runs in results.csv are not repeated, so you can stop and restart the script.
 """
 
 from __future__ import annotations
@@ -15,52 +15,59 @@ from typing import Any
 
 import torch
 import yaml
-from batched_rules import RULES
-from batched_training import fashion_mnist, perceptron, train
 from tqdm import tqdm
 
 from experiments.benchmark.machine import describe_machine
-from experiments.harness.experiment import read_rows
-from experiments.harness.readme_tables import insert_table
+from experiments.harness.table_files import read_rows, write_table
+from experiments.screening.batched_rules import RULES
+from experiments.screening.batched_training import fashion_mnist, perceptron, train
 from pushreduce.training.reporting.intervals import show_interval
 from pushreduce.training.settings.command_line import parse
 
 FOLDER = Path(__file__).resolve().parent
 SETTINGS = FOLDER.parent / "many_workers" / "settings.yaml"
-RESULTS = FOLDER / "results.csv"
+TRIALS, RESULTS = FOLDER / "trials.yaml", FOLDER / "results.csv"
 BASELINE = "SGD-AR"
 
 Curves = dict[tuple[str, str], dict[int, list[float]]]
-"""Top-1 % at the end of equal parts of a run, by group and variant, then by seed."""
+"""The top-1 % at equal intervals of a run, by group and variant, and then by seed."""
 
 
 def main() -> None:
-    torch.set_flush_denormal(True)  # momenta of units that are never active become so small, and slow
-    trials, commit = yaml.safe_load((FOLDER / "trials.yaml").read_text()), describe_machine()["commit"]
+    torch.set_flush_denormal(True)  # The momenta of dead units become denormal, which is slow.
+    trials, commit = yaml.safe_load(TRIALS.read_text()), describe_machine()["commit"]
     if not RESULTS.exists():
         RESULTS.write_text("group,variant,seed,commit,top1_percent\n")
-    planned = {
-        (group, variant): trials["seeds"]
-        + (trials["more_seeds"] if variant in content.get("with_more_seeds", ()) else [])
-        for group, content in trials["groups"].items()
-        for variant in (BASELINE, *content["variants"])
-    }
-    known = read_curves(RESULTS)
+    planned, known = planned_seeds(trials), read_curves(RESULTS)
     missing = [(*key, seed) for key in planned for seed in planned[key] if seed not in known.get(key, ())]
     for group, variant, seed in tqdm(missing, unit="run"):
         curve = run(trials["groups"][group], trials["variants"][variant], seed)
         with RESULTS.open("a", newline="") as file:
             row = [group, variant, seed, commit, " ".join(f"{top1:.2f}" for top1 in curve)]
             csv.writer(file, lineterminator="\n").writerow(row)
-    curves = read_curves(RESULTS)
+    report()
+
+
+def planned_seeds(trials: dict[str, Any]) -> dict[tuple[str, str], list[int]]:
+    """Returns the seeds to train, by group and variant."""
+    return {
+        (group, variant): trials["seeds"]
+        + (trials["more_seeds"] if variant in content.get("with_more_seeds", ()) else [])
+        for group, content in trials["groups"].items()
+        for variant in (BASELINE, *content["variants"])
+    }
+
+
+def report() -> None:
+    """Writes the table from results.csv."""
+    curves, planned = read_curves(RESULTS), planned_seeds(yaml.safe_load(TRIALS.read_text()))
     text = table({key: curves[key] for key in planned})
-    (FOLDER / "results.md").write_text(text)
-    insert_table(FOLDER / "README.md", FOLDER / "results.md")
+    write_table(FOLDER / "results.md", text)
     print(text)
 
 
 def run(group: dict[str, Any], variant: str | dict[str, Any], seed: int) -> list[float]:
-    """The curve of one training; `group` and `variant` as trials.yaml has them."""
+    """Returns the accuracy curve of one run. `group` and `variant` are entries of trials.yaml."""
     variant = {"options": variant} if isinstance(variant, str) else dict(variant)
     options = shlex.split(f"{group.get('options', '')} {variant.pop('options')}")
     settings = parse(["--settings", str(SETTINGS), "--seed", str(seed), *options])
@@ -72,7 +79,7 @@ def run(group: dict[str, Any], variant: str | dict[str, Any], seed: int) -> list
 
 
 def read_curves(path: Path) -> Curves:
-    """Of a results.csv."""
+    """Reads the curves of a results.csv."""
     curves: Curves = {}
     for row in read_rows(path):
         curve = [float(each) for each in row["top1_percent"].split()]
@@ -81,9 +88,9 @@ def read_curves(path: Path) -> Curves:
 
 
 def table(curves: Curves) -> str:
-    """Final accuracies and their differences to the group's baseline, as Markdown."""
+    """Returns a Markdown table of the final accuracies and their differences to each group's baseline."""
     lines = [
-        f"| | variant | seeds | top-1 % | less {BASELINE}, paired by seed: mean [95 % interval] |",
+        f"| Group | Variant | Seeds | Top-1 % | Difference to {BASELINE}, paired by seed, mean [95 % interval] |",
         "|---" * 5 + "|",
     ]
     for (group, variant), by_seed in curves.items():

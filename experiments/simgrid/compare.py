@@ -1,15 +1,14 @@
 #!/usr/bin/env python
-"""The same contended patterns of messages on the simulated network and in SimGrid.
+"""Runs the same contended message patterns on the simulated network and in SimGrid, and compares the times.
 
     apt-get install python3-simgrid
-    python experiments/simgrid/compare.py      activated environment; half a minute; writes results.csv, results.md
+    python -m experiments.simgrid.compare      half a minute; writes results.csv and results.md
 
-SimGrid belongs to Debian's own Python and is started there, as `in_simgrid.py`; nothing else needs it.
+SimGrid is installed for Debian's system Python, so `in_simgrid.py` runs there. Nothing else needs SimGrid.
 """
 
 from __future__ import annotations
 
-import csv
 import json
 import random
 import subprocess
@@ -17,6 +16,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from experiments.harness.table_files import write_rows, write_table
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.communication.simulated.cluster.collectives import Message, arrival_seconds, ring_allreduce
 
@@ -29,11 +29,11 @@ NUM_ROUNDS = 8
 NO_WINDOW = "network/TCP-gamma:1e30"
 LV08 = ("network/model:LV08", "network/crosstraffic:no")
 SETTINGS: dict[str, tuple[tuple[str, ...], float, float]] = {
-    # name: (SimGrid's settings, factors on our latency and on our rate)
-    # What our network means: the fluid model, without corrections fitted to TCP.
+    # Each entry has SimGrid's settings, and the factors applied to our latency and bandwidth. "same" is the model that
+    # our network implements: the fluid model without corrections fitted to TCP.
     "same": (("network/model:CM02", "network/crosstraffic:no", NO_WINDOW), 1.0, 1.0),
     "LV08": (LV08, 1.0, 1.0),
-    # Two of LV08's corrections are constant factors, which a calibration of our model would have found.
+    # Two of LV08's corrections are constant factors, which a calibration of our model would find.
     "LV08, its factors in ours": (LV08, 13.01, 0.97),
     "default": ((), 1.0, 1.0),
 }
@@ -42,7 +42,7 @@ COLUMNS = "pattern hosts messages ours_seconds settings simgrid_seconds differen
 
 
 def pushes(size: int, num_peers: int, seed: int) -> list[Message]:
-    """Rounds of computation, normal in time, and a message to each receiver; a rank then waits for all of its own."""
+    """Returns gossip rounds: a rank computes for a normally distributed time, sends, and waits for its messages."""
     topology = build_topology("exponential", size, num_peers=num_peers)
     draw = random.Random(seed)
     messages: list[Message] = []
@@ -52,7 +52,7 @@ def pushes(size: int, num_peers: int, seed: int) -> list[Message]:
         for rank in range(size):
             seconds = max(0.0, draw.gauss(COMPUTE_SECONDS, DEVIATION * COMPUTE_SECONDS))
             if round_number == 0:
-                seconds *= draw.random()  # ranks begin at random times
+                seconds *= draw.random()  # Ranks start at random times.
             for to in topology.out_neighbours(rank, round_number):
                 received[to].append(len(messages))
                 messages.append(Message(rank, to, MODEL_BYTES, seconds, tuple(begun[rank])))
@@ -60,7 +60,7 @@ def pushes(size: int, num_peers: int, seed: int) -> list[Message]:
 
 
 def incast(num_senders: int, seed: int) -> list[Message]:
-    """Messages of random sizes to host 0, which begin at random times within one and a half messages' time."""
+    """Returns messages of random size to host 0, which start at random within 1.5 transfer times."""
     draw = random.Random(seed)
     longest = 1.5 * 8 * MODEL_BYTES / BITS_PER_SECOND
     return [
@@ -70,7 +70,7 @@ def incast(num_senders: int, seed: int) -> list[Message]:
 
 
 def patterns() -> Iterator[tuple[str, int, list[Message]]]:
-    """(name, hosts, messages)"""
+    """Yields the name, the number of hosts and the messages of each pattern."""
     for size in (4, 8, 16, 32):
         yield f"ring, n = {size}", size, ring_allreduce(range(size), MODEL_BYTES)
     for size in (8, 16, 32):
@@ -87,7 +87,7 @@ def patterns() -> Iterator[tuple[str, int, list[Message]]]:
 
 
 def simgrid_seconds(messages: list[Message], num_hosts: int, settings: tuple[str, ...]) -> list[float]:
-    """When SimGrid has each message arrive."""
+    """Returns the arrival time of each message in SimGrid."""
     pattern = {
         "num_hosts": num_hosts,
         "bits_per_second": BITS_PER_SECOND,
@@ -106,7 +106,7 @@ def simgrid_seconds(messages: list[Message], num_hosts: int, settings: tuple[str
 
 
 def compare() -> Iterator[dict[str, str]]:
-    """A row for every pattern and setting. The largest difference is any message's, of its time since the beginning."""
+    """Yields one row per pattern and setting. The largest difference is over the arrival times of all messages."""
     for name, num_hosts, messages in patterns():
         for settings_name, (settings, latency_factor, rate_factor) in SETTINGS.items():
             ours = arrival_seconds(
@@ -116,7 +116,7 @@ def compare() -> Iterator[dict[str, str]]:
                 latency_seconds=latency_factor * LATENCY_SECONDS,
             )
             theirs = simgrid_seconds(messages, num_hosts, settings)
-            # A message inside a host arrives at once, at the very beginning perhaps.
+            # A message within a host arrives at once, possibly at time 0.
             pairs = [(a, b) for a, b in zip(ours, theirs, strict=True) if b > 0]
             yield {
                 "pattern": name,
@@ -132,8 +132,8 @@ def compare() -> Iterator[dict[str, str]]:
 
 def table(rows: list[dict[str, str]]) -> str:
     lines = [
-        "| pattern | messages | ours, s | SimGrid, s | difference | of any message, up to "
-        "| to LV08, its factors in ours | to LV08 | to the default |",
+        "| Pattern | Messages | pushreduce (s) | SimGrid (s) | Relative difference | Largest difference of a message "
+        "| Difference to LV08, with its factors in our model | Difference to LV08 | Difference to SimGrid's default |",
         "|---|---|---|---|---|---|---|---|---|",
     ]
     for name in dict.fromkeys(row["pattern"] for row in rows):
@@ -155,11 +155,8 @@ def main() -> int:
         print(f"error: {DEBIANS_PYTHON} has no SimGrid: apt-get install python3-simgrid", file=sys.stderr)
         return 2
     rows = list(compare())
-    with (HERE / "results.csv").open("w", newline="") as file:
-        writer = csv.DictWriter(file, COLUMNS, lineterminator="\n")
-        writer.writeheader()
-        writer.writerows(rows)
-    (HERE / "results.md").write_text(table(rows))
+    write_rows(HERE / "results.csv", rows, COLUMNS)
+    write_table(HERE / "results.md", table(rows))
     print(table(rows), end="")
     return 0
 

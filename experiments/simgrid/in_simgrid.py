@@ -1,10 +1,10 @@
-"""When the messages of a pattern have arrived, by SimGrid; runs under the Python that Debian's python3-simgrid is for.
+"""Computes the arrival times of a message pattern with SimGrid, under the Python of Debian's python3-simgrid.
 
     /usr/bin/python3 experiments/simgrid/in_simgrid.py [--cfg=SETTING ...] < PATTERN.json
 
-Reads from standard input: num_hosts, bits_per_second, latency_seconds, and messages, each [source, target, bytes, delay
-in seconds, positions of the messages that it waits for]. Prints a list of seconds, one a message. Messages inside a
-host take no time. Needs only SimGrid and the standard library.
+The input has num_hosts, bits_per_second, latency_seconds and messages. A message is [source, target, bytes, delay in
+seconds, indices of the messages that it waits for]. The output is a list with the arrival time of each message in
+seconds. Messages within a host take no time. The script needs only SimGrid and the standard library.
 """
 
 import heapq
@@ -15,7 +15,7 @@ from simgrid import Actor, Comm, Engine, LinkInRoute, NetZone, this_actor
 
 
 def build_platform(pattern):
-    """Hosts on a star, each with a full-duplex link of the given rate; half of the latency at either end."""
+    """Builds a star of hosts with full-duplex links of the given bandwidth. Each link has half of the latency."""
     zone = NetZone.create_star_zone("cluster")
     for number in range(pattern["num_hosts"]):
         host = zone.create_host(str(number), 1e9)
@@ -26,7 +26,7 @@ def build_platform(pattern):
 
 
 def send_all(engine, messages, arrivals):
-    """One actor that starts each message when its time has come, and waits for whatever is next."""
+    """Runs as a single actor that starts each message when it is due and waits for the next event."""
     num_missing = [len(waits_for) for *_, waits_for in messages]
     waiting = [[] for _ in messages]
     due, in_flight = [], []  # (seconds, message), (communication, message)

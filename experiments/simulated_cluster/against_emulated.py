@@ -1,13 +1,12 @@
 #!/usr/bin/env python3
-"""The simulated cluster's iteration times beside those that experiments/speed measured on the emulated one.
+"""Compares simulated iteration times with those that experiments/speed measured on the emulated cluster.
 
-    python experiments/simulated_cluster/against_emulated.py     in the activated environment; some seconds
+    python -m experiments.simulated_cluster.against_emulated     a few seconds
 
-Reads experiments/speed/blocks.jsonl and, for every number of hosts, its calibration HOSTS_hosts.yaml beside this
-program; writes results.csv and results.md. Of experiments/speed/networks, likewise, it writes networks.csv and
-networks.md; a network that was calibrated itself has a file HOSTS_hosts_RATE_gbit.yaml. The simulation is given the
-computation times that every rank had in every step of a block, so that what differs is communication alone; all its
-times are the stretched cluster's, as measured.
+It reads experiments/speed/blocks.jsonl and the calibration HOSTS_hosts.yaml for each number of hosts, and writes
+results.csv and results.md. From experiments/speed/networks it likewise writes networks.csv and networks.md. A network
+with its own calibration has a file HOSTS_hosts_RATE_gbit.yaml. The simulation receives the measured compute time of
+every rank and step, so only communication can differ. It runs in the stretched time of the measurement.
 """
 
 from __future__ import annotations
@@ -18,30 +17,30 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-FOLDER = Path(__file__).resolve().parent
-ROOT = FOLDER.parents[1]
-SPEED = ROOT / "experiments" / "speed"
-sys.path.insert(0, str(SPEED))
-import numpy as np  # noqa: E402
-import pieces  # noqa: E402
-from blocks import read  # noqa: E402
-from tables import summarise, write_csv  # noqa: E402
+import numpy as np
 
-from experiments.benchmark.pairs import STATISTICS, describe  # noqa: E402
-from experiments.harness.readme_tables import insert_table  # noqa: E402
-from pushreduce.communication.simulated.cluster.model import ClusterModel, load_cluster_model  # noqa: E402
-from pushreduce.communication.simulated.cluster.timeline import Program  # noqa: E402
-from pushreduce.settings.file import SettingsError  # noqa: E402
-from pushreduce.simulation.planning import variants  # noqa: E402
+from experiments.benchmark.pairs import STATISTICS, describe
+from experiments.harness.checkout import EXPERIMENTS
+from experiments.harness.table_files import write_rows, write_table
+from experiments.speed import pieces
+from experiments.speed.blocks import read
+from experiments.speed.tables import summarise
+from pushreduce.communication.simulated.cluster.model import ClusterModel, load_cluster_model
+from pushreduce.communication.simulated.cluster.timeline import Program
+from pushreduce.settings.file import SettingsError
+from pushreduce.simulation.planning import variants
+
+FOLDER = Path(__file__).resolve().parent
+SPEED = EXPERIMENTS / "speed"
 
 BOUND = 0.05
 PARAMETER_BYTES = [4 * pieces.WIDTH**2] * pieces.NUM_LAYERS
 COLUMNS = ("num_hosts", "system", "measured_ms", "simulated_ms", *STATISTICS)
 PROGRAMS: dict[str, Program] = {variant.name: variant.program for variant in variants()}
-"""Of `scripts/plan`."""
+"""The cost models of `pushreduce plan`, by variant."""
 SYSTEMS = {name: PROGRAMS[name] for name in (*pieces.OURS, *pieces.MORE_OF_OURS) if name in PROGRAMS}
 SYSTEMS |= {pieces.NO_JITTER: PROGRAMS["SGP"], pieces.INTENSIVE: PROGRAMS["LASGD(5)"]}
-"""What of experiments/speed is simulated: the systems whose communication is this program's."""
+"""The systems of experiments/speed that are simulated: those that communicate through pushreduce."""
 
 
 def main() -> None:
@@ -51,29 +50,26 @@ def main() -> None:
         results = list(compare(read(SPEED / "blocks.jsonl"), models))
         networks = list(compare(read(SPEED / "networks" / "blocks.jsonl"), models))
         if not results:
-            raise ValueError(
-                "experiments/speed/blocks.jsonl has no block of a cluster that is calibrated here"
-            )
+            raise ValueError("experiments/speed/blocks.jsonl has no block for any of the calibrated clusters")
     except ValueError as error:
         print(f"error: {error}", file=sys.stderr)
         sys.exit(2)
     for name, rows in (("results", results), ("networks", networks)):
         columns = COLUMNS if name == "results" else ("network", *COLUMNS)
-        write_csv(FOLDER / f"{name}.csv", columns, rows)
-        (FOLDER / f"{name}.md").write_text(table(rows))
-        insert_table(FOLDER / "README.md", FOLDER / f"{name}.md")
+        write_rows(FOLDER / f"{name}.csv", rows, columns, num_digits=6)
+        write_table(FOLDER / f"{name}.md", table(rows))
         print(table(rows))
 
 
 def load_models(folder: Path) -> dict[tuple[int, str], ClusterModel]:
-    """The calibrations, by number of hosts and network ("": that of sizes); SettingsError where one can't be used."""
+    """Returns the calibrations by number of hosts and network ("" for the default). Raises SettingsError if invalid."""
     models = {}
     for path in sorted(folder.glob("*_hosts*.yaml")):
         model = load_cluster_model(path)
         num_hosts, _, rate = path.stem.removesuffix("_gbit").partition("_hosts")
         if num_hosts != str(model.num_hosts):
             raise SettingsError(
-                f"{path} is of {model.num_hosts} hosts: name it {model.num_hosts}_hosts{rate}.yaml"
+                f"{path} describes {model.num_hosts} hosts: name it {model.num_hosts}_hosts{rate}.yaml"
             )
         models[model.num_hosts, f"{rate[1:]} Gbit/s" if rate else ""] = model
     return models
@@ -82,10 +78,10 @@ def load_models(folder: Path) -> dict[tuple[int, str], ClusterModel]:
 def compare(
     blocks: Iterable[Mapping[str, Any]], models: Mapping[tuple[int, str], ClusterModel]
 ) -> Iterable[dict[str, Any]]:
-    """A row for every system and cluster: simulated over measured, from one ratio a block.
+    """Yields one row per system and cluster with the simulated time over the measured time, from one ratio per block.
 
     Raises:
-        ValueError: a calibration is of other links than the blocks.
+        ValueError: if a calibration has a different link bandwidth than the blocks.
     """
     pairs: dict[tuple[str, int, str], list[tuple[float, float]]] = {}
     for block in blocks:
@@ -116,13 +112,13 @@ def compare(
 
 
 def with_links(mbit_per_second: float, model: ClusterModel) -> ClusterModel:
-    """A calibration for links of another nominal rate: what processors do takes as long as it did."""
+    """Returns a calibration scaled to another nominal bandwidth. The CPU costs stay the same."""
     calibrated = pieces.RATE_MBIT / pieces.PIECES[model.num_hosts].stretch
     return replace(model, link_bits_per_second=model.link_bits_per_second * mbit_per_second / calibrated)
 
 
 def simulate(block: Mapping[str, Any], model: ClusterModel) -> float:
-    """A block's iteration time, ms, taken from the simulated time line as from the measured one."""
+    """Returns a block's simulated iteration time in ms, computed in the same way as the measured one."""
     compute = np.array(block["compute_ms"]).T / 1e3  # [steps, ranks]
     line = SYSTEMS[block["system"]](model, PARAMETER_BYTES, compute)
     ended = [[1e3 * seconds for seconds in rank] for rank in line.end_seconds.T.tolist()]
@@ -130,13 +126,13 @@ def simulate(block: Mapping[str, Any], model: ClusterModel) -> float:
 
 
 def table(rows: Sequence[Mapping[str, Any]]) -> str:
-    """In the README."""
+    """Returns the Markdown table for the README."""
     if not rows:
         return "Not measured yet.\n"
     cluster = "network" if rows[0]["network"] else "num_hosts"
     lines = [
-        f"| {cluster.removeprefix('num_')} | system | measured, ms | simulated, ms "
-        "| simulated / measured: median [95 % interval] | min … max | n | |",
+        f"| {cluster.removeprefix('num_').capitalize()} | System | Emulated (ms) | Simulated (ms) "
+        "| Simulated / emulated, median [95 % interval] | Min … max | Blocks | Agreement |",
         "|---|---|---|---|---|---|---|---|",
     ]
     for row in rows:

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""What TCP alone makes of the messages of gossip, on the emulated network of 1 Gbit/s: no MPI and no training.
+"""Measures gossip messages over plain TCP, without MPI or training, on the emulated network for "1 Gbit/s".
 
-    sudo env PATH="$PATH" python experiments/simulated_cluster/bare_tcp.py     in the activated environment; two minutes
+    sudo env PATH="$PATH" python -m experiments.simulated_cluster.bare_tcp     two minutes
 
-Writes bare_tcp.md. One process holds a socket in every host's network namespace: so there is one clock, and next to
-nothing to compute. Three questions: how long does a small message wait beside large ones; how long does a large one
-take while its receiver is sending, too; and what do workers take for an iteration that send and wait as SGP, OSGP(1)
-and D-PSGD do, where a message counts as soon as its last byte has come? Times are those of the emulated network.
+One process holds a socket in every host's network namespace, so there is a single clock and almost no computation.
+It measures how long a small message waits behind large ones, and how long a large message takes while its receiver is
+also sending. It also measures the iteration time of workers that send and wait like SGP, OSGP(1) and D-PSGD, where a
+message counts as soon as its last byte arrives. It writes bare_tcp.md, with the time stretch divided out.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from __future__ import annotations
 import ctypes
 import socket
 import statistics
-import sys
 import threading
 import time
 from collections import defaultdict
@@ -23,23 +22,24 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-FOLDER = Path(__file__).resolve().parent
-sys.path.insert(0, str(FOLDER.parent / "speed"))
-import measure  # noqa: E402
-import numpy as np  # noqa: E402
-from pieces import JITTER, NETWORKS, NUM_PARAMETERS  # noqa: E402
+import numpy as np
 
-from experiments.harness.readme_tables import insert_table  # noqa: E402
-from pushreduce.cluster.emulated.namespaces import find  # noqa: E402
-from pushreduce.communication.interface.topology import build_topology  # noqa: E402
-from pushreduce.communication.simulated.cluster.gossip import gossip  # noqa: E402
-from pushreduce.communication.simulated.cluster.model import load_cluster_model  # noqa: E402
+from experiments.harness.table_files import write_table
+from experiments.speed import measure
+from experiments.speed.pieces import JITTER, NETWORKS, NUM_PARAMETERS
+from pushreduce.cluster.emulated.namespaces import find
+from pushreduce.communication.interface.topology import build_topology
+from pushreduce.communication.simulated.cluster.gossip import gossip
+from pushreduce.communication.simulated.cluster.model import load_cluster_model
+
+FOLDER = Path(__file__).resolve().parent
 
 NAME = "baretcp"
 PIECE = next(piece for piece in NETWORKS if piece.network == "1 Gbit/s")
 MESSAGE_BYTES, SMALL_BYTES = 4 * NUM_PARAMETERS, 8
 NUM_REPETITIONS, NUM_ROUNDS = 6, 12
-PATTERNS = {  # graph, rounds that a message may be late, slots, whether it leaves before the gradient is computed
+# The graph, the staleness in rounds, the slots, and whether a message is sent before the gradient is computed.
+PATTERNS = {
     "SGP": ("exponential", 0, 1, False),
     "OSGP(1)": ("exponential", 1, 2, False),
     "D-PSGD": ("undirected-ring", 0, 2, True),
@@ -48,7 +48,7 @@ _CLONE_NEWNET = 0x40000000
 
 
 class Hosts:
-    """Connections between the hosts of a cluster, all ends of which are this process's."""
+    """Connections between the hosts of a cluster. This process holds both ends of each."""
 
     def __init__(self, name: str) -> None:
         self._cluster = find(name)
@@ -59,7 +59,7 @@ class Hosts:
                 self._listeners.append(socket.create_server((self._cluster.address(host), 0)))
 
     def connect(self, source: int, target: int) -> tuple[socket.socket, socket.socket]:
-        """Both ends."""
+        """Returns both ends of a new connection."""
         with self._inside(self._cluster.hosts[source]):
             near = socket.create_connection(self._listeners[target].getsockname())
         far, _ = self._listeners[target].accept()
@@ -70,7 +70,9 @@ class Hosts:
 
     @contextmanager
     def _inside(self, host: str) -> Iterator[None]:
-        """New sockets of this thread are that host's. Who stays there ends with the cluster."""
+        """Makes this thread open sockets in the host's namespace. It must leave, or it would be killed with the
+        cluster.
+        """
         with (
             open("/proc/thread-self/ns/net") as own,
             open(f"/run/netns/{self._cluster.namespace(host)}") as its,
@@ -88,13 +90,13 @@ def _enter(namespace: int) -> None:
 
 
 def receive(connection: socket.socket, num_bytes: int) -> None:
-    """Returns when they have come."""
+    """Returns once `num_bytes` have arrived."""
     while num_bytes:
         num_bytes -= len(connection.recv(min(num_bytes, 1 << 18)))
 
 
 def at_once(actions: Sequence[Callable[[], None]]) -> None:
-    """Each in a thread; returns when all are over."""
+    """Runs each action in its own thread, and waits for all of them."""
     threads = [threading.Thread(target=action) for action in actions]
     for thread in threads:
         thread.start()
@@ -105,7 +107,7 @@ def at_once(actions: Sequence[Callable[[], None]]) -> None:
 def send_all(
     connections: Sequence[tuple[socket.socket, socket.socket]], delays: Sequence[float]
 ) -> list[float]:
-    """Seconds that a large message takes on each connection, begun after so many seconds."""
+    """Returns the seconds that a large message takes on each connection, when it starts after the given delay."""
     seconds = [0.0] * len(connections)
 
     def send(number: int) -> None:
@@ -123,7 +125,7 @@ def send_all(
 
 
 def small_waits(hosts: Hosts, flows: Sequence[tuple[int, int]], pair: tuple[int, int]) -> tuple[float, float]:
-    """Seconds there and back between `pair` beside large messages: at any moment on average, and at most."""
+    """Returns the time-averaged and the largest round-trip seconds between `pair` while large messages flow."""
     large = [hosts.connect(*flow) for flow in flows]
     near, far = hosts.connect(*pair)
     waits = []
@@ -145,12 +147,12 @@ def small_waits(hosts: Hosts, flows: Sequence[tuple[int, int]], pair: tuple[int,
             is_over.set()
 
         at_once([ask, load])
-    # Who asks again when the answer has come asks seldom while it takes long.
+    # Slow periods yield fewer samples, so weight each wait by its duration.
     return sum(wait**2 for wait in waits) / sum(waits), max(waits)
 
 
 def iteration_seconds(hosts: Hosts, pattern: str, compute: np.ndarray) -> float:
-    """Mean iteration of workers that gossip, whose computation [rounds, workers] is sleep."""
+    """Returns the mean iteration time of gossiping workers that sleep for `compute` seconds, [rounds, workers]."""
     graph, tau, num_slots, is_ahead = PATTERNS[pattern]
     num_rounds, num_workers = compute.shape
     topology = build_topology(graph, num_workers)
@@ -181,7 +183,7 @@ def iteration_seconds(hosts: Hosts, pattern: str, compute: np.ndarray) -> float:
         return k < 0 or all(((sender, worker), k) in arrived for sender in topology.in_neighbours(worker, k))
 
     def push(worker: int, k: int) -> None:
-        """Once the slots are free, the messages before having been applied."""
+        """Sends once the earlier messages have been applied and their slots are free."""
         receivers, before = topology.out_neighbours(worker, k), k - num_slots
         with news:
             news.wait_for(lambda: all(own_round[to] >= before and has_all(to, before) for to in receivers))
@@ -212,12 +214,12 @@ def iteration_seconds(hosts: Hosts, pattern: str, compute: np.ndarray) -> float:
 
 
 def mean_iteration(ends: np.ndarray) -> float:
-    """From the ends of steps [rounds, workers], without the first two."""
+    """Returns the mean iteration time from the ends of the steps [rounds, workers], without the first two rounds."""
     return float((ends[-1] - ends[1]).mean() / (len(ends) - 2))
 
 
 def rows(hosts: Hosts) -> Iterator[tuple[str, str, str]]:
-    """(what, expected, measured), in ms of the emulated network."""
+    """Yields (description, expected, measured), in ms without the time stretch."""
     scale = 1e3 / PIECE.stretch
     model = load_cluster_model(FOLDER / "8_hosts_1_gbit.yaml")
     for number in range(1, 4):
@@ -225,7 +227,7 @@ def rows(hosts: Hosts) -> Iterator[tuple[str, str, str]]:
         for what, flows in ((f"{number} to its receiver", to_one), (f"{number} from its receiver", from_one)):
             mean, most = small_waits(hosts, flows, (7, 0))
             yield (
-                f"small message and its answer, beside large ones: {what}",
+                f"round trip of a small message, with large messages in flight: {what}",
                 f"{2 * scale * model.latency_seconds:.1f}",
                 f"{scale * mean:.0f}, up to {scale * most:.0f}",
             )
@@ -251,7 +253,7 @@ def rows(hosts: Hosts) -> Iterator[tuple[str, str, str]]:
             simulated.append(mean_iteration(line.end_seconds))
             measured.append(iteration_seconds(hosts, pattern, compute))
         yield (
-            f"iteration of workers that send as {pattern} does",
+            f"iteration of workers that communicate as {pattern} does",
             f"{scale * statistics.mean(simulated):.0f}",
             f"{scale * statistics.mean(measured):.0f} ({scale * min(measured):.0f} … {scale * max(measured):.0f})",
         )
@@ -259,13 +261,15 @@ def rows(hosts: Hosts) -> Iterator[tuple[str, str, str]]:
 
 def main() -> None:
     """Measures, and writes the table."""
-    lines = ["| 1 MiB messages, 100 Mbit/s, 8 hosts | expected, ms | measured, ms |", "|---|---|---|"]
+    lines = [
+        "| Case (1 MiB messages, 100 Mbit/s, 8 hosts) | Expected (ms) | Measured (ms) |",
+        "|---|---|---|",
+    ]
     with measure.cluster(NAME, PIECE):
         for row in rows(Hosts(NAME)):
             lines.append(f"| {' | '.join(row)} |")
             print(lines[-1], flush=True)
-    (FOLDER / "bare_tcp.md").write_text("\n".join(lines) + "\n")
-    insert_table(FOLDER / "README.md", FOLDER / "bare_tcp.md")
+    write_table(FOLDER / "bare_tcp.md", "\n".join(lines) + "\n")
 
 
 if __name__ == "__main__":

@@ -1,31 +1,32 @@
 #!/usr/bin/env python3
-"""Are the links to blame where the simulation is off? Those systems again, on links as it has them. Needs root.
+"""Tests whether the emulated links explain the simulation's errors, by measuring the outliers again on fair links.
 
-    sudo env PATH="$PATH" python experiments/simulated_cluster/fair_links.py     on an idle machine; eight minutes
+    sudo env PATH="$PATH" python -m experiments.simulated_cluster.fair_links     eight minutes on an idle machine
 
-Calibrates the cluster (fair_links.yaml, fair_links.csv), measures (fair_links.jsonl), and writes fair_links.md. What
-is there is not done again.
+It calibrates the cluster (fair_links.yaml, fair_links.csv), measures (fair_links.jsonl) and writes fair_links.md.
+Existing results are not measured again.
 """
 
 from __future__ import annotations
 
 import math
 import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 
-FOLDER = Path(__file__).resolve().parent
-sys.path.insert(0, str(FOLDER.parent / "speed"))
-import measure  # noqa: E402
-from against_emulated import compare, table  # noqa: E402
-from blocks import read  # noqa: E402
-from pieces import JITTER, NETWORKS  # noqa: E402
+from experiments.harness.checkout import ROOT, activated_environment
+from experiments.harness.emulated_cluster import on_all_hosts
+from experiments.harness.table_files import write_table
+from experiments.simulated_cluster.against_emulated import compare, table
+from experiments.speed import measure
+from experiments.speed.blocks import read
+from experiments.speed.pieces import JITTER, NETWORKS
+from pushreduce.communication.simulated.cluster.model import load_cluster_model
 
-from experiments.harness.readme_tables import insert_table  # noqa: E402
-from pushreduce.communication.simulated.cluster.model import load_cluster_model  # noqa: E402
+FOLDER = Path(__file__).resolve().parent
 
 NAME, NETWORK = "fair_links", "1 Gbit/s"
+CALIBRATION, BLOCKS, RESULTS = (FOLDER / f"{NAME}.{end}" for end in ("yaml", "jsonl", "md"))
 OUTSIDE_THE_BOUND = (
     "SGP",
     "OSGP(1)",
@@ -41,24 +42,27 @@ PIECE = replace(_PLAIN, systems=OUTSIDE_THE_BOUND, has_fair_links=True, lead_in=
 
 
 def calibrate(output: Path) -> None:
-    """By scripts/calibrate, which knows nothing of the systems."""
+    """Runs `pushreduce calibrate`, which does not use the algorithms that are measured."""
     options = f"--step-seconds {PIECE.stretch * PIECE.compute_seconds} --step-jitter {JITTER}".split()
-    program = [str(measure.ROOT / "scripts" / "calibrate"), "--output", str(output), *options]
+    program = [str(ROOT / "scripts" / "calibrate"), "--output", str(output), *options]
     with measure.cluster(NAME, PIECE) as hostfile:
-        command = measure.on_all_hosts(NAME, hostfile, program)
-        subprocess.run(command, env=measure.environment(), check=True, timeout=600)
+        command = on_all_hosts(NAME, hostfile, program)
+        subprocess.run(command, env=activated_environment(), check=True, timeout=600)
 
 
 def main() -> None:
     """Measures what is missing, and writes the table."""
-    calibration, blocks, results = (FOLDER / f"{NAME}.{end}" for end in ("yaml", "jsonl", "md"))
-    if not calibration.exists():
-        calibrate(calibration)
-    measure.measure([PIECE], NAME, blocks, math.inf)
-    models = {(PIECE.num_hosts, network): load_cluster_model(calibration) for network in ("", NETWORK)}
-    results.write_text(table(list(compare(read(blocks), models))))
-    insert_table(FOLDER / "README.md", results)
-    print(results.read_text())
+    if not CALIBRATION.exists():
+        calibrate(CALIBRATION)
+    measure.measure([PIECE], NAME, BLOCKS, math.inf)
+    report()
+
+
+def report() -> None:
+    """Writes the table from the stored calibration and blocks."""
+    models = {(PIECE.num_hosts, network): load_cluster_model(CALIBRATION) for network in ("", NETWORK)}
+    write_table(RESULTS, table(list(compare(read(BLOCKS), models))))
+    print(RESULTS.read_text())
 
 
 if __name__ == "__main__":

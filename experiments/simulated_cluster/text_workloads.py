@@ -1,34 +1,31 @@
 #!/usr/bin/env python3
-"""The simulated trainings on text, by the wall clock of four emulated hosts. Needs root, and the experiments' data.
+"""Times the simulated text experiments on four emulated hosts. It needs root and the experiments' data.
 
-    sudo env PATH="$PATH" python experiments/simulated_cluster/text_workloads.py     on an idle machine; half an hour
+    sudo env PATH="$PATH" python -m experiments.simulated_cluster.text_workloads     half an hour on an idle machine
 
-Runs each, or its beginning, with `src/train.py`, on links and with steps as the experiment's cluster.yaml has them, and
-writes emulated.csv and emulated.md into its folder; of whole runs emulated.png, too.
-Runs that emulated.csv has are not repeated.
+It runs each training, or its first steps, with `src/train.py` and the links and step times of the experiment's
+cluster.yaml. It writes emulated.csv and emulated.md into the experiment's directory, and emulated.png for full runs.
+Runs in emulated.csv are not repeated.
 """
 
 from __future__ import annotations
 
-import csv
 import shutil
 import statistics
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
-EXPERIMENTS = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(EXPERIMENTS / "speed"))
-import measure  # noqa: E402
-
-from experiments.harness.experiment import Run, read_plan, read_rows  # noqa: E402
-from experiments.harness.readme_tables import insert_table  # noqa: E402
-from pushreduce.communication.simulated.cluster.model import load_cluster_model  # noqa: E402
-from pushreduce.training.reporting.curves import draw_curves  # noqa: E402
+from experiments.harness.checkout import EXPERIMENTS, ROOT, TRAIN, activated_environment
+from experiments.harness.emulated_cluster import hosts, on_all_hosts
+from experiments.harness.experiment import Run, read_plan
+from experiments.harness.table_files import read_rows, write_rows, write_table
+from pushreduce.communication.simulated.cluster.model import load_cluster_model
+from pushreduce.training.reporting.curves import draw_curves
 
 NAME = "text"
-TRAININGS = {  # experiment: epochs of about 45 steps (None: the whole run), stretch of time, variants
+# For each experiment: the epochs that make about 45 steps (None for the full run), the time stretch, the variants.
+TRAININGS = {
     "translation/algorithms": (0.026, 1.5, ("SGD-AR", "LASGD(1)", "SGP")),
     "language_model": (0.012, 1.0, ("SGD-AR", "LASGD(1)", "SGP", "DiLoCo(20)")),
     "language_model/bfloat16": (None, 1.0, ("SGD-AR", "LASGD(1)", "SGP", "DiLoCo(10)")),
@@ -37,19 +34,17 @@ TIMES = ("iteration_ms_mean", "compute_ms_mean")
 
 
 def emulate(folder: Path, run: Run, epochs: float | None, stretch: float) -> dict[str, Any]:
-    """Trains from the start; a row of emulated.csv, in which time is not stretched."""
+    """Trains from scratch, and returns a row of emulated.csv with the time stretch divided out."""
     plan = read_plan(folder)
     model = load_cluster_model(folder / plan["cluster"])
     options = f"{plan['variants'][run.variant]} --seed {run.seed}" + (f" --epochs {epochs}" if epochs else "")
     options += f" --emulated-step-seconds {model.step_seconds} --emulated-jitter {model.step_jitter}"
     if run.path.exists():
         shutil.rmtree(run.path)
-    with measure.hosts(NAME, plan["num_hosts"], model.link_bits_per_second / 1e6, stretch) as hostfile:
-        program = [str(measure.ROOT / "src" / "train.py"), "--settings", str(folder / "settings.yaml")]
-        command = measure.on_all_hosts(
-            NAME, hostfile, [*program, "--run-dir", str(run.path), *options.split()]
-        )
-        subprocess.run(command, env=measure.environment(), check=True, timeout=1200)
+    with hosts(NAME, plan["num_hosts"], model.link_bits_per_second / 1e6, stretch) as hostfile:
+        program = [str(TRAIN), "--settings", str(folder / "settings.yaml")]
+        command = on_all_hosts(NAME, hostfile, [*program, "--run-dir", str(run.path), *options.split()])
+        subprocess.run(command, env=activated_environment(), check=True, timeout=1200)
     summary = run.summary
     assert summary is not None
     row = {"variant": run.variant, **{name: f"{summary[name] / stretch:.1f}" for name in TIMES}}
@@ -58,9 +53,10 @@ def emulate(folder: Path, run: Run, epochs: float | None, stretch: float) -> dic
 
 
 def table(folder: Path) -> str:
-    """Iterations on both clusters, as Markdown."""
+    """Returns a Markdown table of the iteration times on the emulated and the simulated cluster."""
     lines = [
-        "| variant | iteration, ms, emulated | simulated | emulated, over SGD-AR's | the whole run at that pace, s |",
+        "| Variant | Emulated iteration (ms) | Simulated iteration (ms) | Emulated iteration / SGD-AR's "
+        "| Full run at the emulated speed (s) |",
         "|---" * 5 + "|",
     ]
     emulated = {row["variant"]: float(row["iteration_ms_mean"]) for row in read_rows(folder / "emulated.csv")}
@@ -83,18 +79,14 @@ def main() -> None:
         folder = EXPERIMENTS / experiment
         record = folder / "emulated.csv"
         rows = read_rows(record) if record.exists() else []
-        runs = [Run(measure.ROOT / "runs" / "emulated" / experiment, "", name, seed=0) for name in variants]
+        runs = [Run(ROOT / "runs" / "emulated" / experiment, "", name, seed=0) for name in variants]
         for run in runs:
             if all(row["variant"] != run.variant for row in rows):
                 rows.append(emulate(folder, run, epochs, stretch))
-                with record.open("w", newline="") as file:
-                    writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
-                    writer.writeheader()
-                    writer.writerows(rows)
+                write_rows(record, rows)
         if epochs is None and all(run.summary for run in runs):
             draw_curves([run.path for run in runs], folder / "emulated.png")
-        (folder / "emulated.md").write_text(table(folder))
-        insert_table(folder / "README.md", folder / "emulated.md")
+        write_table(folder / "emulated.md", table(folder))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The record of the measurement, blocks.jsonl: a line a block, and one before the blocks of a job with its machine."""
+"""Reads blocks.jsonl, which has one line per block. Before the blocks of each job, one line describes the machine."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ import os
 from pathlib import Path
 from typing import Any
 
-from pieces import Piece
+from experiments.speed.pieces import Piece
 
 
 def read(path: Path) -> list[dict[str, Any]]:
-    """All lines; none where there is no file."""
+    """Returns all lines, or an empty list if the file does not exist."""
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
 def keep_complete_rounds(piece: Piece, path: Path) -> int:
-    """Removes the blocks of the piece that belong to no complete round; the number of complete rounds.
+    """Removes the piece's blocks that belong to no complete round, and returns the number of complete rounds.
 
     Raises:
-        ValueError: blocks of another plan are there, which belong to no round of this piece.
+        ValueError: if the file has blocks for this cluster that were measured with other settings.
     """
     lines = read(path)
     own = [line for line in lines if piece.owns(line)]
@@ -27,7 +27,9 @@ def keep_complete_rounds(piece: Piece, path: Path) -> int:
         (line["stretch"], line["lead_in"]) != (piece.stretch, piece.lead_in_of(line["system"]))
         for line in own
     ):
-        raise ValueError(f"{path} has blocks of another plan for {piece.num_hosts} hosts: move it away")
+        raise ValueError(
+            f"{path} has blocks with other settings for {piece.num_hosts} hosts: move the file away"
+        )
     num_complete = 0
     while {line["system"] for line in own if line["round"] == num_complete} >= set(piece.systems):
         num_complete += 1

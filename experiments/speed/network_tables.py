@@ -1,7 +1,7 @@
-"""From the blocks of `measure.py --networks` to its tables and figure.
+"""Turns the blocks of `measure.py --networks` into tables and a plot.
 
-Writes, beside blocks.jsonl: emulated.csv, a line a block; results.csv and results.md, what an iteration takes of every
-system on every network; figure.png. An iteration is counted in computations of the rank that is slowest in its block.
+Next to blocks.jsonl it writes emulated.csv (one row per block), results.csv and results.md (the iteration time of every
+system on every network), and figure.png. Iteration times are relative to the compute time of a block's slowest rank.
 """
 
 from __future__ import annotations
@@ -12,38 +12,38 @@ from typing import Any
 
 import matplotlib.pyplot as plt
 import numpy as np
-import pieces
-from blocks import read
 from matplotlib.axes import Axes
 from matplotlib.patches import Patch
-from tables import COLUMNS, send_ms, summarise, write_csv
 
 from experiments.benchmark.pairs import describe
-from experiments.harness.readme_tables import insert_table
+from experiments.harness.table_files import write_rows, write_table
+from experiments.speed import pieces
+from experiments.speed.blocks import read
+from experiments.speed.tables import COLUMNS, send_ms, summarise
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 
 REFERENCE = "SGD-AR"
 OVER_COMPUTE, OVER_REFERENCE = "iteration / compute", f"iteration / {REFERENCE}'s"
+_HEADINGS = {OVER_COMPUTE: "Iteration / compute time", OVER_REFERENCE: f"Iteration / {REFERENCE}'s"}
 RESULT_COLUMNS = ("network", "send_over_compute", "system", "measure", "median", "min", "max", "n")
 Row = Mapping[str, Any]
 
 
 def write(folder: Path) -> None:
-    """All of it, from `folder`/blocks.jsonl."""
+    """Writes all outputs from `folder`/blocks.jsonl."""
     lines = read(folder / "blocks.jsonl")
     cores = next((line["machine"]["cores"] for line in lines if "machine" in line), 1)
     blocks = [{"network": line["network"], **summarise(line, cores)} for line in lines if "system" in line]
-    write_csv(folder / "emulated.csv", ("network", *COLUMNS), blocks)
+    write_rows(folder / "emulated.csv", blocks, ("network", *COLUMNS), num_digits=6)
     results = list(compare(blocks))
-    write_csv(folder / "results.csv", RESULT_COLUMNS, results)
-    (folder / "results.md").write_text(table(results))
-    insert_table(folder / "README.md", folder / "results.md")
+    write_rows(folder / "results.csv", results, RESULT_COLUMNS, num_digits=6)
+    write_table(folder / "results.md", table(results))
     if results:
         draw(results, folder / "figure.png")
 
 
 def compare(blocks: Iterable[Row]) -> Iterable[dict[str, Any]]:
-    """The measures of every system on every network, the slowest first, from one ratio a round."""
+    """Yields the measures of every system on every network, slowest network first, from one ratio per round."""
     rounds: dict[tuple[str, str], dict[int, Row]] = {}
     for block in blocks:
         rounds.setdefault((block["network"], block["algorithm"]), {})[block["block"]] = block
@@ -72,7 +72,7 @@ def compare(blocks: Iterable[Row]) -> Iterable[dict[str, Any]]:
 
 
 def table(results: Sequence[Row]) -> str:
-    """In the README: a row a system, those that take the least on the slowest network first."""
+    """Returns a Markdown table with one row per system, sorted by the time on the slowest network."""
     ratios = {row["network"]: row["send_over_compute"] for row in results}
     if not ratios:
         return "Not measured yet.\n"
@@ -81,8 +81,10 @@ def table(results: Sequence[Row]) -> str:
         for row in results
     }
     columns = [(network, measure) for measure in (OVER_COMPUTE, OVER_REFERENCE) for network in ratios]
-    headings = [f"{measure}, {ratios[network]:.2f}" for network, measure in columns]
-    lines = [f"| sending the model / compute: | {' | '.join(headings)} |", "|---|" + "---|" * len(headings)]
+    headings = [
+        f"{_HEADINGS[measure]} (send / compute = {ratios[network]:.2f})" for network, measure in columns
+    ]
+    lines = [f"| System | {' | '.join(headings)} |", "|---|" + "---|" * len(headings)]
     first = next(iter(ratios))
     for row in sorted(of_measure(results, first), key=lambda row: row["median"]):
         own = [cells.get((network, row["system"], measure), "") for network, measure in columns]
@@ -91,7 +93,7 @@ def table(results: Sequence[Row]) -> str:
 
 
 def of_measure(results: Iterable[Row], network: str) -> list[Row]:
-    """Iterations in computations on one network."""
+    """Returns the rows that give iteration time over compute time on one network."""
     return [row for row in results if row["network"] == network and row["measure"] == OVER_COMPUTE]
 
 
@@ -99,27 +101,29 @@ KINDS = {"this package": COLOURS[0], "PyTorch": COLOURS[4], "Horovod": COLOURS[2
 
 
 def kind_of(system: str) -> str:
-    """Whose it is."""
+    """Returns the library that a system belongs to."""
     return "PyTorch" if system in pieces.PYTORCH else "Horovod" if system == "Horovod" else "this package"
 
 
 def draw(results: Sequence[Row], png: Path) -> None:
-    """A panel a network: every system's iteration in computations, the fastest on top; median and range."""
+    """Plots the median and range of each system's iteration time over compute time, with one panel per network."""
     ratios = {row["network"]: row["send_over_compute"] for row in results}
     with plt.rc_context(STYLE):
         figure, axes = plt.subplots(1, len(ratios), figsize=(4.4 * len(ratios), 4.8), squeeze=False)
         for axis, (network, ratio) in zip(axes[0], ratios.items(), strict=True):
             draw_network(axis, sorted(of_measure(results, network), key=lambda row: -row["median"]))
-            axis.set_title(f"{network}\n(sending / computing: {ratio:.2f})")
+            axis.set_title(f"Send time / compute time = {ratio:.2f}\n(as for ResNet-50 on {network})")
         handles = [Patch(color=colour, label=kind) for kind, colour in KINDS.items()]
-        figure.supxlabel("iteration / computation (dotted: computation alone); networks as for ResNet-50")
+        figure.supxlabel(
+            "Iteration time / compute time (8 emulated hosts, 1 MiB model, sleep as compute; median and range)"
+        )
         figure.legend(handles=handles, ncols=len(KINDS), loc="outside upper center")
         figure.savefig(png, dpi=120)
         plt.close(figure)
 
 
 def draw_network(axis: Axes, rows: Sequence[Row]) -> None:
-    """Bars with their numbers behind them."""
+    """Draws one labelled bar per system."""
     medians = np.array([row["median"] for row in rows])
     spread = [medians - [row["min"] for row in rows], [row["max"] for row in rows] - medians]
     colours = [KINDS[kind_of(row["system"])] for row in rows]

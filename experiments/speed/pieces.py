@@ -1,4 +1,4 @@
-"""What is measured: the model's size, the systems by name, and the clusters. Numbers and names only."""
+"""The constants of the speed measurement: the model's size, the names of the systems, and the clusters."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Any
 NUM_LAYERS, WIDTH = 16, 128
 NUM_PARAMETERS = NUM_LAYERS * WIDTH * WIDTH  # 262 144 in float32: 1 MiB
 RATE_MBIT = 100.0
-"""Of every link, each way."""
+"""The bandwidth of every link, in each direction."""
 COMPUTE_SECONDS, JITTER = 0.29, 0.1
 INTENSIVE_COMPUTE_SECONDS = 0.105
-"""Two thirds of what a ring of 16 needs for 1 MiB at 100 Mbit/s: an all-reduce takes 1 to 2 gradient computations."""
+"""Two thirds of the time of a 16-host ring for 1 MiB at 100 Mbit/s, so that an all-reduce takes 1 to 2 steps."""
 DDP_BUCKET_MB = 0.25
-"""Is to this model what DDP's default, 25, is to ResNet-50's 100 MB."""
+"""The same fraction of this model as DDP's default of 25 MB is of ResNet-50's 100 MB."""
 
 OURS = ("SGD-AR, no overlap", "SGD-AR", "SGP", "OSGP(1)", "LASGD(1)", "LASGD(5)")
 OTHERS = ("Horovod", "DDP")
@@ -22,9 +22,9 @@ ONE_BUCKET = "DDP, one bucket"
 NO_JITTER = "SGP, no jitter"
 INTENSIVE = "LASGD(5), intensive"
 SAME_UPDATES = ("SGD-AR, no overlap", "SGD-AR", "Horovod", "DDP", ONE_BUCKET)
-"""They differ in how gradients are averaged only, and take the steps of one worker that has all samples."""
+"""These systems differ only in how they average gradients, and match one worker that has all samples."""
 ALL_REDUCE = "all-reduce alone"
-"""No system: LASGD's message, without training."""
+"""LASGD's all-reduce on its own, without training."""
 
 DAMPED, FACTORED = "Pipe-SGD(1), damped", "Pipe-SGD(1), damped, rank 8"
 MORE_OF_OURS = (
@@ -43,16 +43,16 @@ MORE_OF_OURS = (
     "EASGD(4), 4 shards",
     "Parameter server, 4 ranks",
 )
-"""Named as `scripts/plan` names them, if it does. SlowMo sends what DiLoCo does."""
+"""The names are those of `pushreduce plan`, where it has the variant. SlowMo sends the same bytes as DiLoCo."""
 BFLOAT16, FLOAT16 = "DDP, bfloat16", "DDP, float16"
 TORCH_POWER_SGD = {f"DDP, PowerSGD({rank})": rank for rank in (1, 2, 3, 4)}
 TORCH_LOCAL_SGD = "PyTorch's local SGD(8)"
 FOR_SLOW_NETWORKS = (BFLOAT16, FLOAT16, *TORCH_POWER_SGD, TORCH_LOCAL_SGD)
-"""What PyTorch itself has against them."""
+"""PyTorch's own methods for slow networks."""
 DILOCO = "torchft's DiLoCo(8)"
-"""Of a package that the environment does not have by itself."""
+"""This system needs torchft, which the environment does not install."""
 PYTORCH = ("DDP", ONE_BUCKET, *FOR_SLOW_NETWORKS, DILOCO)
-"""Over gloo."""
+"""The systems that communicate over gloo."""
 SAME_REPLICAS = (
     *SAME_UPDATES,
     *FOR_SLOW_NETWORKS,
@@ -65,7 +65,7 @@ SAME_REPLICAS = (
     "PowerSGD(4)",
     "PowerSGD(4), feedback",
 )
-"""A block leaves the same model on all ranks."""
+"""The systems that end a block with the same model on all ranks."""
 PERIODS = {
     "Local SGD(8)": 8,
     "DiLoCo(8)": 8,
@@ -75,53 +75,53 @@ PERIODS = {
     "EASGD(4), synchronous": 4,
     "EASGD(4), 4 shards": 4,
 }
-"""Steps between two averages."""
+"""The number of steps between two averages."""
 
 
 @dataclass(frozen=True)
 class Piece:
-    """What is measured on one cluster."""
+    """The measurements on one cluster."""
 
     num_hosts: int
     systems: tuple[str, ...]
     rounds: int
-    """In each, every system has its block of steps. Even: every order of the systems has its reverse."""
+    """In each round, every system runs one block of steps. An even number runs both orders equally often."""
     lead_in: int
-    """Steps of a block before those that count."""
+    """The steps at the start of a block that are not timed."""
     steps: int
-    """Steps of a block that count."""
+    """The timed steps of a block."""
     stretch: float
-    """Of the cluster: all takes so many times as long, so that what two cores can do is enough for more hosts."""
+    """The factor by which the whole cluster is slowed down, so that two cores can emulate more hosts."""
     speed_up: float = 1.0
-    """Computation takes so many times less and links have so many times the rate."""
+    """The factor by which compute time is divided and link bandwidth is multiplied."""
     compute_seconds: float = COMPUTE_SECONDS
     network: str | None = None
-    """The one on which ResNet-50 would take as much of its computation's time to send; None: sizes are compared."""
+    """The network on which ResNet-50 has the same ratio of send time to compute time. None when comparing sizes."""
     has_fair_links: bool = False
-    """As `scripts/emulated_cluster up --fair-links` makes them."""
+    """Whether the cluster is created with `pushreduce emulate up --fair-links`."""
     jitters: tuple[float, ...] = (JITTER,)
-    """Of a step's computation: each for an equal part of the rounds, one after the other."""
+    """The jitters of the compute time. Each applies to an equal share of the rounds, in order."""
 
     def jitter_of(self, round_number: int) -> float:
-        """Which of `jitters` a round has."""
+        """Returns the jitter of a round."""
         return self.jitters[round_number * len(self.jitters) // self.rounds]
 
     def lead_in_of(self, system: str) -> int:
-        """Longer where averages have a period: a block ends with one."""
+        """Returns the lead-in, extended for periodic systems so that a block ends with an average."""
         return self.lead_in + -(self.lead_in + self.steps) % PERIODS.get(system, 1)
 
     def steps_of(self, system: str, round_number: int) -> range:
-        """Their numbers, by which samples and computation times are drawn: the same for what counts in a round."""
+        """Returns the step numbers, which seed samples and compute times. All systems of a round time the same ones."""
         end = (round_number + 1) * (self.lead_in + self.steps)
         return range(end - self.steps - self.lead_in_of(system), end)
 
     def computation_of(self, system: str, round_number: int) -> tuple[float, float]:
-        """Seconds of a step's computation, and their jitter."""
+        """Returns the compute time of a step in seconds, and its jitter."""
         seconds = INTENSIVE_COMPUTE_SECONDS if system == INTENSIVE else self.compute_seconds
         return seconds / self.speed_up, 0.0 if system == NO_JITTER else self.jitter_of(round_number)
 
     def seconds(self, num_rounds: int) -> float:
-        """About what so many rounds take, where a step waits for half of the time of an average."""
+        """Estimates the duration of `num_rounds` rounds, assuming that a step waits for half of an average."""
         average_seconds = 2 * 32e-6 * NUM_PARAMETERS / RATE_MBIT
         return (
             num_rounds
@@ -135,7 +135,7 @@ class Piece:
         )
 
     def owns(self, block: Mapping[str, Any]) -> bool:
-        """Whether a line of the record is of this cluster."""
+        """Returns whether a line of blocks.jsonl belongs to this cluster."""
         return block.get("num_hosts") == self.num_hosts and block.get("network") == self.network
 
 
@@ -149,7 +149,7 @@ TRIAL = Piece(
     stretch=1.0,
     speed_up=10.0,
 )
-"""Tries the measurement out, quickly."""
+"""A quick self-test of the measurement."""
 PIECES = {
     piece.num_hosts: piece
     for piece in (
@@ -160,7 +160,7 @@ PIECES = {
         TRIAL,
     )
 }
-"""By the number of hosts, in the order in which they are measured."""
+"""The pieces by number of hosts, in the order in which they are measured."""
 
 _TEN_GBIT = Piece(
     8,
@@ -177,7 +177,7 @@ NETWORKS = (
     replace(_TEN_GBIT, stretch=4.0, compute_seconds=0.0305, network="1 Gbit/s"),
     replace(_TEN_GBIT, stretch=1.0, speed_up=1.5, compute_seconds=0.764, network="25 Gbit/s"),
 )
-"""Sending the model takes 0.28, 2.75 and 0.11 of a step's computation."""
+"""Sending the model takes 0.28, 2.75 and 0.11 times the compute time of a step."""
 NETWORK_TRIALS = tuple(
     replace(piece, num_hosts=TRIAL.num_hosts, stretch=1.0, speed_up=TRIAL.speed_up) for piece in NETWORKS
 )

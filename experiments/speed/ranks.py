@@ -1,11 +1,11 @@
-"""One rank of the measurement: in a round every system takes its block of steps in turn, in the same processes.
+"""One rank of the measurement. In each round, every system runs a block of steps in the same processes.
 
-Started by measure.py on the hosts of an emulated cluster; their clocks are one, since they are one machine. Owns what
-is timed; prints one line of JSON a block, on rank 0. The systems are systems.py's, what the numbers mean tables.py's.
+measure.py starts this module on the hosts of an emulated cluster, which share one machine and therefore one clock.
+Rank 0 prints one line of JSON per block. systems.py defines the systems, and tables.py analyses the blocks.
 
-A block begins at a barrier and has some steps of lead-in, which fill the algorithm's pipeline, before those that
-count. Afterwards the algorithm drains, so that nothing of it is under way when the next system has its turn.
-All systems of a round draw the same computation times for the steps that count.
+A block starts at a barrier. Its lead-in steps fill the algorithm's pipeline before the timed steps. Afterwards the
+algorithm drains, so that none of its messages are in flight when the next system starts. All systems of a round draw
+the same compute times for the timed steps.
 """
 
 from __future__ import annotations
@@ -23,25 +23,35 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from pieces import ALL_REDUCE, NUM_LAYERS, NUM_PARAMETERS, PYTORCH, SAME_REPLICAS, SAME_UPDATES, Piece
-from systems import SYSTEMS
-from worker import Worker, updates_of_all
 
 from experiments.benchmark import workbench
+from experiments.speed.pieces import (
+    ALL_REDUCE,
+    NUM_LAYERS,
+    NUM_PARAMETERS,
+    PYTORCH,
+    SAME_REPLICAS,
+    SAME_UPDATES,
+    Piece,
+)
+from experiments.speed.systems import SYSTEMS
+from experiments.speed.worker import Worker, updates_of_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.mpi.health import shutdown
 from pushreduce.training.settings.emulation import EmulationSettings
 
 
 def main() -> None:
-    """Measures and prints."""
+    """Measures the rounds and prints their blocks."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("piece", type=Path, help="a file that all hosts see, in a folder for temporary ones")
-    parser.add_argument("first_round", type=int, help="that is to be measured, and all after it")
+    parser.add_argument(
+        "piece", type=Path, help="JSON file of the piece, in a temporary directory of all hosts"
+    )
+    parser.add_argument("first_round", type=int, help="the first round to measure")
     arguments = parser.parse_args()
     piece = Piece(**json.loads(arguments.piece.read_text()))
     communicator = workbench.start()
-    gc.disable()  # a collection stops one rank, and with it those that wait for it
+    gc.disable()  # A garbage collection would stall one rank and all ranks that wait for it.
     of_pytorch = [system for system in piece.systems if system in PYTORCH]
     others = [system for system in piece.systems if system not in PYTORCH]
     by_jitter = [
@@ -49,7 +59,7 @@ def main() -> None:
     ]
     for rounds in by_jitter:
         take_rounds(others, communicator, piece, rounds)
-    # In each of its cycles Horovod's thread asks all other ranks what there is to do, for which PyTorch has no use.
+    # Horovod's thread polls all other ranks in every cycle, which would slow down PyTorch's systems.
     shutdown.shut_down()
     if of_pytorch:
         start_gloo(communicator, arguments.piece.parent)
@@ -61,7 +71,7 @@ def main() -> None:
 def take_rounds(
     systems: Sequence[str], communicator: Communicator, piece: Piece, rounds: Sequence[int]
 ) -> None:
-    """A block of each system in every round, every other time in reverse order; all rounds have one jitter."""
+    """Runs one block per system and round, reversing the order in odd rounds. All rounds have the same jitter."""
     workers = {
         system: SYSTEMS[system](communicator, EmulationSettings(*piece.computation_of(system, rounds[0])))
         for system in systems
@@ -79,30 +89,30 @@ def take_rounds(
                 block = {"system": system, "round": number, "lead_in": piece.lead_in_of(system)}
                 block["jitter"] = piece.computation_of(system, number)[1]
                 print(json.dumps({**block, **measured}), flush=True)
-        if number == rounds[0]:  # later, rounding errors have grown
+        if number == rounds[0]:  # Check early, before rounding errors have grown.
             check_models(workers, communicator, piece, number)
     for worker in workers.values():
         worker.close()
 
 
 def start_gloo(communicator: Communicator, directory: Path) -> None:
-    """The process group that DDP takes, over the emulated network."""
+    """Starts DDP's process group over the emulated network."""
     warnings.filterwarnings("ignore", "Grad strides do not match")
     os.environ.setdefault(
         "GLOO_SOCKET_IFNAME", "eth0" if communicator.local_size < communicator.size else "lo"
     )
-    meeting = directory / communicator.allgather(f"gloo-{os.getpid()}")[0]
+    rendezvous = directory / communicator.allgather(f"gloo-{os.getpid()}")[0]
     torch.distributed.init_process_group(
-        "gloo", init_method=f"file://{meeting}", rank=communicator.rank, world_size=communicator.size
+        "gloo", init_method=f"file://{rendezvous}", rank=communicator.rank, world_size=communicator.size
     )
 
 
 def time_block(worker: Worker, communicator: Communicator, steps: range, num_counted: int) -> dict[str, Any]:
-    """Computation and end of every step of every rank, in ms (ends: since rank 0 began); the same on all ranks.
+    """Returns the compute time and end time (since rank 0 started) of every rank's steps in ms, on all ranks.
 
     Args:
-        steps: their numbers.
-        num_counted: the last so many count.
+        steps: the step numbers.
+        num_counted: how many steps at the end are timed.
     """
     compute_seconds, ends = [], []
     communicator.barrier()
@@ -127,7 +137,7 @@ def time_block(worker: Worker, communicator: Communicator, steps: range, num_cou
 
 
 def time_all_reduces(communicator: Communicator, num_repeats: int) -> dict[str, Any]:
-    """Each lasts from the moment the last rank begins until the last has the mean; in ms."""
+    """Times all-reduces in ms, each from when the last rank starts until the last rank has the mean."""
     buffer, mean = torch.ones(NUM_PARAMETERS), torch.empty(NUM_PARAMETERS)
     communicator.average(buffer, "alone", out=mean)
     starts, ends = [], []
@@ -147,13 +157,13 @@ def time_all_reduces(communicator: Communicator, num_repeats: int) -> dict[str, 
 def check_models(
     workers: Mapping[str, Worker], communicator: Communicator, piece: Piece, round_number: int
 ) -> None:
-    """Ranks have seen each other's samples: else it is no communication that was timed."""
+    """Checks that each rank's model reflects the other ranks' samples, which proves that communication was timed."""
     for system, worker in workers.items():
         moved = worker.distance_moved()
         if system in SAME_UPDATES:
             expected = updates_of_all(piece.steps_of(system, round_number), communicator.size)
             error = float((moved - expected).norm() / expected.norm())
-            # One ReLU that rounding turns over makes a hundredth; what is not averaged makes them as large as updates.
+            # A ReLU flipped by rounding causes an error of 0.01, whereas a missing average causes an error near 1.
             assert error < 0.05, f"{system}: updates differ by {error:.1e} from those with all ranks' samples"
         if system in SAME_REPLICAS:
             by_layer = communicator.allgather(moved.view(NUM_LAYERS, -1).sum(dim=1))

@@ -1,6 +1,6 @@
-"""The systems that are measured, by the names that pieces.py has: how a worker trains with others.
+"""The systems that are measured, under their names in pieces.py. Each defines how a worker trains with the others.
 
-Ours are built by the catalogue of algorithms. PyTorch's own run over gloo, on the same links.
+The algorithm registry builds those of pushreduce. PyTorch's systems run over gloo on the same links.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
-import pieces
 import torch
 from torch import nn
 from torch.distributed import TCPStore
@@ -25,8 +24,9 @@ from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import (
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.optim import PostLocalSGDOptimizer
-from worker import BATCH_SIZE, Worker
 
+from experiments.speed import pieces
+from experiments.speed.worker import BATCH_SIZE, Worker
 from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.communicator import Communicator
@@ -36,12 +36,12 @@ Hook = tuple[Any, Callable[..., Any]]
 
 
 class Ours(Worker):
-    """One of this package's algorithms.
+    """One of pushreduce's algorithms.
 
     Args:
-        algorithm: its name in the catalogue.
-        overlap: whether gradients may be sent while `backward()` still runs.
-        settings: the algorithm's own, where they are not its defaults.
+        algorithm: its name in the registry.
+        overlap: whether gradients may be sent while `backward()` is still running.
+        settings: the algorithm's settings that differ from its defaults.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class Ours(Worker):
 
 
 class HorovodOptimizer(Worker):
-    """Horovod's own."""
+    """Horovod's `DistributedOptimizer`."""
 
     def __init__(self, communicator: Communicator, compute: EmulationSettings) -> None:
         import horovod.torch as hvd
@@ -94,11 +94,11 @@ class HorovodOptimizer(Worker):
 
 
 class DDP(Worker):
-    """PyTorch's wrapper.
+    """PyTorch's `DistributedDataParallel`.
 
     Args:
-        bucket_mb: gradients that are sent together; None: its default.
-        hook: how they are, its state first; None: in full, by an all-reduce.
+        bucket_mb: the size of a gradient bucket. If it is None, DDP's default applies.
+        hook: the state and function of a communication hook. If it is None, full gradients are all-reduced.
     """
 
     def __init__(
@@ -116,10 +116,10 @@ class DDP(Worker):
 
 
 class TorchLocalSGD(DDP):
-    """PyTorch's post-local SGD: after some steps of DDP's, the mean of the weights every `period` steps."""
+    """PyTorch's post-local SGD, which takes some DDP steps and then averages the weights every `period` steps."""
 
     def __init__(self, communicator: Communicator, compute: EmulationSettings, period: int) -> None:
-        # So many that a block ends with an average; a host has one rank, and so nothing to average inside.
+        # This number makes a block end with an average. Each host has one rank, so there is no in-host average.
         num_ddp_steps = period - 1
         state = PostLocalSGDState(None, None, num_ddp_steps, post_local_gradient_allreduce=False)
         super().__init__(communicator, compute, hook=(state, post_localSGD_hook))
@@ -128,13 +128,13 @@ class TorchLocalSGD(DDP):
 
 
 class TorchftDiLoCo(Worker):
-    """torchft's DiLoCo: every `period` steps an outer one with the mean of what workers have done.
+    """torchft's DiLoCo, which takes an outer step with the workers' mean progress every `period` steps.
 
-    Each worker is a replica group of its own. A lighthouse, on the first host, says who takes part.
+    Each worker is its own replica group. A lighthouse on the first host tracks the membership.
     """
 
     def __init__(self, communicator: Communicator, compute: EmulationSettings, period: int) -> None:
-        os.environ.setdefault("RUST_LOG", "error")  # else it says a dozen things in every outer step
+        os.environ.setdefault("RUST_LOG", "error")  # It logs a dozen lines per outer step by default.
         from torchft import Manager, ProcessGroupGloo
         from torchft.coordination import LighthouseServer
         from torchft.local_sgd import DiLoCo
@@ -169,10 +169,10 @@ class TorchftDiLoCo(Worker):
 
 
 def _power_sgd(communicator: Communicator, compute: EmulationSettings, rank: int) -> DDP:
-    """From the third step on, the first that it may be.
+    """Builds DDP with PowerSGD, which compresses from the third step on, the earliest that PyTorch allows.
 
-    In one bucket, since with several it hangs: a thread of gloo waits in it for an all-reduce that needs another one,
-    and there are two.
+    It uses one bucket, because it deadlocks with several. Gloo has two threads, and the hook blocks one of them on an
+    all-reduce that needs another.
     """
     state = PowerSGDState(
         None, matrix_approximation_rank=rank, start_powerSGD_iter=2, batch_tensors_with_same_shape=True
@@ -214,4 +214,4 @@ SYSTEMS: dict[str, Callable[[Communicator, EmulationSettings], Worker]] = {
     pieces.TORCH_LOCAL_SGD: partial(TorchLocalSGD, period=8),
     pieces.DILOCO: partial(TorchftDiLoCo, period=8),
 }
-"""How each is built. Collective."""
+"""The constructor of each system. All ranks must call it."""

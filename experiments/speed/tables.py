@@ -1,8 +1,8 @@
-"""From the blocks of measure.py to the tables and the figure.
+"""Turns the blocks of measure.py into tables and a plot.
 
-Writes, beside blocks.jsonl: emulated.csv, a line a block, what simulations are checked against; results.csv and
-results.md, the figures with their bounds; steps_per_allreduce.csv; figure.png. All times are those of the cluster that
-is emulated: what was measured, divided by the stretch.
+Next to blocks.jsonl it writes emulated.csv (one row per block, used to check the simulation), results.csv and
+results.md (the results with their targets), steps_per_allreduce.csv and figure.png. All times are the measured times
+divided by the stretch.
 """
 
 from __future__ import annotations
@@ -15,49 +15,47 @@ from typing import Any
 
 import matplotlib.pyplot as plt
 import numpy as np
-import pieces
-from blocks import read
 
 from experiments.benchmark.pairs import STATISTICS, describe, judge
-from experiments.harness.readme_tables import insert_table
+from experiments.harness.checkout import EXPERIMENTS
+from experiments.harness.table_files import write_rows, write_table
+from experiments.speed import pieces
+from experiments.speed.blocks import read
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 
-ROOT = Path(__file__).resolve().parents[2]
-
-PAPER_TABLE_2 = ROOT / "experiments" / "lasgd_paper" / "lasgd_table2.csv"
+PAPER_TABLE_2 = EXPERIMENTS / "lasgd_paper" / "lasgd_table2.csv"
 COLUMNS = ("num_hosts", "algorithm", "block", "iteration_ms", "compute_ms_slowest", "compute_ms_mean")
 COLUMNS += ("num_steps", "rate_mbit", "stretch", "cpu_share", "load_average", "commit")
 RESULT_COLUMNS = ("measure", "num_hosts", *STATISTICS, "bound", "verdict", "commits")
 Key = tuple[int, str]
-"""(number of hosts, system)"""
+"""The number of hosts and the system."""
 
 
 def write(folder: Path) -> None:
-    """All of it, from `folder`/blocks.jsonl; what has not been measured is said to be so."""
+    """Writes all outputs from `folder`/blocks.jsonl. Missing results are marked as not measured."""
     lines = read(folder / "blocks.jsonl")
     cores = next((line["machine"]["cores"] for line in lines if "machine" in line), 1)
     blocks = [line for line in lines if "system" in line]
     steps = [summarise(block, cores) for block in blocks if "compute_ms" in block]
     steps.sort(key=lambda row: (row["num_hosts"], row["algorithm"], row["block"]))
-    write_csv(folder / "emulated.csv", COLUMNS, steps)
+    write_rows(folder / "emulated.csv", steps, COLUMNS, num_digits=6)
     results = list(measures(steps, [block for block in blocks if "all_reduce_ms" in block]))
-    write_csv(folder / "results.csv", RESULT_COLUMNS, results)
+    write_rows(folder / "results.csv", results, RESULT_COLUMNS, num_digits=6)
     counts = count_steps_per_allreduce(blocks)
     rows = [{"num_minibatches": key, "count": counts[key]} for key in counts]
-    write_csv(folder / "steps_per_allreduce.csv", ("num_minibatches", "count"), rows)
+    write_rows(folder / "steps_per_allreduce.csv", rows, ("num_minibatches", "count"), num_digits=6)
     tables = [table_of_measures(results), table_of_iterations(steps), table_of_counts(counts)]
-    (folder / "results.md").write_text("\n".join(tables))
-    insert_table(folder / "README.md", folder / "results.md")
+    write_table(folder / "results.md", "\n".join(tables))
     sizes = {row["num_hosts"] for row in steps} - {pieces.TRIAL.num_hosts}
     if sizes:
         draw(by_key(row for row in steps if row["num_hosts"] in sizes), folder / "figure.png")
 
 
 def summarise(block: Mapping[str, Any], num_cores: int) -> dict[str, Any]:
-    """A block's row of emulated.csv.
+    """Returns a block's row of emulated.csv.
 
-    An iteration is the time from the moment when the last rank has taken its last step of the lead-in until the last
-    has taken its last step, divided by the number of steps in between.
+    The iteration time runs from when the last rank ends its lead-in until the last rank ends its final step, and is
+    divided by the number of steps in between.
     """
     ended, compute = np.array(block["ended_ms"]), np.array(block["compute_ms"])  # [ranks, steps]
     first = block["lead_in"]
@@ -75,7 +73,7 @@ def summarise(block: Mapping[str, Any], num_cores: int) -> dict[str, Any]:
         "num_steps": num_steps,
         "rate_mbit": block["rate_mbit"],
         "stretch": block["stretch"],
-        # Of all cores, by the ranks' processes: where it comes near 1, processors are measured and no network.
+        # The ranks' share of all cores. Near 1, the CPUs are the bottleneck instead of the network.
         "cpu_share": sum(block["cpu_ms"]) / (seconds_ms * num_cores),
         "load_average": block["load_average"],
         "commit": block["commit"],
@@ -85,7 +83,7 @@ def summarise(block: Mapping[str, Any], num_cores: int) -> dict[str, Any]:
 def measures(
     steps: Sequence[Mapping[str, Any]], all_reduces: Sequence[Mapping[str, Any]]
 ) -> Iterable[dict[str, Any]]:
-    """The issue's figures that there are data for, each from one value a round."""
+    """Yields the headline results, each computed from one value per round."""
     rows = by_key(steps)
 
     def of(system: str, num_hosts: int = 8) -> dict[int, Mapping[str, Any]]:
@@ -131,19 +129,19 @@ def measures(
 
 
 def ring_efficiency(block: Mapping[str, Any]) -> float:
-    """2 (n - 1) / n x size / rate over the mean measured."""
+    """Returns the ring's lower bound, 2 (n - 1) / n x size / bandwidth, divided by the mean measured time."""
     num_hosts = block["num_hosts"]
     bound_ms = 2 * (num_hosts - 1) / num_hosts * send_ms(block["rate_mbit"]) * block["stretch"]
     return bound_ms / float(np.mean(block["all_reduce_ms"]))
 
 
 def send_ms(rate_mbit: float) -> float:
-    """The model's size over the rate."""
+    """Returns the model's size divided by the bandwidth, in ms."""
     return 32 * pieces.NUM_PARAMETERS / (rate_mbit * 1e3)
 
 
 def count_steps_per_allreduce(blocks: Iterable[Mapping[str, Any]]) -> Counter[int]:
-    """Of the runs where an all-reduce takes 1 to 2 gradient computations, on 16 hosts; all ranks together."""
+    """Counts local steps per all-reduce over all ranks of the 16-host runs where an all-reduce takes 1 to 2 steps."""
     counts: Counter[int] = Counter(dict.fromkeys(range(1, 7), 0))
     for block in blocks:
         if block["system"] == pieces.INTENSIVE and block["num_hosts"] == 16:
@@ -153,7 +151,7 @@ def count_steps_per_allreduce(blocks: Iterable[Mapping[str, Any]]) -> Counter[in
 
 def table_of_measures(results: Iterable[Mapping[str, Any]]) -> str:
     lines = [
-        "| measure | hosts | must | median [95 % interval] | min … max | n | |",
+        "| Measure | Hosts | Target | Median [95 % interval] | Min … max | Rounds | Verdict |",
         "|---|---|---|---|---|---|---|",
     ]
     for row in results:
@@ -168,11 +166,11 @@ def table_of_measures(results: Iterable[Mapping[str, Any]]) -> str:
 
 
 def table_of_iterations(steps: Sequence[Mapping[str, Any]]) -> str:
-    """Medians over rounds with the range, in ms."""
+    """Returns a table of the median and range of the iteration time over rounds, in ms."""
     rows = by_key(steps)
     sizes = sorted({num_hosts for num_hosts, _ in rows})
     lines = [
-        f"| iteration, ms | {' | '.join(f'{size} hosts' for size in sizes)} |",
+        f"| Iteration time (ms), median (min … max) | {' | '.join(f'{size} hosts' for size in sizes)} |",
         "|---|" + "---|" * len(sizes),
     ]
     systems = list(dict.fromkeys(system for _, system in rows))
@@ -186,11 +184,11 @@ def table_of_iterations(steps: Sequence[Mapping[str, Any]]) -> str:
 
 
 def table_of_counts(counts: Counter[int]) -> str:
-    """Beside the paper's table 2."""
+    """Returns a table that compares the counts with the paper's table 2."""
     with PAPER_TABLE_2.open() as file:
         paper = {row["num_minibatches"]: row["percent"] for row in csv.DictReader(uncommented(file))}
     total = counts.total()
-    lines = ["| local steps per all-reduce | measured, % | the paper's table 2, % |", "|---|---|---|"]
+    lines = ["| Local steps per all-reduce | Measured (%) | Paper's table 2 (%) |", "|---|---|---|"]
     for key in range(1, 7):
         label = "6+" if key == 6 else str(key)
         measured = f"{100 * counts[key] / total:.1f}" if total else "not measured yet"
@@ -204,14 +202,14 @@ def uncommented(lines: Iterable[str]) -> Iterable[str]:
 
 
 def by_key(steps: Iterable[Mapping[str, Any]]) -> dict[Key, list[Mapping[str, Any]]]:
-    """The rows of emulated.csv by number of hosts and system."""
+    """Groups the rows of emulated.csv by number of hosts and system."""
     rows: dict[Key, list[Mapping[str, Any]]] = {}
     for row in steps:
         rows.setdefault((row["num_hosts"], row["algorithm"]), []).append(row)
     return rows
 
 
-# Order and look in the figure; a family has a colour. What is not here is a variant, in the tables only.
+# The order, colour, marker and line style in the plot. Systems that are not listed appear only in the tables.
 LOOK = {
     "SGD-AR, no overlap": (1, "o", "-"),
     "SGD-AR": (1, "s", "--"),
@@ -225,12 +223,12 @@ LOOK = {
 
 
 def order(system: str) -> tuple[int, str]:
-    """Of a system in tables."""
+    """Returns a system's sort key in tables."""
     return (list(LOOK).index(system) if system in LOOK else len(LOOK)), system
 
 
 def draw(rows: Mapping[Key, Sequence[Mapping[str, Any]]], png: Path) -> None:
-    """Iteration time by number of hosts, median and range over rounds; side by side, so that none hides another."""
+    """Plots the median and range of the iteration time by number of hosts. Markers are offset to stay visible."""
     sizes = sorted({num_hosts for num_hosts, _ in rows})
     with plt.rc_context(STYLE):
         figure, axis = plt.subplots(figsize=(7.5, 4.2))
@@ -267,22 +265,14 @@ def draw(rows: Mapping[Key, Sequence[Mapping[str, Any]]], png: Path) -> None:
             for size in sizes
         ]
         for place, each in enumerate(compute):
-            label = "computation alone (slowest rank)" if place == 0 else None
+            label = "compute time of the slowest rank" if place == 0 else None
             axis.hlines(
                 each, place - 0.4, place + 0.4, color=COLOURS[6], linewidth=1, linestyle=":", label=label
             )
         axis.set_xticks(range(len(sizes)), [f"{size} hosts" for size in sizes])
-        axis.set_ylabel("iteration (ms)")
+        axis.set_ylabel("iteration time (ms), 1 MiB model with sleep as compute")
         axis.set_ylim(bottom=0)
         axis.grid(axis="x", visible=False)
         axis.legend(ncols=3, loc="lower center", bbox_to_anchor=(0.5, 1.0))
         figure.savefig(png)
         plt.close(figure)
-
-
-def write_csv(path: Path, columns: Sequence[str], rows: Iterable[Mapping[str, Any]]) -> None:
-    with path.open("w", newline="") as file:
-        writer = csv.DictWriter(file, columns, extrasaction="ignore", lineterminator="\n")
-        writer.writeheader()
-        for row in rows:
-            writer.writerow({k: float(f"{v:.6g}") if isinstance(v, float) else v for k, v in row.items()})

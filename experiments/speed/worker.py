@@ -1,6 +1,6 @@
-"""The model that every system trains, and a step on it: a worker that knows no other.
+"""The model that every system trains, and a worker that trains it without communication.
 
-Owns when a gradient is there and what counts as computation. What workers tell each other is systems.py's.
+This module defines when a gradient is ready and what counts as compute time. systems.py adds the communication.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
-from pieces import NUM_LAYERS, WIDTH
 from torch import nn
 from torch.nn import functional
 
+from experiments.speed.pieces import NUM_LAYERS, WIDTH
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.settings.emulation import EmulationSettings
@@ -22,7 +22,7 @@ BATCH_SIZE = 1
 
 
 def build_model() -> nn.Sequential:
-    """[batch, WIDTH] -> [batch, WIDTH]; layers of one size, so that all gradients take equally long."""
+    """Returns a model [batch, WIDTH] -> [batch, WIDTH] with equal layers, so that all gradients take equally long."""
     torch.manual_seed(0)
     model = nn.Sequential()
     for _ in range(NUM_LAYERS):
@@ -33,23 +33,23 @@ def build_model() -> nn.Sequential:
 
 
 def samples(step: int, rank: int, num_ranks: int) -> torch.Tensor:
-    """Inputs and targets of a rank's step, [2, BATCH_SIZE, WIDTH]."""
+    """Returns the inputs and targets of a rank's step, [2, BATCH_SIZE, WIDTH]."""
     generator = torch.Generator().manual_seed(step * num_ranks + rank)
     return torch.randn(2, BATCH_SIZE, WIDTH, generator=generator)
 
 
 def build_optimizer(model: nn.Module) -> torch.optim.Optimizer:
-    """Everybody's."""
+    """Returns the optimizer that all systems use."""
     return torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9)
 
 
 def flatten(model: nn.Module) -> torch.Tensor:
-    """A copy of the parameters, [NUM_PARAMETERS]."""
+    """Returns a copy of the parameters, [NUM_PARAMETERS]."""
     return torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
 
 
 def updates_of_all(steps: range, num_ranks: int) -> torch.Tensor:
-    """What one worker that has the samples of all ranks adds to the parameters, [NUM_PARAMETERS]."""
+    """Returns the total update of a single worker that has the samples of all ranks, [NUM_PARAMETERS]."""
     model = build_model()
     initial, optimizer = flatten(model), build_optimizer(model)
     for step in steps:
@@ -61,11 +61,11 @@ def updates_of_all(steps: range, num_ranks: int) -> torch.Tensor:
 
 
 class Worker:
-    """Trains the model; this one alone.
+    """Trains the model. This base class does not communicate.
 
     Args:
-        communicator: this rank's.
-        compute: the emulated computation; the real one takes a millisecond, a part of it.
+        communicator: this rank's communicator.
+        compute: the emulated compute time, which includes the millisecond of real computation.
     """
 
     def __init__(self, communicator: Communicator, compute: EmulationSettings) -> None:
@@ -74,7 +74,7 @@ class Worker:
         self._net: nn.Module = self.model
         self._initial = flatten(self.model)
         self.optimizer: Any = build_optimizer(self.model)
-        # First: its hooks must have waited before another's may send the gradient.
+        # Create this first, so that its hooks wait before any other hook can send the gradient.
         self._compute = EmulatedCompute(
             compute,
             self.model,
@@ -87,17 +87,17 @@ class Worker:
         next(self.model.parameters()).register_post_accumulate_grad_hook(lambda _: self._note_ready())
 
     def _note_ready(self) -> None:
-        """The first layer, the last in `backward()`, has its gradient. DDP waits before `backward()` returns."""
+        """Notes when the last gradient of `backward()` is ready, because DDP waits before `backward()` returns."""
         self._ready = (self._clock.now(), self.communication_seconds())
 
     def distance_moved(self) -> torch.Tensor:
-        """From the initial parameters, [NUM_PARAMETERS]."""
+        """Returns the parameters minus the initial parameters, [NUM_PARAMETERS]."""
         return flatten(self.model) - self._initial
 
     def take_step(self, index: int) -> float:
-        """One step on samples that depend on its number and the rank; the seconds of its computation.
+        """Takes one step on samples that depend on `index` and the rank, and returns its compute seconds.
 
-        What Horovod's and DDP's hooks take in `backward()` counts as computation and so is hidden in the given time.
+        The time of Horovod's and DDP's hooks in `backward()` counts as compute, so the emulated compute time hides it.
         """
         inputs, targets = samples(index, self.communicator.rank, self.communicator.size)
         start, communicated = self._clock.now(), self.communication_seconds()
@@ -109,23 +109,23 @@ class Worker:
         return ready - start - (communicated_when_ready - communicated)
 
     def in_backward(self) -> AbstractContextManager[None]:
-        """Around the passes."""
+        """Returns the context in which the forward and backward pass run."""
         return nullcontext()
 
     def communication_seconds(self) -> float:
-        """Spent in hooks so far."""
+        """Returns the seconds spent in communication hooks so far."""
         return 0.0
 
     def update(self) -> None:
-        """What follows `backward()`."""
+        """Updates the model after `backward()`."""
         self.optimizer.step()
 
     def steps_per_allreduce(self) -> Counter[int]:
-        """LASGD's counter, a copy."""
+        """Returns a copy of LASGD's counter."""
         return Counter()
 
     def drain(self) -> None:
-        """Leaves nothing under way."""
+        """Waits until no messages are in flight."""
 
     def close(self) -> None:
-        """Gives back what the end of Horovod and of the process group does not."""
+        """Releases the resources that shutting down Horovod and the process group does not release."""

@@ -1,10 +1,11 @@
-"""The tables of algorithms, from the catalogue and from what experiments have measured: `scripts/algorithms`.
+"""Prints the tables that compare the algorithms, from the registry and the stored results of the experiments.
 
-One is to choose by, in the README; the other has memory, stragglers and what is exact, in `docs/algorithms.md`. Owns
-which experiments the measured columns come from. What an algorithm is, its room says.
+    scripts/algorithms            prints the tables
+    scripts/algorithms --write    also updates them in experiments/ and in the pages that show them, redraws
+                                  algorithms.png, and updates the accuracies that `pushreduce plan` uses
 
-    scripts/algorithms      prints both; --write: renews them in experiments/ and where they are shown, and what
-                            scripts/plan knows of accuracy
+The first table has the measured accuracy and speed of each variant. The others have each algorithm's traffic, memory,
+sensitivity to stragglers and invariant, as its spec declares them.
 """
 
 from __future__ import annotations
@@ -14,141 +15,141 @@ import statistics
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from experiments.harness.experiment import read_rows
+from experiments.harness.checkout import EXPERIMENTS, ROOT
 from experiments.harness.readme_tables import documents, insert_table
+from experiments.harness.table_files import markdown_table, read_rows
 from experiments.tables.choice_plot import draw_choice
 from experiments.tables.measured_accuracies import measured_accuracies
 from pushreduce import algorithms
 from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.simulation import accuracy
 
-ROOT = Path(__file__).resolve().parents[2]
 ACCURACY, GROUPS = "fashion_mnist/algorithms/results.csv", ("8 workers, iid", "8 workers, skewed")
-"""Paired by seed, on a simulated cluster."""
+"""Accuracy on a simulated cluster, paired by seed."""
 SPEED, NETWORKS = "speed/networks/emulated.csv", ("1 Gbit/s", "10 Gbit/s")
-"""Paired by round, on 8 emulated hosts."""
+"""Iteration times on 8 emulated hosts, paired by round."""
 CHOICE_HEADINGS = (
     "`--algorithm`",
-    "what a worker sends",
-    "bytes a step and host, in model sizes",
-    "top-1 minus {baseline}'s, data alike / skewed¹",
-    "an iteration over {baseline}'s, 1 / 10 Gbit/s²",
-    "choose it when",
+    "Variant",
+    "Top-1 change, IID¹",
+    "Top-1 change, non-IID¹",
+    "Iteration time, slow link²",
+    "Iteration time, fast link²",
 )
 CHOICE_NOTES = (
-    "¹ points, Fashion-MNIST, 3 epochs, 8 workers, "
-    f"[simulated, mean of 3 to 5 seeds](experiments/{Path(ACCURACY).parent}); "
-    "² of ResNet-50 on 8 hosts, by what sending the model takes of a step's computation, "
-    f"[emulated, median](experiments/{Path(SPEED).parent})."
+    "¹ Percentage points relative to SGD-AR (all-reduce SGD), averaged over 3 to 5 paired seeds. A perceptron with one "
+    "hidden layer was trained on Fashion-MNIST for 3 epochs by 8 simulated workers. Non-IID shards follow "
+    "Dirichlet(0.1). LASGD(5) was trained on a six times slower simulated link, where an average takes five steps. "
+    "The intervals and the options of each variant are in "
+    f"`experiments/{Path(ACCURACY).parent}`.\n\n"
+    "² Relative to SGD-AR, so lower is faster, as the median of 3 rounds on 8 emulated hosts. This is a separate "
+    "experiment with a 1 MiB model and `sleep` as compute. Sending the model takes 2.75 times the compute time of a "
+    "step on the slow link and 0.28 times on the fast link, as it would for ResNet-50 on 1 and 10 Gbit/s. "
+    f"See `experiments/{Path(SPEED).parent}`.\n\n"
+    "A dash means that the value was not measured."
 )
-COST_HEADINGS = ("`--algorithm`", "memory¹", "a straggler costs the others²", "what is exact")
+COST_HEADINGS = ("`--algorithm`", "Name", "Traffic¹", "Extra memory²", "Effect of a straggler³")
 COST_NOTES = (
-    "¹ beside model, gradients and optimizer, in model sizes, with default settings; "
-    "² in their steps: at an evaluation or checkpoint all wait for it, for several of its own."
+    "¹ Bytes sent per step and host, in model sizes, with default settings.\n\n"
+    "² Memory beyond the model, gradients and optimizer state, in model sizes, with default settings.\n\n"
+    "³ During training steps. At an evaluation or a checkpoint, all workers wait for several of the straggler's steps."
 )
+_PROPERTY_HEADINGS = ("`--algorithm`", "Payload", "Invariant", "When to choose it")
 
 Row = Mapping[str, str]
+_Measured = Mapping[tuple[str, str, str], float]
+"""Values by variant, condition (group or network) and repetition (seed or round)."""
 
 
 def choice_table(experiments: Path) -> str:
-    """Markdown: a row an algorithm, in the catalogue's order: what it sends, what was measured, when to take it.
+    """Returns a Markdown table with the measured accuracy and speed of each variant, in the registry's order.
 
     Args:
-        experiments: the folder of that name; notes link to it from the folder that it is in.
+        experiments: the experiments/ directory.
     """
-    baseline = next(spec for spec in algorithms.specs().values() if spec.is_baseline)
-    accuracies, speeds = (read_rows(experiments / name) for name in (ACCURACY, SPEED))
-    rows = [
-        [
-            _name(spec),
-            spec.payload_description,
-            f"{spec.traffic_model_sizes:g}",
-            "0" if spec.is_baseline else _accuracy(spec, baseline, accuracies),
-            "1" if spec.is_baseline else _speed(spec, baseline, speeds),
-            spec.choose_when,
-        ]
-        for spec in algorithms.specs().values()
-    ]
-    headings = [heading.format(baseline=baseline.title) for heading in CHOICE_HEADINGS]
-    return f"{_table(headings, rows)}\n{CHOICE_NOTES}\n"
+    baseline = next(spec for spec in algorithms.specs().values() if spec.is_baseline).title
+    accuracies = read_rows(experiments / ACCURACY)
+    top1 = {(row["variant"], row["group"], row["seed"]): float(row["top1_percent"]) for row in accuracies}
+    milliseconds = {
+        (row["algorithm"], row["network"], row["block"]): float(row["iteration_ms"])
+        for row in read_rows(experiments / SPEED)
+    }
+    rows = []
+    for spec in algorithms.specs().values():
+        for variant in _variants(spec, accuracies):
+            cells = [_accuracy(_paired(top1, variant, baseline, group)) for group in GROUPS]
+            cells += [_speed(_paired(milliseconds, variant, baseline, network)) for network in NETWORKS]
+            if set(cells) != {"-"}:
+                rows.append([f"`{spec.name}`", variant, *cells])
+    return f"{markdown_table(CHOICE_HEADINGS, rows)}\n{CHOICE_NOTES}\n"
 
 
 def cost_table() -> str:
-    """Markdown: what each algorithm takes of memory and of the others' time beside a slow worker; what is exact."""
-    rows = [
+    """Returns two Markdown tables with the costs and the properties that each algorithm's spec declares."""
+    specs = algorithms.specs().values()
+    costs = [
         [
-            _name(spec),
+            f"`{spec.name}`",
+            spec.title,
+            f"{spec.traffic_model_sizes:g}",
             f"{spec.memory_model_sizes(spec.settings() if spec.settings else None):g}",
             spec.straggler,
-            spec.exact,
         ]
-        for spec in algorithms.specs().values()
+        for spec in specs
     ]
-    return f"{_table(COST_HEADINGS, rows)}\n{COST_NOTES}\n"
+    properties = [
+        [f"`{spec.name}`", spec.payload_description, spec.exact, spec.choose_when] for spec in specs
+    ]
+    return f"{markdown_table(COST_HEADINGS, costs)}\n{COST_NOTES}\n\n{markdown_table(_PROPERTY_HEADINGS, properties)}"
 
 
-def _name(spec: AlgorithmSpec) -> str:
-    return f"`{spec.name}`: {spec.title}"
+def _variants(spec: AlgorithmSpec, accuracies: Sequence[Row]) -> list[str]:
+    """Returns the algorithm's variants that the accuracy experiment trained or the planner knows."""
+    trained = {row["variant"] for row in accuracies if row["algorithm"] == spec.name}
+    planned = {variant.name for variant in algorithms.load(spec.cost_model)} if spec.cost_model else set()
+    return sorted(trained | planned, key=lambda name: (name.casefold(), name))
 
 
-def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    first, *others = (f"| {' | '.join(cells)} |\n" for cells in (headings, *rows))
-    return "".join([first, "|" + "---|" * len(headings) + "\n", *others])
+def _accuracy(pairs: Sequence[tuple[float, float]]) -> str:
+    return f"{statistics.mean(own - other for own, other in pairs):+.2f}" if pairs else "-"
 
 
-def _accuracy(spec: AlgorithmSpec, baseline: AlgorithmSpec, rows: Sequence[Row]) -> str:
-    """The mean differences to the baseline of every variant in every group; a dash where none was measured."""
-    top1 = {(row["variant"], row["group"], row["seed"]): float(row["top1_percent"]) for row in rows}
-    cells = []
-    for variant in dict.fromkeys(row["variant"] for row in rows if row["algorithm"] == spec.name):
-        means = []
-        for group in GROUPS:
-            differences = [own - other for own, other in _paired(top1, variant, baseline, group)]
-            means.append(f"{statistics.mean(differences):+.2f}" if differences else "-")
-        cells.append(f"{variant} {' / '.join(means)}")
-    return ", ".join(cells) or "-"
+def _speed(pairs: Sequence[tuple[float, float]]) -> str:
+    return f"{statistics.median(own / other for own, other in pairs):.2f}" if pairs else "-"
 
 
-def _speed(spec: AlgorithmSpec, baseline: AlgorithmSpec, rows: Sequence[Row]) -> str:
-    """The median ratio to the baseline of every variant that `scripts/plan` knows, on every network."""
-    milliseconds = {
-        (row["algorithm"], row["network"], row["block"]): float(row["iteration_ms"]) for row in rows
-    }
-    cells = []
-    for variant in algorithms.load(spec.cost_model) if spec.cost_model else ():
-        medians = []
-        for network in NETWORKS:
-            ratios = [own / other for own, other in _paired(milliseconds, variant.name, baseline, network)]
-            medians += [f"{statistics.median(ratios):.2f}"] if ratios else []
-        cells += [f"{variant.name} {' / '.join(medians)}"] if medians else []
-    return ", ".join(cells) or "-"
-
-
-def _paired(
-    measured: Mapping[tuple[str, str, str], float], variant: str, baseline: AlgorithmSpec, where: str
-) -> list[tuple[float, float]]:
-    """The variant's and the baseline's value, of each time that it was `measured` (variant, where, which time)."""
+def _paired(measured: _Measured, variant: str, baseline: str, where: str) -> list[tuple[float, float]]:
+    """Returns the variant's and the baseline's value for each repetition under the condition `where`."""
     return [
-        (value, measured[baseline.title, where, number])
+        (value, measured[baseline, where, number])
         for (name, place, number), value in measured.items()
         if (name, place) == (variant, where)
     ]
 
 
 def main() -> None:
-    """Command line."""
+    """Prints the tables, and stores them if --write is given."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
-    parser.add_argument("--write", action="store_true", help="renew the tables in the repository")
-    arguments = parser.parse_args()
-    experiments = ROOT / "experiments"
-    texts = {"algorithms.md": choice_table(experiments), "costs_of_algorithms.md": cost_table()}
-    if arguments.write:
-        for name, text in texts.items():
-            (experiments / name).write_text(text)
-            for page in documents(ROOT):
-                insert_table(page, experiments / name)
-        draw_choice(experiments, experiments / "algorithms.png")
-        Path(accuracy.__file__).with_name(accuracy.FILE).write_text(measured_accuracies(experiments))
-    print("\n".join(texts.values()), end="")
+    parser.add_argument("--write", action="store_true", help="update the tables in the repository")
+    if parser.parse_args().write:
+        write_tables()
+    print(choice_table(EXPERIMENTS), cost_table(), sep="\n", end="")
+
+
+def write_tables() -> None:
+    """Updates the stored tables, their copies in the pages, the plot and the planner's accuracies."""
+    for name, text in (
+        ("algorithms.md", choice_table(EXPERIMENTS)),
+        ("costs_of_algorithms.md", cost_table()),
+    ):
+        (EXPERIMENTS / name).write_text(text)
+        for page in documents(ROOT):
+            insert_table(page, EXPERIMENTS / name)
+    draw_choice(EXPERIMENTS, EXPERIMENTS / "algorithms.png")
+    Path(accuracy.__file__).with_name(accuracy.FILE).write_text(measured_accuracies(EXPERIMENTS))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,7 +1,4 @@
-"""The README's first picture: what every algorithm gains in time on a slow network, and what it loses in accuracy.
-
-Owns which measurements are drawn, and how. It is drawn by `scripts/algorithms --write`.
-"""
+"""Plots each algorithm's speed-up on a slow network against its accuracy loss, for `scripts/algorithms --write`."""
 
 from __future__ import annotations
 
@@ -13,6 +10,8 @@ from pathlib import Path
 
 import matplotlib
 
+from experiments.harness.table_files import read_rows
+
 matplotlib.use("Agg")
 
 import matplotlib.pyplot as plt
@@ -20,7 +19,6 @@ from matplotlib.axes import Axes
 from matplotlib.colors import to_rgba
 from matplotlib.ticker import FixedLocator, FuncFormatter, NullLocator
 
-from experiments.harness.experiment import read_rows
 from experiments.tables.point_labels import Named, name_points
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 from pushreduce.training.reporting.intervals import half_width_95
@@ -34,41 +32,41 @@ NAMES = {
     "DDP, bfloat16": "PyTorch DDP + bfloat16",
     "PyTorch's local SGD(8)": "PyTorch's local SGD",
 }
-"""Where a newcomer would not know them by those of the experiments."""
+"""Labels for the systems whose names in the experiments would be unclear to a newcomer."""
 SAME_RULE = {"DDP, PowerSGD(4)": "PowerSGD(4), feedback", "PyTorch's local SGD(8)": "Local SGD(8)"}
-"""Of PyTorch's, the algorithm of this package with the same rule: its accuracy counts where none was measured."""
+"""The pushreduce algorithm with the same rule as a PyTorch system. It stands in if that accuracy was not measured."""
 KINDS = {BASELINE: ("black", "D"), "this package": (COLOURS[0], "o"), "PyTorch's own": (COLOURS[1], "s")}
-"""Colour and marker."""
+"""The colour and marker of each kind of system."""
 
 
 @dataclass(frozen=True)
 class Point:
-    """One system."""
+    """The speed and accuracy of one system."""
 
     system: str
     speed: tuple[float, float, float]
-    """Steps in the time of one of SGD-AR's: median, least and most of the rounds."""
+    """The speed-up of an iteration over SGD-AR: the median, minimum and maximum over the rounds."""
     points: float
-    """Top-1 less SGD-AR's, mean over seeds."""
+    """The top-1 minus that of SGD-AR, averaged over seeds."""
     half_width: float
-    """Of its 95 % interval."""
+    """The half-width of the 95 % interval of `points`."""
 
     @property
     def named(self) -> Named:
-        """As it is drawn."""
+        """The point as it is drawn and labelled."""
         name, colour = NAMES.get(self.system, self.system), KINDS[self.kind][0]
         return Named(name, self.speed[0], -self.points, self.half_width, colour)
 
     @property
     def kind(self) -> str:
-        """One of KINDS."""
+        """The point's key in KINDS."""
         if self.system == BASELINE:
             return BASELINE
         return "PyTorch's own" if "DDP" in self.system or "PyTorch" in self.system else "this package"
 
 
 def read_points(experiments: Path) -> list[Point]:
-    """Every system whose speed and accuracy were both measured, with 8 workers."""
+    """Returns every system whose speed and accuracy were both measured with 8 workers."""
     top1 = _top1(experiments / ACCURACY)
     points = []
     for system, ratios in _iterations(experiments / SPEED, SLOW):
@@ -76,47 +74,41 @@ def read_points(experiments: Path) -> list[Point]:
         differences = [top1_percent - top1[BASELINE][seed] for seed, top1_percent in seeds.items()]
         if differences:
             median, least, most = (1 / ratio for ratio in ratios)
-            # Of one seed there is no interval, and none of what all are held against.
+            # A single seed has no interval, and neither has the baseline.
             half_width = 0.0 if system == BASELINE or len(seeds) < 2 else half_width_95(differences)
             points.append(Point(system, (median, most, least), statistics.mean(differences), half_width))
     return points
 
 
 def _top1(folder: Path) -> dict[str, dict[str, float]]:
-    """Of every system, seed -> top-1 % at the end."""
+    """Returns the final top-1 % by system and seed."""
     top1: dict[str, dict[str, float]] = {}
     for row in read_rows(folder / "results.csv"):
         if row["group"] == GROUP:
             top1.setdefault(row["variant"], {})[row["seed"]] = float(row["top1_percent"])
-    for row in read_rows(folder / "torch_peers.csv"):  # epoch by epoch
+    for row in read_rows(folder / "torch_peers.csv"):  # The last epoch's row overwrites the others.
         top1.setdefault(row["variant"], {})[row["seed"]] = float(row["top1_percent"])
     return {system: top1[rule] for system, rule in SAME_RULE.items()} | top1
 
 
 def _iterations(path: Path, network: str) -> Iterator[tuple[str, tuple[float, float, float]]]:
-    """Every system, and what its iteration takes of SGD-AR's: median, least and most."""
+    """Yields every system with the median, minimum and maximum of its iteration time over SGD-AR's."""
     for row in read_rows(path):
         if (row["network"], row["measure"]) == (network, f"iteration / {BASELINE}'s"):
             yield row["system"], (float(row["median"]), float(row["min"]), float(row["max"]))
 
 
 def draw_choice(experiments: Path, png: Path) -> None:
-    """Draws them: speed to the right, accuracy lost downwards."""
+    """Draws the plot. Speed increases to the right, and accuracy loss increases downwards."""
     points = read_points(experiments)
     systems = {point.system for point in points}
     faster = [
         1 / median for system, (median, *_) in _iterations(experiments / SPEED, FASTER) if system in systems
     ]
     with matplotlib.rc_context(STYLE | {"font.size": 10.5}):
-        figure, axes = plt.subplots(figsize=(9, 5.6))
-        axes.axvspan(min(faster), max(faster), color="0.92", zorder=0)
-        where = (statistics.mean((min(faster), max(faster))), 0.02)
-        of_faster = axes.annotate(
-            f"on {FASTER}\nall are in here",
-            where,
-            xycoords=("data", "axes fraction"),
-            ha="center",
-            color="0.35",
+        figure, axes = plt.subplots(figsize=(9, 6))
+        axes.axvspan(
+            min(faster), max(faster), color="0.92", zorder=0, label=f"all systems, at the ratio for {FASTER}"
         )
         corner = axes.annotate(
             "better ↗",
@@ -136,12 +128,15 @@ def draw_choice(experiments: Path, png: Path) -> None:
         deepest = max(point.half_width - point.points for point in points)
         axes.set_yticks(range(ceil(deepest) + 1))
         axes.set_ylim(deepest + 0.4, -1.0)
-        axes.set_xlabel(f"training steps in the same time, on a slow network ({SLOW})")
-        axes.set_ylabel("accuracy lost, percentage points")
-        axes.set_title(
-            "8 machines on a slow network: what is gained in time, and lost in accuracy", loc="left"
+        axes.set_xlabel(
+            "Steps per second relative to all-reduce SGD\n"
+            f"(1 MiB model, sleep as compute, send / compute ratio of ResNet-50 on {SLOW})"
         )
-        name_points(axes, [point.named for point in points], [of_faster, corner])
+        axes.set_ylabel("Top-1 lost on Fashion-MNIST with an MLP (points)")
+        axes.set_title(
+            "Speed and accuracy with 8 workers on a slow network, from two separate experiments", loc="left"
+        )
+        name_points(axes, [point.named for point in points], [corner])
         figure.savefig(png)
         plt.close(figure)
 
@@ -164,5 +159,8 @@ def _draw_points(axes: Axes, points: Sequence[Point]) -> None:
     axes.legend(
         loc="lower left",
         alignment="left",
-        title="bars: 95 % interval of 3 seeds,\nrange of 3 measurements",
+        fontsize=9,
+        title_fontsize=9,
+        title="Bars show the 95 % interval over seeds and the range of 3 timings.\n"
+        "PyTorch's PowerSGD and local SGD are drawn at the accuracy of ours.",
     )

@@ -1,7 +1,7 @@
-"""What `scripts/plan` knows of accuracy, from the experiments whose `runs.yaml` has `known_to_plan: true`.
+"""Collects the accuracies for `pushreduce plan` from the experiments whose `runs.yaml` has `known_to_plan: true`.
 
-They train to the end, at one learning rate for all, and measure top-1. The rule by which the numbers are read is
-`simulation/accuracy.py`'s.
+These experiments train to the end, use one learning rate for all variants, and measure top-1.
+`pushreduce.simulation.accuracy` interprets the numbers.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ COLUMNS = ("options", "num_workers", "data", "points", "half_width", "seeds", "e
 
 
 def measured_accuracies(experiments: Path) -> str:
-    """CSV: a line for every variant of `scripts/plan` in every group of an experiment that has it.
+    """Returns CSV text with one row for each variant of the planner in each experiment group that trained it.
 
     Args:
-        experiments: the folder of that name.
+        experiments: the experiments/ directory.
     """
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
@@ -43,7 +43,7 @@ def measured_accuracies(experiments: Path) -> str:
 
 
 def _rows(experiment: Path) -> Iterator[tuple[Any, ...]]:
-    """Without the experiment's name."""
+    """Yields the rows of one experiment, without its name."""
     plan, results = read_plan(experiment), read_results(experiment)
     if not plan.get("known_to_plan"):
         return
@@ -69,7 +69,8 @@ def _rows(experiment: Path) -> Iterator[tuple[Any, ...]]:
             numbers = (f"{mean:.2f}", f"{half_width:.2f}", len(differences))
             count = num_workers[variant]
             for each in planned:
-                # A plan knows no optimizer, and with some the options mean for many workers what they mean for one.
+                # The planner ignores the optimizer, and with some optimizers the defaults for many workers are those
+                # for one.
                 if _rule(own, count) in (_rule(each, count), _rule(each, 1)):
                     yield each, count, data, *numbers
 
@@ -85,6 +86,6 @@ def _parsed(options: str) -> Settings:
 
 @cache
 def _rule(options: str, num_workers: int) -> tuple[str, Any]:
-    """The algorithm and its settings: names differ by experiment, and defaults may be given or left out."""
+    """Returns the algorithm and its settings, which identify a variant regardless of its name or explicit defaults."""
     settings = _parsed(options)
     return settings.algorithm, settings.for_workers(num_workers).of_algorithm

@@ -1,20 +1,17 @@
-"""Trains with what PyTorch itself has against slow networks: settings.yaml's training, on 8 local ranks over gloo.
+"""Trains an experiment's settings with PyTorch's own methods for slow networks, on 8 local ranks over gloo.
 
-    OMP_NUM_THREADS=1 python experiments/time_to_accuracy/torch_peers.py
-    OMP_NUM_THREADS=1 python experiments/time_to_accuracy/torch_peers.py experiments/fashion_mnist/algorithms
+    OMP_NUM_THREADS=1 python -m experiments.time_to_accuracy.torch_peers experiments/fashion_mnist/algorithms
 
-Here a run ends as soon as it has the accuracy that is asked for; with another experiment's settings it is trained to
-its end. Writes torch_peers.csv into the folder, from which `accuracy_times.py` has their epochs; their time is measured
-elsewhere. Runs that are in it are not repeated. DDP without a hook has SGD-AR's updates: that its curve is SGD-AR's
-says that both train alike.
+It appends the accuracy curves to torch_peers.csv in the experiment's directory, and does not repeat the runs in that
+file. experiments/speed measures the speed of these methods. DDP without a hook makes the same updates as SGD-AR, so
+equal curves show that both train in the same way.
 """
 
 from __future__ import annotations
 
+import argparse
 import csv
-import math
 import os
-import sys
 import tempfile
 import warnings
 from collections.abc import Callable
@@ -23,7 +20,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import torch
-from accuracy_times import ACCURACY
 from torch import distributed, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook, fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import (
@@ -36,6 +32,7 @@ from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 from experiments.harness.experiment import read_plan
+from experiments.harness.table_files import read_rows
 from pushreduce.training.evaluate import score
 from pushreduce.training.model import initial_model
 from pushreduce.training.schedule import LearningRate, build_optimizer
@@ -43,13 +40,10 @@ from pushreduce.training.settings.run import Settings, load
 from pushreduce.workloads import workload_of_rank
 from pushreduce.workloads.interface import Workload
 
-FOLDER = Path(__file__).resolve().parent
 COLUMNS = ("variant", "seed", "epoch", "top1_percent")
 NUM_RANKS = 8
-MAX_EPOCHS = 1.0
-"""Until it has the accuracy."""
 PERIOD = 8
-"""Of PyTorch's local SGD, whose first steps average gradients: so many here, too."""
+"""The averaging period of PyTorch's local SGD, and also the number of its initial steps that average gradients."""
 
 Optimizer = torch.optim.Optimizer
 
@@ -83,7 +77,7 @@ def local_sgd(net: DistributedDataParallel, optimizer: Optimizer) -> Optimizer:
     return PostLocalSGDOptimizer(optimizer, PeriodicModelAverager(PERIOD, warmup_steps=PERIOD))
 
 
-PEERS = {  # by the names that experiments/speed has
+PEERS = {  # The names are those of experiments/speed.
     "DDP": plain,
     "DDP, bfloat16": bfloat16,
     "DDP, float16": float16,
@@ -93,49 +87,48 @@ PEERS = {  # by the names that experiments/speed has
 
 
 def main() -> None:
-    folder = Path(sys.argv[1]).resolve() if len(sys.argv) > 1 else FOLDER
-    settings, enough = load(folder / "settings.yaml"), math.inf
-    if folder == FOLDER:
-        settings = replace(settings, training=replace(settings.training, epochs=MAX_EPOCHS))
-        enough = ACCURACY
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("experiment", type=Path, help="directory with settings.yaml and runs.yaml")
+    folder = parser.parse_args().experiment.resolve()
+    settings = load(folder / "settings.yaml")
     known, output = set(), folder / "torch_peers.csv"
     if output.exists():
-        with output.open(newline="") as file:
-            known = {(row["variant"], int(row["seed"])) for row in csv.DictReader(file)}
+        known = {(row["variant"], int(row["seed"])) for row in read_rows(output)}
     else:
         output.write_text(",".join(COLUMNS) + "\n")
     for seed in read_plan(folder)["seeds"]:
         peers = [peer for peer in PEERS if (peer, seed) not in known]
         if peers:
             seeded = replace(settings, seed=seed)
-            deal = workload_of_rank(settings.data, settings.of_workload, seed=seed, size=NUM_RANKS)
-            with tempfile.TemporaryDirectory() as meeting:
-                # Forks have the data set and torch already.
+            workload_of = workload_of_rank(settings.data, settings.of_workload, seed=seed, size=NUM_RANKS)
+            with tempfile.TemporaryDirectory() as rendezvous:
+                # Forked processes already have the data set and torch loaded.
                 torch.multiprocessing.start_processes(
-                    take_part,
-                    (seeded, deal, peers, enough, output, f"file://{meeting}/gloo"),
+                    run_rank,
+                    (seeded, workload_of, peers, output, f"file://{rendezvous}/gloo"),
                     NUM_RANKS,
                     start_method="fork",
                 )
 
 
-def take_part(
+def run_rank(
     rank: int,
     settings: Settings,
-    deal: Callable[[int], Workload],
+    workload_of: Callable[[int], Workload],
     peers: list[str],
-    enough: float,
     output: Path,
-    meeting: str,
+    rendezvous: str,
 ) -> None:
-    """One rank of all trainings of a seed; the first adds their curves to the file."""
+    """Runs one rank of all trainings of a seed. Rank 0 appends the curves to the file."""
     torch.set_num_threads(1)
     warnings.filterwarnings("ignore", "Grad strides do not match")
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
-    distributed.init_process_group("gloo", init_method=meeting, rank=rank, world_size=NUM_RANKS)
-    workload = deal(rank)
+    distributed.init_process_group("gloo", init_method=rendezvous, rank=rank, world_size=NUM_RANKS)
+    workload = workload_of(rank)
     for peer in peers:
-        curve = train(settings, workload, peer, enough)
+        curve = train(settings, workload, peer)
         if rank == 0:
             with output.open("a", newline="") as file:
                 rows = [(peer, settings.seed, f"{epoch:.4f}", f"{top1:.2f}") for epoch, top1 in curve]
@@ -144,8 +137,8 @@ def take_part(
     distributed.destroy_process_group()
 
 
-def train(settings: Settings, workload: Workload, peer: str, enough: float) -> list[tuple[float, float]]:
-    """(epoch, top-1 % of the mean model) at every evaluation; the last is the first that has `enough`."""
+def train(settings: Settings, workload: Workload, peer: str) -> list[tuple[float, float]]:
+    """Trains, and returns (epoch, top-1 % of the mean model) for every evaluation."""
     model = initial_model(settings, workload, torch.device("cpu"))
     net = DistributedDataParallel(model)
     optimizer = PEERS[peer](net, build_optimizer(settings.optimizer, model))
@@ -158,7 +151,7 @@ def train(settings: Settings, workload: Workload, peer: str, enough: float) -> l
         epochs=training.epochs,
     )
     batches, curve, samples = workload.train_batches(), [], 0
-    while samples < training.epochs * num_samples and not (curve and curve[-1][1] >= enough):
+    while samples < training.epochs * num_samples:
         for group in optimizer.param_groups:
             group["lr"] = rate(samples)
         optimizer.zero_grad()
@@ -171,7 +164,7 @@ def train(settings: Settings, workload: Workload, peer: str, enough: float) -> l
 
 
 def top1_of_mean(model: nn.Module, workload: Workload) -> float:
-    """On the whole validation set, of which every rank has its part; `model` stays as it is."""
+    """Returns the mean model's top-1 % on the whole validation set, of which each rank has a part. `model` is kept."""
     mean = deepcopy(model)
     for parameter in mean.parameters():
         distributed.all_reduce(parameter.data)

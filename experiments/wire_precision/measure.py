@@ -1,10 +1,10 @@
 #!/usr/bin/env python
-"""What messages in bfloat16 and float16 cost in agreement: the distance of OSGP(1)'s workers to their mean.
+"""Measures how messages in bfloat16 and float16 affect the consensus distance of OSGP(1).
 
-    python experiments/wire_precision/measure.py      in the activated environment; half a minute; writes results.csv
+    python -m experiments.wire_precision.measure      half a minute; writes results.csv
 
-Eight simulated workers hold vectors of the small CNN's size. They begin apart and only gossip, or take a random step of
-a given size in every round; nothing is learnt, so what is measured is rounding and mixing alone.
+Eight simulated workers hold vectors of the small CNN's size. They start apart, and either only gossip or also take a
+random step of a given size in every round. Nothing is learnt, so the result depends only on rounding and mixing.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ NUM_RANKS, NUM_ROUNDS, NUM_WEIGHTS, DEVIATION = 8, 60, 260_000, 0.05
 
 
 def measure(wire_dtype: str, step_size: float, seed: int) -> tuple[float, float]:
-    """(RMS distance of a worker to the mean, error of the mean), both relative to the mean's L2 norm."""
+    """Returns the workers' RMS distance to the mean and the error of the mean, both relative to the mean's L2 norm."""
 
     def body(communicator):
         generator = torch.Generator().manual_seed(1000 * seed + communicator.rank + 1)
@@ -34,7 +34,7 @@ def measure(wire_dtype: str, step_size: float, seed: int) -> tuple[float, float]
         algorithm = SGP(model, torch.optim.SGD(model.parameters(), lr=1.0), communicator, settings)
         expected = model.weight.detach().double().clone()
         for index in range(NUM_ROUNDS):
-            # The first step sets the workers apart.
+            # The first step moves the workers apart.
             size = 0.1 * DEVIATION if index == 0 else step_size
             model.weight.grad = size * torch.randn(model.weight.shape, generator=generator)
             expected -= model.weight.grad.double()

@@ -1,28 +1,27 @@
-"""scripts/benchmark and its pieces run, and every figure is there and finite. Never what a figure is."""
+"""Tests that scripts/benchmark and its modules run and report finite results. No test asserts a measured value."""
 
 from __future__ import annotations
 
 import csv
 import json
 import math
-import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from experiments.benchmark import workbench
 from experiments.benchmark.main import PACKAGE
+from experiments.harness.checkout import ROOT, activated_environment
 
 pytest.importorskip("horovod.torch")
-SCRIPTS = Path(__file__).parents[2] / "scripts"
+SCRIPTS = ROOT / "scripts"
 STATISTICS = ("median", "ci_low", "ci_high", "min", "max")
 
 
 def output_of(command):
     done = subprocess.run(
-        command, capture_output=True, text=True, timeout=240, env={**os.environ, "OMP_NUM_THREADS": "1"}
+        command, cwd=ROOT, capture_output=True, text=True, timeout=240, env=activated_environment()
     )
     assert done.returncode == 0, done.stderr
     return done.stdout

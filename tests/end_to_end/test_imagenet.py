@@ -1,4 +1,4 @@
-"""ResNet-50 trains on files in ImageNet's layout, read by the loader processes that a run has by default."""
+"""Tests that ResNet-50 trains on files in ImageNet's layout, with the default loader processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""experiments/speed measures what it says, of every system, on a cluster of its own that it leaves no trace of."""
+"""Tests that experiments/speed measures every system on its own cluster, and removes the cluster afterwards."""
 
 from __future__ import annotations
 
@@ -11,9 +11,14 @@ from itertools import product
 import pytest
 from emulated import ROOT, Emulated, environment
 
-EXPERIMENT = ROOT / "experiments" / "speed"
-sys.path.insert(0, str(EXPERIMENT))
-from pieces import ALL_REDUCE, COMPUTE_SECONDS, INTENSIVE, INTENSIVE_COMPUTE_SECONDS, PYTORCH, TRIAL  # noqa: E402
+from experiments.speed.pieces import (
+    ALL_REDUCE,
+    COMPUTE_SECONDS,
+    INTENSIVE,
+    INTENSIVE_COMPUTE_SECONDS,
+    PYTORCH,
+    TRIAL,
+)
 
 TIMEOUT_SECONDS = 200
 
@@ -22,11 +27,11 @@ TIMEOUT_SECONDS = 200
 def test_every_system_is_measured_in_turn(tmp_path):
     cluster = Emulated("speed")
     words = ["--hosts", str(TRIAL.num_hosts), "--name", cluster.name, "--output", str(tmp_path)]
-    command = [sys.executable, str(EXPERIMENT / "measure.py"), *words]
+    command = [sys.executable, "-m", "experiments.speed.measure", *words]
 
     try:
         done = subprocess.run(
-            command, env=environment(), capture_output=True, text=True, timeout=TIMEOUT_SECONDS
+            command, cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=TIMEOUT_SECONDS
         )
         left_behind = cluster.namespaces()
     finally:
@@ -39,7 +44,7 @@ def test_every_system_is_measured_in_turn(tmp_path):
     order = [
         [block["system"] for block in blocks if block["round"] == number] for number in range(TRIAL.rounds)
     ]
-    # Horovod's thread would be in PyTorch's way.
+    # PyTorch's systems run last, because Horovod's thread would slow them down.
     others = [system for system in TRIAL.systems if system not in PYTORCH]
     of_pytorch = [system for system in TRIAL.systems if system in PYTORCH]
     assert order == [others + of_pytorch, others[::-1] + of_pytorch[::-1]]
@@ -55,7 +60,7 @@ def test_every_system_is_measured_in_turn(tmp_path):
         for rank, step in product(range(TRIAL.num_hosts), range(num_steps)):
             began = ended[rank][step - 1] if step else -float("inf")
             assert compute[rank][step] <= ended[rank][step] - began + 0.1
-            # The jitter's lognormal is hardly ever below two thirds; what is slept is never shorter than drawn.
+            # The lognormal jitter is almost never below two thirds, and a sleep is never shorter than requested.
             assert compute[rank][step] > 1e3 * seconds / TRIAL.speed_up * 0.6
         computations[block["system"], block["round"]] = compute
     with (tmp_path / "emulated.csv").open() as file:

@@ -1,37 +1,37 @@
-"""Answers the experiment's questions from its results: which algorithm loses how much, and does it grow with n.
+"""Analyses how much accuracy each algorithm loses, and whether the loss grows with the number of nodes.
 
-    python experiments/lasgd_paper/accuracy/analyse.py
+    python -m experiments.lasgd_paper.accuracy.analyse
 
-Writes answers.md (paired differences with 95 % intervals) from results.csv, also into README.md, and figure_paper.png
-(the paper's figures 4 and 5: training loss by epoch and by wall clock, mean over seeds) from curves.csv. What of
-curves.csv is missing is read from the runs where they are on this machine.
+From results.csv it writes answers.md (paired differences with 95 % intervals), also into README.md. From curves.csv it
+draws figure_paper.png, the counterpart of the paper's figures 4 and 5 (training loss by epoch and by time, averaged
+over seeds). Curves that are missing from curves.csv are read from the runs, if those are on this machine.
 """
 
 from __future__ import annotations
 
-import csv
 import statistics
 from collections import defaultdict
 from pathlib import Path
 
 import matplotlib
 
+from experiments.harness.checkout import ROOT
+from experiments.harness.table_files import read_rows, write_rows, write_table
+
 matplotlib.use("Agg")
 
 import matplotlib.pyplot as plt
 
-from experiments.harness.readme_tables import insert_table
 from pushreduce.training.reporting.curves import use_logarithmic_scale
 from pushreduce.training.reporting.intervals import half_width_95, show_interval
 from pushreduce.training.reporting.metrics import read_records
 
 FOLDER = Path(__file__).resolve().parent
-ROOT = FOLDER.parents[2]
 
 RUNS = ROOT / "runs" / "lasgd_paper-accuracy"
 SMALL, LARGE = "8 nodes", "32 nodes"
 COLOURS = {"SGD-AR": "#0072B2", "SGP": "#D55E00", "LASGD": "#009E73", "WLASGD": "#CC79A7"}
-PAPER = {  # table 1, top-1 % of ResNet-50 on ImageNet
+PAPER = {  # The paper's table 1: top-1 % of ResNet-50 on ImageNet.
     SMALL: {"SGD-AR": 76.2, "SGP": 75.8, "LASGD": 75.9, "WLASGD": 75.8},
     LARGE: {"SGD-AR": 76.0, "SGP": 74.4, "LASGD": 75.0, "WLASGD": 72.8},
 }
@@ -49,19 +49,18 @@ Top1 = dict[tuple[str, str, int], float]
 
 
 def main() -> None:
-    with (FOLDER / "results.csv").open(newline="") as file:
-        rows = list(csv.DictReader(file))
+    rows = read_rows(FOLDER / "results.csv")
     top1 = {(row["group"], row["variant"], int(row["seed"])): float(row["top1_percent"]) for row in rows}
-    (FOLDER / "answers.md").write_text(answers(top1))
-    insert_table(FOLDER / "README.md", FOLDER / "answers.md")
+    write_table(FOLDER / "answers.md", answers(top1))
     draw(update_curves(rows))
     print((FOLDER / "answers.md").read_text())
 
 
 def answers(top1: Top1) -> str:
-    """The table of paired differences, as Markdown."""
+    """Returns the Markdown table of paired differences."""
     lines = [
-        "| difference of top-1, points | 8 nodes: paper | here | 32 nodes: paper | here | here, 32 less 8 nodes |",
+        "| Top-1 difference (points) | Paper, 8 nodes | Measured, 8 nodes | Paper, 32 nodes | Measured, 32 nodes "
+        "| Measured, 32 minus 8 nodes |",
         "|---|---|---|---|---|---|",
     ]
     for one, other in CONTRASTS:
@@ -79,7 +78,7 @@ def answers(top1: Top1) -> str:
 
 
 def differences(top1: Top1, group: str, one: str, other: str) -> dict[int, float]:
-    """By seed, of those that both have."""
+    """Returns the top-1 difference for each seed that both variants have."""
     return {
         seed: value - top1[group, other, seed]
         for (its_group, variant, seed), value in top1.items()
@@ -91,30 +90,26 @@ def verdict(values: list[float]) -> str:
     if not values:
         return "-"
     resolved = abs(statistics.mean(values)) > half_width_95(values)
-    return f"{show_interval(values)}, n = {len(values)}" + ("" if resolved else ", not resolved")
+    return f"{show_interval(values)}, n = {len(values)}" + ("" if resolved else ", not significant")
 
 
 def update_curves(rows: list[dict[str, str]]) -> list[dict[str, str]]:
     path = FOLDER / "curves.csv"
     curves = []
     if path.exists():
-        with path.open(newline="") as file:
-            curves = list(csv.DictReader(file))
+        curves = read_rows(path)
     known = {(row["group"], row["variant"], row["seed"]) for row in curves}
     for row in rows:
         key = row["group"], row["variant"], row["seed"]
         run = RUNS / "{}-{}-seed{}".format(*key).replace(" ", "-")
         if key not in known and run.is_dir():
             curves += read_curve(run, dict(zip(CURVE_COLUMNS[:3], key, strict=True)))
-    with path.open("w", newline="") as file:
-        writer = csv.DictWriter(file, CURVE_COLUMNS, lineterminator="\n")
-        writer.writeheader()
-        writer.writerows(curves)
+    write_rows(path, curves, CURVE_COLUMNS)
     return curves
 
 
 def read_curve(run: Path, key: dict[str, str]) -> list[dict[str, str]]:
-    """A row an evaluation; the training loss is the mean over the recorded ranks' steps since the one before."""
+    """Returns one row per evaluation, with the mean training loss of all recorded ranks since the previous one."""
     evaluations = [r for r in read_records(run / "metrics.rank0.jsonl") if r["kind"] == "evaluation"]
     sums = [[0.0, 0] for _ in evaluations]
     for path in run.glob("metrics.rank*.jsonl"):
@@ -138,7 +133,7 @@ def read_curve(run: Path, key: dict[str, str]) -> list[dict[str, str]]:
 
 
 def draw(curves: list[dict[str, str]]) -> None:
-    """Rows: training loss by epoch (figure 4), top-1 error by epoch, training loss by wall clock (figure 5)."""
+    """Plots training loss by epoch (figure 4), top-1 error by epoch, and training loss by time (figure 5)."""
     figure, axes = plt.subplots(3, 2, figsize=(9, 9), sharey="row", layout="constrained")
     panels = (
         ("epoch", "training_loss", 1.0, "training loss"),
@@ -170,7 +165,7 @@ def draw(curves: list[dict[str, str]]) -> None:
                     at, [min(v) for v in values], [max(v) for v in values], color=colour, alpha=0.15, lw=0
                 )
         for axis, (x, _, _, label) in zip(axes[:, column], panels, strict=True):
-            axis.set_xlabel("epoch" if x == "epoch" else "virtual time (min)")
+            axis.set_xlabel("epoch" if x == "epoch" else "simulated time (min)")
             if label == "training loss":
                 use_logarithmic_scale(axis)
             axis.grid(alpha=0.3)

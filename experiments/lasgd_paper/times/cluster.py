@@ -1,7 +1,7 @@
-"""The paper's cluster as a `ClusterModel`, and what the project's timing programs say of it.
+"""The paper's cluster as a `ClusterModel`, and the iteration times that the cost models predict for it.
 
-Owns what is fixed, what is fitted and which choices there are. Does not own the times (`pushreduce.simulation`), the
-paper's numbers (`paper.py`) or the search for parameters (`fit.py`).
+This module defines the fixed values, the fitted parameters and the open choices. The paper's numbers are in
+`paper.py`, and the search for parameters is in `fit.py`.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from dataclasses import dataclass, fields, replace
 from functools import cache, lru_cache
 
 import numpy as np
-from paper import Row
 
+from experiments.lasgd_paper.times.paper import Row
 from pushreduce.algorithms.allreduce.cost_model import allreduce, overlapped_allreduce
 from pushreduce.algorithms.lasgd.cost_model import lasgd
 from pushreduce.communication.interface.topology import build_topology
@@ -31,15 +31,15 @@ NUM_ITERATIONS, NUM_WARM_UP = 220, 20
 SEED = 0
 
 IMAGES_PER_SECOND = {"FP32": 367.0, "mixed": 1200.0}
-"""Of one V100 16 GB training ResNet-50 v1.5: NVIDIA's published figures, see README.md."""
+"""NVIDIA's published throughput of one V100 16 GB that trains ResNet-50 v1.5. See README.md."""
 
 
 @dataclass(frozen=True)
 class Choice:
-    """What the paper leaves open and cannot be fitted."""
+    """Conditions that the paper does not state and that cannot be fitted."""
 
     overlap: bool
-    """SGD-AR averages gradients while the backward pass goes on."""
+    """Whether SGD-AR averages gradients during the backward pass."""
     precision: str
     images_per_second: float
 
@@ -57,14 +57,14 @@ CHOICES = tuple(
 
 @dataclass(frozen=True)
 class Parameters:
-    """What is fitted on the SGD-AR rows."""
+    """The parameters that are fitted to the SGD-AR rows."""
 
     latency_seconds: float
-    """Of each of the ring's 2 (n - 1) messages between hosts, beyond its bytes."""
+    """The latency of each of the ring's 2 (n - 1) messages between hosts, on top of the transfer time."""
     step_jitter: float
-    """Standard deviation of a GPU's step, relative to its mean; lognormal and independent."""
+    """The standard deviation of a GPU's step time relative to its mean. Step times are lognormal and independent."""
     in_host_seconds: float
-    """What averaging the model among a host's 4 GPUs takes."""
+    """The time to average the model among a host's 4 GPUs."""
 
 
 BOUNDS = {"latency_seconds": (0.0, 0.010), "step_jitter": (0.0, 1.5), "in_host_seconds": (0.0, 0.200)}
@@ -73,8 +73,8 @@ assert list(BOUNDS) == [each.name for each in fields(Parameters)]
 
 @cache
 def parameter_bytes() -> tuple[int, ...]:
-    """Of ResNet-50, in forward order; 102 MB."""
-    import torch  # both take seconds
+    """Returns the sizes of ResNet-50's parameters in forward order, 102 MB in total."""
+    import torch  # These imports take seconds.
     from torchvision.models import resnet50
 
     with torch.device("meta"):
@@ -82,7 +82,7 @@ def parameter_bytes() -> tuple[int, ...]:
 
 
 def cluster_model(row: Row, choice: Choice, parameters: Parameters) -> ClusterModel:
-    """The hosts of a row. NCCL: one ring of the whole model whatever its size, nothing of Horovod's own."""
+    """Returns the cluster of a row. NCCL is modelled as one ring over the whole model, without Horovod's overhead."""
     num_bytes = sum(parameter_bytes())
     return ClusterModel(
         num_hosts=row.num_hosts,
@@ -100,7 +100,7 @@ def cluster_model(row: Row, choice: Choice, parameters: Parameters) -> ClusterMo
 
 @lru_cache(64)
 def _draws(step_jitter: float, num_gpus: int, num_iterations: int) -> Seconds:
-    """Compute times of steps with a mean of a second; the same random numbers for all that is compared."""
+    """Returns step times with a mean of one second. Everything that is compared uses the same random numbers."""
     model = ClusterModel(
         1, link_bits_per_second=1.0, latency_seconds=0.0, step_seconds=1.0, step_jitter=step_jitter
     )
@@ -108,7 +108,7 @@ def _draws(step_jitter: float, num_gpus: int, num_iterations: int) -> Seconds:
 
 
 def timeline(row: Row, choice: Choice, parameters: Parameters) -> Timeline:
-    """Of the row's method. Equal sizes have equal compute times, whatever the method."""
+    """Returns the timeline of the row's method. Rows of equal size have equal compute times for all methods."""
     model = cluster_model(row, choice, parameters)
     num_bytes = sum(parameter_bytes())
     compute = model.step_seconds * _draws(parameters.step_jitter, row.num_gpus, NUM_ITERATIONS)
@@ -118,7 +118,7 @@ def timeline(row: Row, choice: Choice, parameters: Parameters) -> Timeline:
     if row.method == "WLASGD":
         assert row.tau_max is not None
         return lasgd(model, num_bytes, compute, row.tau_max)
-    # It charges a sum and a copy, as this program's hosts do; NCCL's average leaves the result with all at once.
+    # `host_compute_seconds` charges a sum and a copy, as pushreduce needs, but NCCL delivers the result in one pass.
     once = replace(model, in_host_seconds_per_byte=model.in_host_seconds_per_byte / 2)
     compute = host_compute_seconds(once, compute, num_bytes)
     if row.method == "LASGD":
@@ -129,12 +129,12 @@ def timeline(row: Row, choice: Choice, parameters: Parameters) -> Timeline:
 
 
 def iteration_seconds(row: Row, choice: Choice, parameters: Parameters) -> float:
-    """Mean time of an iteration, as in Figure 6."""
+    """Returns the mean iteration time, as in Figure 6."""
     return timeline(row, choice, parameters).iteration_seconds(NUM_WARM_UP)
 
 
 def steps_per_allreduce_percent(row: Row, choice: Choice, parameters: Parameters) -> dict[int, float]:
-    """As in Table 2: by local steps, tau_max + 1 standing for all-reduces that were waited for."""
+    """Returns the percentage of all-reduces by local steps, as in Table 2. tau_max + 1 means that the worker waited."""
     counts = timeline(row, choice, parameters).steps_per_average
     assert row.tau_max is not None
     assert counts is not None
@@ -142,12 +142,12 @@ def steps_per_allreduce_percent(row: Row, choice: Choice, parameters: Parameters
 
 
 def in_vector(parameters: Parameters) -> Sequence[float]:
-    """The parameters, each from 0 to 1 within its bounds."""
+    """Returns the parameters, each scaled to [0, 1] within its bounds."""
     return [(getattr(parameters, name) - low) / (high - low) for name, (low, high) in BOUNDS.items()]
 
 
 def of_vector(vector: Sequence[float]) -> Parameters:
-    """The inverse of `in_vector`."""
+    """Inverts `in_vector`."""
     return Parameters(
         **{
             name: low + float(share) * (high - low)

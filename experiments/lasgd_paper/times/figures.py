@@ -1,33 +1,26 @@
-"""The paper's figures 5 and 6 with the predictions beside its points, and how well each single-GPU speed fits.
-
-Owns how they look. Computes nothing: draws what is in the CSV files.
-"""
+"""Plots the paper's figures 5 and 6 with the predictions, and the fit for each single-GPU speed, from the CSV files."""
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Sequence
 from pathlib import Path
 
 import matplotlib
 
+from experiments.harness.table_files import read_rows
+
 matplotlib.use("Agg")
 
 import matplotlib.pyplot as plt
-from cluster import CHOICES, Choice
 from matplotlib.axes import Axes
-from paper import NUM_EPOCHS
 
+from experiments.lasgd_paper.times.cluster import CHOICES, Choice
+from experiments.lasgd_paper.times.paper import NUM_EPOCHS
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 
 METHODS = ("SGD-AR", "SGP", "LASGD", "WLASGD")
 DECAY_EPOCHS = (30, 60, 80)
 _Records = list[dict[str, str]]
-
-
-def _read(path: Path) -> _Records:
-    with path.open(newline="") as file:
-        return list(csv.DictReader(file))
 
 
 def _at_batch_64(records: _Records, choice: Choice) -> _Records:
@@ -40,8 +33,8 @@ def _colour(method: str) -> str:
 
 
 def draw_figure_6(times_csv: Path, png: Path) -> None:
-    """Iteration time by nodes at batch 64: the paper's points, and a band over all parameters that fit, by choice."""
-    records = _read(times_csv)
+    """Plots iteration time by nodes at batch 64: the paper's points, and a band over all accepted parameters."""
+    records = read_rows(times_csv)
     with matplotlib.rc_context(STYLE):
         figure, panels = plt.subplots(1, len(CHOICES), figsize=(12, 3.8), sharey=True, layout="constrained")
         for axes, choice in zip(panels, CHOICES, strict=True):
@@ -57,7 +50,7 @@ def draw_figure_6(times_csv: Path, png: Path) -> None:
             axes.set_title(choice.label)
             axes.set_xticks([8, 16, 32])
             axes.set_xlabel("nodes")
-        panels[0].set_ylabel("iteration, ms")
+        panels[0].set_ylabel("iteration time (ms)")
         panels[0].set_ylim(bottom=0)
         _legend(figure, panels[0])
         figure.savefig(png)
@@ -65,8 +58,8 @@ def draw_figure_6(times_csv: Path, png: Path) -> None:
 
 
 def draw_figure_5(times_csv: Path, png: Path) -> None:
-    """The time axis: epochs done by hours, as predicted (bands) and as in the paper (dashes); a row a choice."""
-    records = _read(times_csv)
+    """Plots epochs by hours as predicted (bands) and as in the paper (dashes), with one row of panels per choice."""
+    records = read_rows(times_csv)
     sizes = (8, 16, 32)
     with matplotlib.rc_context(STYLE):
         figure, panels = plt.subplots(
@@ -88,7 +81,7 @@ def draw_figure_5(times_csv: Path, png: Path) -> None:
 
 
 def _draw_epochs(axes: Axes, records: Sequence[dict[str, str]]) -> None:
-    """One panel, with lines where the learning rate decays."""
+    """Draws one panel, with lines at the epochs where the learning rate decays."""
     for each in records:
         colour = _colour(each["method"])
         low, high, paper = (float(each[name]) for name in ("low_hours", "high_hours", "paper_hours"))
@@ -105,13 +98,13 @@ def _legend(figure: plt.Figure, axes: Axes) -> None:
         *axes.get_legend_handles_labels(),
         loc="outside lower center",
         ncols=len(METHODS),
-        title="points and dashes: the paper; bands: predicted (SGD-AR: fitted)",
+        title="Points and dashes are the paper's values. Bands are predictions, except that SGD-AR is fitted.",
     )
 
 
 def draw_profile(profile_csv: Path, png: Path) -> None:
-    """Best misfit to the SGD-AR rows by single-GPU speed, and what LASGD and WLASGD would then take."""
-    records = _read(profile_csv)
+    """Plots the best misfit to the SGD-AR rows by single-GPU speed, and the resulting times of LASGD and WLASGD."""
+    records = read_rows(profile_csv)
     with matplotlib.rc_context(STYLE):
         figure, (misfit, times) = plt.subplots(1, 2, figsize=(10, 3.8), layout="constrained")
         for overlap, style in (("False", "--"), ("True", "-")):
@@ -129,16 +122,16 @@ def draw_profile(profile_csv: Path, png: Path) -> None:
                     color=COLOURS[number],
                     label=f"{name.upper().replace('_', ', ')} nodes, {label}",
                 )
-        misfit.set_ylabel("largest distance from an SGD-AR row, %")
+        misfit.set_ylabel("largest error on an SGD-AR row (%)")
         misfit.set_ylim(bottom=0)
         misfit.legend()
-        times.set_ylabel("predicted iteration, ms")
+        times.set_ylabel("predicted iteration time (ms)")
         times.set_ylim(bottom=0)
         for axes in (misfit, times):
             axes.set_xscale("log")
             axes.set_xticks([200, 300, 400, 600, 800, 1200], ["200", "300", "400", "600", "800", "1200"])
             axes.minorticks_off()
-            axes.set_xlabel("one GPU alone, images/s")
+            axes.set_xlabel("single-GPU throughput (images/s)")
         figure.legend(*times.get_legend_handles_labels(), loc="outside right center")
         figure.savefig(png)
         plt.close(figure)

@@ -1,7 +1,4 @@
-"""What the LASGD paper printed: its rows, the iteration times behind its hours, and whether a prediction holds them.
-
-Owns the arithmetic from hours to iterations and intervals. Does not predict anything (`cluster.py`, `fit.py`).
-"""
+"""The LASGD paper's published numbers, their conversion from hours to iteration times, and checks of predictions."""
 
 from __future__ import annotations
 
@@ -10,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 NUM_EPOCHS = 90
-NUM_TRAIN_IMAGES = 1_281_167  # of ImageNet-1k
+NUM_TRAIN_IMAGES = 1_281_167  # ImageNet-1k
 HALF_LAST_DIGIT_HOURS = 0.005
 HALF_LAST_DIGIT_SPEED_UP = 0.005
 
@@ -19,7 +16,7 @@ Interval = tuple[float, float]
 
 @dataclass(frozen=True)
 class Row:
-    """A cell of tables 1 and 3: a method at a size."""
+    """One method at one cluster size, from the paper's table 1 or 3."""
 
     table: int
     method: str
@@ -31,13 +28,13 @@ class Row:
 
     @property
     def label(self) -> str:
-        """As tables and figures call it."""
+        """The row's name in tables and plots."""
         tau = f", tau_max = {self.tau_max}" if self.tau_max and self.batch_size_per_gpu == 32 else ""
         return f"{self.method}{tau}"
 
     @property
     def iteration_seconds(self) -> Interval:
-        """Of all hours that are rounded to those printed."""
+        """The interval of iteration times whose hours round to the published value."""
         return tuple(  # type: ignore[return-value]
             iteration_seconds(self.hours + sign * HALF_LAST_DIGIT_HOURS, self.global_batch_size)
             for sign in (-1, 1)
@@ -49,17 +46,17 @@ class Row:
 
 
 def iteration_seconds(hours: float, global_batch_size: int) -> float:
-    """Mean time between a worker's updates, from the time of all epochs."""
+    """Returns the mean time between a worker's updates, given the time of all epochs."""
     return hours * 3600 * global_batch_size / (NUM_EPOCHS * NUM_TRAIN_IMAGES)
 
 
 def hours(seconds: float, global_batch_size: int) -> float:
-    """The inverse of `iteration_seconds`."""
+    """Inverts `iteration_seconds`."""
     return seconds * NUM_EPOCHS * NUM_TRAIN_IMAGES / (3600 * global_batch_size)
 
 
 def read_rows(path: Path) -> list[Row]:
-    """From `lasgd_results.csv`."""
+    """Reads `lasgd_results.csv`."""
     with path.open(newline="") as file:
         lines = [line for line in file if not line.startswith("#")]
     names = "table method num_hosts num_gpus batch_size_per_gpu tau_max top1_percent hours".split()
@@ -78,7 +75,7 @@ def read_rows(path: Path) -> list[Row]:
 
 
 def read_table_2(path: Path) -> dict[int, float]:
-    """Percent of all-reduces by local steps, from `lasgd_table2.csv`; 6 stands for 6 and more."""
+    """Returns the percentage of all-reduces by local steps, from `lasgd_table2.csv`. The key 6 means 6 or more."""
     with path.open(newline="") as file:
         lines = [line for line in file if not line.startswith("#")]
     return {
@@ -87,9 +84,9 @@ def read_table_2(path: Path) -> dict[int, float]:
 
 
 def verdict(paper: Interval, predicted: Interval) -> str:
-    """`inside` where the two have a value in common, else how far the prediction is below or above the paper.
+    """Returns "inside" if the intervals overlap, and otherwise how far the prediction is below or above the paper.
 
-    The distance is that of the nearest ends, relative to the paper's value.
+    The distance is measured between the nearest ends, relative to the paper's value.
     """
     if predicted[0] <= paper[1] and paper[0] <= predicted[1]:
         return "inside"

@@ -1,60 +1,55 @@
 #!/usr/bin/env python3
-"""The paper's speed-ups over SGD-AR beside those measured on emulated clusters, 1 MB at 100 Mbit/s.
+"""Compares the paper's speed-ups over SGD-AR with those measured on emulated clusters (1 MB model, 100 Mbit/s).
 
-    python experiments/lasgd_paper/times/reduced_scale.py     in the activated environment; a second
+    python -m experiments.lasgd_paper.times.reduced_scale
 
-Reads experiments/speed/emulated.csv (measured by experiments/speed/measure.py); writes reduced_scale.csv and
-reduced_scale.md. Owns which measured system stands for which of the paper's methods, and no measurement.
+It measures nothing. It reads experiments/speed/emulated.csv and writes reduced_scale.csv and reduced_scale.md.
 """
 
 from __future__ import annotations
 
-import csv
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-FOLDER = Path(__file__).resolve().parent
-ROOT = FOLDER.parents[2]
-SPEED = ROOT / "experiments" / "speed"
-sys.path.insert(0, str(SPEED))
-from paper import Row, read_rows  # noqa: E402
-from tables import write_csv  # noqa: E402
+from experiments.benchmark.pairs import STATISTICS, describe
+from experiments.harness.checkout import EXPERIMENTS
+from experiments.harness.table_files import read_rows, write_rows, write_table
+from experiments.lasgd_paper.times.paper import Row
+from experiments.lasgd_paper.times.paper import read_rows as read_paper_rows
 
-from experiments.benchmark.pairs import STATISTICS, describe  # noqa: E402
-from experiments.harness.readme_tables import insert_table  # noqa: E402
+FOLDER = Path(__file__).resolve().parent
+SPEED = EXPERIMENTS / "speed"
 
 SIZES = (8, 16)
 BATCH_SIZE_PER_GPU = 64
-"""Of the paper's rows: 174 ms in FP32 at NVIDIA's speed, 2.2 times a message's 80 ms; here it is 3.5 times."""
+"""Selects the paper's rows. Their FP32 step takes 174 ms, or 2.2 times a message's 80 ms. Here the ratio is 3.5."""
 SYSTEMS = {"SGP": ("SGP", "OSGP(1)"), "LASGD": ("LASGD(1)",)}
-"""Method of the paper -> what is measured here."""
+"""Maps each method of the paper to the systems that were measured for it."""
 BASELINES = ("SGD-AR, no overlap", "SGD-AR")
 COLUMNS = ("num_hosts", "method", "paper_speed_up", "system", "baseline", *STATISTICS)
 Measured = Mapping[tuple[int, str, str], float]
-"""(number of hosts, system, round) -> iteration, ms"""
+"""Maps (number of hosts, system, round) to the iteration time in ms."""
 
 
 def main() -> None:
     """Writes the table."""
-    with (SPEED / "emulated.csv").open(newline="") as file:
-        measured = {
-            (int(row["num_hosts"]), row["algorithm"], row["block"]): float(row["iteration_ms"])
-            for row in csv.DictReader(file)
-        }
-    rows = list(speed_ups(measured, read_rows(FOLDER.parent / "lasgd_results.csv")))
+    measured = {
+        (int(row["num_hosts"]), row["algorithm"], row["block"]): float(row["iteration_ms"])
+        for row in read_rows(SPEED / "emulated.csv")
+    }
+    rows = list(speed_ups(measured, read_paper_rows(FOLDER.parent / "lasgd_results.csv")))
     if not rows:
         print("error: experiments/speed/emulated.csv has no cluster of 8 or 16 hosts", file=sys.stderr)
         sys.exit(2)
-    write_csv(FOLDER / "reduced_scale.csv", COLUMNS, rows)
-    (FOLDER / "reduced_scale.md").write_text(table(rows))
-    insert_table(FOLDER / "README.md", FOLDER / "reduced_scale.md")
+    write_rows(FOLDER / "reduced_scale.csv", rows, COLUMNS, num_digits=6)
+    write_table(FOLDER / "reduced_scale.md", table(rows))
     print(table(rows), end="")
 
 
 def speed_ups(measured: Measured, paper: Sequence[Row]) -> Iterable[dict[str, Any]]:
-    """SGD-AR's iteration over a method's: the paper's, from its hours, and those of the rounds here."""
+    """Yields SGD-AR's iteration time divided by each method's, from the paper's hours and from the measured rounds."""
     hours = {
         (row.num_hosts, row.method): row.hours
         for row in paper
@@ -82,9 +77,10 @@ def speed_ups(measured: Measured, paper: Sequence[Row]) -> Iterable[dict[str, An
 
 
 def table(rows: Sequence[Mapping[str, Any]]) -> str:
-    """In the README."""
+    """Returns the Markdown table for the README."""
     lines = [
-        "| nodes | method | the paper's speed-up over SGD-AR | measured here | over | median [95 % interval] | n |",
+        "| Nodes | Method | Paper's speed-up over SGD-AR | Measured system | Measured baseline "
+        "| Measured speed-up, median [95 % interval] | Rounds |",
         "|---|---|---|---|---|---|---|",
     ]
     for row in rows:

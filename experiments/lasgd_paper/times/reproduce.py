@@ -1,31 +1,46 @@
 #!/usr/bin/env python
-"""The LASGD paper's times from a model of its cluster, fitted on its SGD-AR rows only: tables 1 to 4, figures 5 and 6.
+"""Predicts the LASGD paper's times (tables 1 to 4, figures 5 and 6) from a cluster model fitted to its SGD-AR rows.
 
-    python experiments/lasgd_paper/times/reproduce.py      activated environment; two minutes of one core
+    python -m experiments.lasgd_paper.times.reproduce      two minutes on one core
 
-Writes the CSV and Markdown files and the pictures beside it. Everything is deterministic.
+It writes the CSV files, Markdown tables and plots of this directory. The results are deterministic.
 """
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster import CHOICES, Choice, Parameters, iteration_seconds, steps_per_allreduce_percent
-from figures import draw_figure_5, draw_figure_6, draw_profile
-from fit import Fit, best_fit, fit
-from paper import HALF_LAST_DIGIT_SPEED_UP, Interval, Row, hours, read_rows, read_table_2, verdict
 from tqdm import tqdm
+
+from experiments.harness.table_files import markdown_table, write_rows, write_table
+from experiments.lasgd_paper.times.cluster import (
+    CHOICES,
+    Choice,
+    Parameters,
+    iteration_seconds,
+    steps_per_allreduce_percent,
+)
+from experiments.lasgd_paper.times.figures import draw_figure_5, draw_figure_6, draw_profile
+from experiments.lasgd_paper.times.fit import Fit, best_fit, fit
+from experiments.lasgd_paper.times.paper import (
+    HALF_LAST_DIGIT_SPEED_UP,
+    Interval,
+    Row,
+    hours,
+    read_rows,
+    read_table_2,
+    verdict,
+)
 
 HERE = Path(__file__).parent
 TABLE_4 = {("SGP", 32, None): 1.21, ("LASGD", 32, 1): 1.36, ("LASGD", 32, 5): 1.47}
 TABLE_4 |= {("SGP", 64, None): 1.03, ("LASGD", 64, 1): 1.27}
 PROFILE_IMAGES_PER_SECOND = (200.0, 229.0, 300.0, 460.0, 700.0, 1200.0)
-"""229: what WLASGD's fastest row implies if it waits for nothing."""
+"""WLASGD's fastest row implies 229 images/s if it never waits."""
 
 Predictions = dict[tuple[Choice, Row], list[float]]
-"""Iteration seconds for each of a fit's parameters; the best one's are the first."""
+"""The iteration seconds for each accepted set of parameters, starting with the best."""
 
 
 def main() -> None:
@@ -59,21 +74,13 @@ def main() -> None:
 
 
 def write(name: str, records: list[dict[str, object]], table: str | None) -> None:
-    with (HERE / f"{name}.csv").open("w", newline="") as file:
-        writer = csv.DictWriter(file, list(records[0]), lineterminator="\n")
-        writer.writeheader()
-        writer.writerows(records)
+    write_rows(HERE / f"{name}.csv", records)
     if table is not None:
-        (HERE / f"{name}.md").write_text(table)
+        write_table(HERE / f"{name}.md", table)
 
 
 def interval(values: Sequence[float]) -> Interval:
     return min(values), max(values)
-
-
-def markdown(header: Sequence[str], body: Sequence[Sequence[str]]) -> str:
-    lines = [header, ["---"] * len(header), *body]
-    return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
 
 
 # -- the fits ----------------------------------------------------------------------------------------------------------
@@ -104,8 +111,15 @@ def fit_table(fits: Sequence[Fit]) -> str:
         low, high = interval([factor * getattr(one, name) for one in each.accepted])
         return f"{factor * getattr(each.best, name):.2f} ({low:.2f} … {high:.2f}) {unit}"
 
-    return markdown(
-        ["choice", "images/s", "best misfit", "latency a message", "jitter of a step", "average in a host"],
+    return markdown_table(
+        [
+            "Assumption",
+            "Images/s per GPU",
+            "Largest error of the best fit",
+            "Latency per message",
+            "Step jitter",
+            "In-host average",
+        ],
         [
             [
                 each.choice.label,
@@ -152,11 +166,18 @@ def time_records(predictions: Predictions) -> list[dict[str, object]]:
 def time_table(rows: Sequence[Row], predictions: Predictions) -> str:
     def cell(choice: Choice, row: Row) -> str:
         low, high = interval(predictions[choice, row])
-        said = verdict(row.iteration_seconds, (low, high))
-        return f"{1e3 * low:.0f} … {1e3 * high:.0f} {'(fitted)' if row.method == 'SGD-AR' else said}"
+        outcome = verdict(row.iteration_seconds, (low, high))
+        return f"{1e3 * low:.0f} … {1e3 * high:.0f} {'(fitted)' if row.method == 'SGD-AR' else outcome}"
 
-    return markdown(
-        ["method", "nodes", "batch", "paper, hours", "paper, ms", *(choice.label for choice in CHOICES)],
+    return markdown_table(
+        [
+            "Method",
+            "Nodes",
+            "Batch",
+            "Paper (hours)",
+            "Paper (ms per iteration)",
+            *(f"{choice.label} (ms)" for choice in CHOICES),
+        ],
         [
             [
                 row.label,
@@ -177,7 +198,7 @@ def time_table(rows: Sequence[Row], predictions: Predictions) -> str:
 def speed_ups(
     rows: Sequence[Row], predictions: Predictions
 ) -> list[tuple[Row, float, float, dict[Choice, Interval]]]:
-    """(row, as printed, from the hours printed, as predicted with the same parameters for both) of Table 4's cells."""
+    """Returns (row, published speed-up, speed-up from the published hours, predictions) for each cell of Table 4."""
     cells = []
     for (method, batch_size, tau_max), printed in TABLE_4.items():
         (row,) = (
@@ -230,8 +251,14 @@ def speed_up_records(rows: Sequence[Row], predictions: Predictions) -> list[dict
 
 
 def speed_up_table(rows: Sequence[Row], predictions: Predictions) -> str:
-    return markdown(
-        ["method", "batch", "paper", "from its hours", *(choice.label for choice in CHOICES)],
+    return markdown_table(
+        [
+            "Method",
+            "Batch",
+            "Paper's speed-up",
+            "Speed-up from the paper's hours",
+            *(choice.label for choice in CHOICES),
+        ],
         [
             [
                 row.label,
@@ -254,7 +281,7 @@ Percents = dict[int, Interval]
 
 
 def table_2_percents(rows: Sequence[Row], of: Fit) -> Percents:
-    """Over all parameters, of LASGD with tau_max = 5."""
+    """Returns the range of each percentage over all accepted parameters, for LASGD with tau_max = 5."""
     (row,) = (each for each in rows if each.tau_max == 5)
     each_percents = [steps_per_allreduce_percent(row, of.choice, parameters) for parameters in of.accepted]
     return {steps: interval([each[steps] for each in each_percents]) for steps in each_percents[0]}
@@ -276,8 +303,8 @@ def table_2_records(paper: dict[int, float], percents: dict[Choice, Percents]) -
 
 
 def table_2_table(paper: dict[int, float], percents: dict[Choice, Percents]) -> str:
-    return markdown(
-        ["local steps", "paper, %", *(choice.label for choice in percents)],
+    return markdown_table(
+        ["Local steps", "Paper (%)", *(f"{choice.label} (%)" for choice in percents)],
         [
             [
                 f"{steps}+" if steps == max(paper) else str(steps),
@@ -289,13 +316,13 @@ def table_2_table(paper: dict[int, float], percents: dict[Choice, Percents]) -> 
     )
 
 
-# -- how far the rows identify anything ---------------------------------------------------------------------------
+# -- how well the rows identify the parameters ------------------------------------------------------------------
 
 
 def profile_records(
     rows: Sequence[Row], profile: Sequence[tuple[bool, float, Parameters, float]]
 ) -> list[dict[str, object]]:
-    """Best misfit, and what it says of the others at batch 64, for single-GPU speeds from no source."""
+    """Returns the best misfit for assumed single-GPU speeds, and the resulting LASGD and WLASGD times at batch 64."""
     shown = [row for row in rows if row.method in ("LASGD", "WLASGD") and row.batch_size_per_gpu == 64]
     return [
         {

@@ -1,17 +1,16 @@
 #!/usr/bin/env python3
-"""Time to SGD-AR's final accuracy on 8 and 16 emulated hosts, by network and jitter.
+"""Measures iteration times on 8 and 16 emulated hosts by network and jitter, and checks the planner against them.
 
-    sudo env PATH="$PATH" python experiments/time_to_accuracy/final/final_times.py     on an idle machine; 30 minutes
+    sudo env PATH="$PATH" python -m experiments.time_to_accuracy.final.final_times     30 minutes on an idle machine
 
-Measures the iterations that blocks.jsonl does not have (that needs root), takes the epochs from experiments/screening,
-and writes the tables.
+It measures the iterations that blocks.jsonl lacks (which needs root) and writes the tables. The epochs to SGD-AR's
+final accuracy come from a separate experiment, experiments/screening.
 """
 
 from __future__ import annotations
 
 import math
 import statistics
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -19,35 +18,42 @@ from typing import Any
 
 import numpy as np
 
-FOLDER = Path(__file__).resolve().parent
-EXPERIMENTS = FOLDER.parents[1]
-sys.path[:0] = [str(EXPERIMENTS / name) for name in ("speed", "screening", "time_to_accuracy")]
-import measure  # noqa: E402
-import screen  # noqa: E402
-from accuracy_times import epochs_to  # noqa: E402
-from blocks import read  # noqa: E402
-from pieces import DAMPED, FACTORED, NETWORKS, NUM_LAYERS, WIDTH, Piece  # noqa: E402
-from tables import summarise  # noqa: E402
+from experiments.harness.checkout import EXPERIMENTS
+from experiments.harness.table_files import markdown_table, write_table
+from experiments.screening import screen
+from experiments.speed import measure
+from experiments.speed.blocks import read
+from experiments.speed.pieces import DAMPED, FACTORED, NETWORKS, NUM_LAYERS, WIDTH, Piece
+from experiments.speed.tables import summarise
+from pushreduce.communication.simulated.cluster.model import load_cluster_model
+from pushreduce.simulation.accuracy import TOLERANCE, Accuracies
+from pushreduce.simulation.planning import Interval, Prediction, predict
+from pushreduce.simulation.recommendation import choose, speed_up_to_accuracy
+from pushreduce.training.settings.run import load
 
-from experiments.harness.readme_tables import insert_table  # noqa: E402
-from pushreduce.communication.simulated.cluster.model import load_cluster_model  # noqa: E402
-from pushreduce.simulation.accuracy import TOLERANCE, Accuracies  # noqa: E402
-from pushreduce.simulation.planning import Interval, Prediction, predict  # noqa: E402
-from pushreduce.simulation.recommendation import choose, speed_up_to_accuracy  # noqa: E402
-from pushreduce.training.settings.run import load  # noqa: E402
+FOLDER = Path(__file__).resolve().parent
 
 BASELINE, PEER, FEEDBACK = "SGD-AR", "DDP, PowerSGD(4)", "PowerSGD(4), feedback"
-PLACE = ("hosts", "network", "jitter")
+PLACE = ("Hosts", "Network", "Jitter")
 MARGIN = 0.1
-"""Points of top-1 below the baseline's final accuracy that count as having it."""
+"""A run has reached the baseline's final accuracy when its top-1 is at most this many points below it."""
+CHANCE = 10.0
+"""The top-1 % before the first step."""
+NOTES = {
+    "times": "Iteration speed-ups are measured for our fastest system, with a 1 MiB model and `sleep` as compute. "
+    "Estimated speed-ups multiply them by the epochs of a separate experiment, the screening, so no run measured them.",
+    "epochs": "The epochs come from the screening script, which trains a perceptron with one hidden layer.",
+    "iterations": "Each value is the iteration time divided by the slowest rank's compute time, as the median "
+    "(min … max) over rounds. The model has 1 MiB, and `sleep` stands in for compute.",
+}
 NUM_RESAMPLES = 4000
 CALIBRATIONS, CALIBRATED_STRETCH = {8: "8_hosts_1_gbit.yaml", 16: "16_hosts.yaml"}, 4.0
 
 Block = Mapping[str, Any]
 Epochs = Mapping[tuple[int, str], Interval]
-"""By workers and variant."""
+"""Epochs by number of workers and variant."""
 BySeed = Mapping[int, Sequence[float]]
-"""Top-1 % at the end of equal parts of a run."""
+"""The top-1 % at equal intervals of a run, by seed."""
 
 _NETWORKS = {
     piece.network: replace(piece, rounds=9, lead_in=3, steps=5, jitters=(0.0, 0.05, 0.1))
@@ -74,6 +80,11 @@ PIECES = [
 
 def main() -> None:
     measure.measure(PIECES, "final", FOLDER / "blocks.jsonl", math.inf)
+    report()
+
+
+def report() -> None:
+    """Writes the tables from blocks.jsonl and the screening's results."""
     blocks, epochs = read(FOLDER / "blocks.jsonl"), screened_epochs(MARGIN)
     for name, rows in (
         ("times", time_rows(blocks, epochs, screened_epochs(TOLERANCE))),
@@ -81,14 +92,27 @@ def main() -> None:
         ("iterations", iteration_rows(blocks)),
     ):
         heading, *body = rows
-        text = "".join(f"| {' | '.join(row)} |\n" for row in (heading, ["---"] * len(heading), *body))
-        (FOLDER / f"{name}.md").write_text(text)
-        insert_table(FOLDER / "README.md", FOLDER / f"{name}.md")
+        text = f"{markdown_table(heading, body)}\n{NOTES[name]}\n"
+        write_table(FOLDER / f"{name}.md", text)
         print(text)
 
 
+def epochs_to(accuracy: float, curve: Sequence[tuple[float, float]]) -> float:
+    """Returns the epoch at which a curve of (epoch, top-1 %) first reaches `accuracy`, or infinity if it never does.
+
+    It interpolates linearly between evaluations.
+    """
+    epoch_before, top1_before = 0.0, CHANCE
+    for epoch, top1 in curve:
+        if top1 >= accuracy:
+            share = (accuracy - top1_before) / (top1 - top1_before)
+            return epoch_before + share * (epoch - epoch_before)
+        epoch_before, top1_before = epoch, top1
+    return math.inf
+
+
 def screened_epochs(margin: float) -> Epochs:
-    """`epochs_until_final` of all that the screening has trained with these numbers of workers."""
+    """Returns `epochs_until_final` for every variant that the screening trained with 8 or 16 workers."""
     curves, length = screen.read_curves(screen.RESULTS), load(screen.SETTINGS).training.epochs
     return {
         (num_hosts, variant): epochs_until_final(by_seed, curves[group, BASELINE], length, margin)
@@ -99,9 +123,9 @@ def screened_epochs(margin: float) -> Epochs:
 
 
 def epochs_until_final(own: BySeed, baseline: BySeed, length_epochs: float, margin: float) -> Interval:
-    """Until the seeds' mean curve first has the baseline's mean final accuracy less `margin`; infinite: it never has.
+    """Returns the epochs until the mean curve first reaches the baseline's mean final accuracy minus `margin`.
 
-    The interval is the bootstrap's, which draws the same seeds for both.
+    The value is infinite if it never does. The bootstrap interval draws the same seeds for both.
     """
     curves, finals = np.array(list(own.values())), np.array([baseline[seed][-1] for seed in own])
     evaluated = np.linspace(0.0, length_epochs, curves.shape[1] + 1)[1:]
@@ -116,7 +140,7 @@ def epochs_until_final(own: BySeed, baseline: BySeed, length_epochs: float, marg
 
 
 def cells(blocks: Sequence[Block]) -> Iterator[tuple[Piece, float, dict[str, list[Block]]]]:
-    """Every cluster and jitter, with the summaries of each system's blocks in the order of the rounds."""
+    """Yields every cluster and jitter, with the summaries of each system's blocks in round order."""
     cores = next(line["machine"]["cores"] for line in blocks if "machine" in line)
     for piece in PIECES:
         for jitter in piece.jitters:
@@ -129,9 +153,13 @@ def cells(blocks: Sequence[Block]) -> Iterator[tuple[Piece, float, dict[str, lis
 
 
 def time_rows(blocks: Sequence[Block], epochs: Epochs, tolerant_epochs: Epochs) -> Iterator[list[str]]:
-    """Of our systems the one that is first, a ratio a round, also as if all took as many epochs; the plan's choice."""
-    of_plan = ("`scripts/plan` takes", "for a speed-up of", f"measured, until {TOLERANCE} below")
-    of_others = (f"{BASELINE} / ours", "by iterations alone", "DDP + PowerSGD / ours", "by iterations alone")
+    """Yields our fastest system's speed-ups, with and without the epochs, and the planner's choice."""
+    of_plan = ("Planner's choice", "Predicted speed-up", f"Estimated speed-up to {TOLERANCE} points below")
+    of_others = [
+        f"{kind} speed-up over {other}"
+        for other in (BASELINE, "DDP + PowerSGD")
+        for kind in ("Estimated", "Iteration")
+    ]
     yield [*PLACE, *of_others, *of_plan]
     for piece, jitter, systems in cells(blocks):
         times, tolerant = (_times(piece, systems, each) for each in (epochs, tolerant_epochs))
@@ -148,7 +176,7 @@ def time_rows(blocks: Sequence[Block], epochs: Epochs, tolerant_epochs: Epochs) 
 
 
 def _times(piece: Piece, systems: Mapping[str, Sequence[Block]], epochs: Epochs) -> dict[str, np.ndarray]:
-    """Epochs times milliseconds of an iteration, [rounds] of each system."""
+    """Returns each system's epochs times its iteration time in ms, [rounds]."""
     return {name: epochs[piece.num_hosts, name].value * _milliseconds(rows) for name, rows in systems.items()}
 
 
@@ -157,21 +185,24 @@ def _milliseconds(rows: Sequence[Block]) -> np.ndarray:
 
 
 def planned(piece: Piece, jitter: float) -> Prediction:
-    """What is recommended on the calibrated cluster."""
+    """Returns the planner's recommendation for the calibrated cluster."""
     model = load_cluster_model(EXPERIMENTS / "simulated_cluster" / CALIBRATIONS[piece.num_hosts])
     model = replace(model, step_seconds=CALIBRATED_STRETCH * piece.compute_seconds, step_jitter=jitter)
     return choose(predict(model, [4 * WIDTH**2] * NUM_LAYERS, piece.num_hosts, seed=0), Accuracies())
 
 
 def epoch_rows(epochs: Epochs) -> Iterator[list[str]]:
-    yield ["epochs (95 % interval)", *(f"{num_hosts} workers" for num_hosts in CALIBRATIONS)]
+    yield [
+        "Epochs to SGD-AR's final accuracy (95 % interval)",
+        *(f"{num_hosts} workers" for num_hosts in CALIBRATIONS),
+    ]
     for variant in sorted({variant for _, variant in epochs}):
         own = [epochs.get((num_hosts, variant)) for num_hosts in CALIBRATIONS]
         yield [variant, *(f"{each:.1f}".replace("inf", "never") if each else "" for each in own)]
 
 
 def iteration_rows(blocks: Sequence[Block]) -> Iterator[list[str]]:
-    """In computations of the rank that is slowest in a block."""
+    """Yields the iteration times relative to the compute time of each block's slowest rank."""
     names = (BASELINE, PEER, FEEDBACK, DAMPED, FACTORED)
     yield [*PLACE, *names]
     for piece, jitter, systems in cells(blocks):

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Makes data/short_en_de of those pairs of data/gettext_en_de that have eight English words or fewer: two thirds of the
-# pairs, a third of the words.
+# Copies the pairs of data/gettext_en_de with at most eight English words to data/short_en_de. They are two thirds of
+# the pairs and a third of the words.
 set -euo pipefail
 
 mkdir -p data/short_en_de

@@ -1,7 +1,8 @@
-"""The table of algorithms in the repository is the one that the catalogue and the experiments give."""
+"""Tests that the stored algorithm tables match the registry and the experiments, and that the specs are true."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from pushreduce.simulation import accuracy
 ROOT = Path(__file__).parents[3]
 
 
-def test_the_tables_are_the_catalogues() -> None:
+def test_the_stored_tables_are_current() -> None:
     experiments = ROOT / "experiments"
     for name, text in (
         ("algorithms.md", choice_table(experiments)),
@@ -26,24 +27,32 @@ def test_the_tables_are_the_catalogues() -> None:
     ):
         assert (experiments / name).read_text() == text, "run scripts/algorithms --write"
         heading, _, *rows = text.split("\n\n")[0].splitlines()
-        assert [row.split("`")[1] for row in rows] == list(algorithms.specs())
+        assert list(dict.fromkeys(row.split("`")[1] for row in rows)) == list(algorithms.specs())
         assert all(row.count("|") == heading.count("|") for row in rows)
 
 
-def test_what_the_plan_knows_of_accuracy_is_the_experiments() -> None:
+def test_each_measured_cell_holds_one_value() -> None:
+    _, _, *rows = choice_table(ROOT / "experiments").split("\n\n")[0].splitlines()
+    cells = {variant: values for _, variant, *values in (row.strip("| ").split(" | ") for row in rows)}
+    assert len(cells) == len(rows)
+    assert all(re.fullmatch(r"-|[+-]?\d+\.\d\d", value) for values in cells.values() for value in values)
+    assert cells["SGD-AR"] == ["+0.00", "+0.00", "1.00", "1.00"]
+
+
+def test_the_planners_accuracies_are_current() -> None:
     text = Path(accuracy.__file__).with_name(accuracy.FILE).read_text()
     assert text == measured_accuracies(ROOT / "experiments"), "run scripts/algorithms --write"
 
 
-def test_the_picture_has_room_for_every_name(tmp_path: Path) -> None:
-    """Also once experiments are measured anew: drawing fails where a name would cover another."""
+def test_the_plot_has_space_for_every_label(tmp_path: Path) -> None:
+    """Drawing fails if a label would cover another one, which new measurements could cause."""
     draw_choice(ROOT / "experiments", tmp_path / "choice.png")
     assert {"SGD-AR", "DDP, PowerSGD(4)"} <= {point.system for point in read_points(ROOT / "experiments")}
 
 
-def test_every_room_says_what_a_user_chooses_by() -> None:
+def test_every_spec_has_the_facts_for_the_tables() -> None:
     for spec in algorithms.specs().values():
-        assert spec.travels
+        assert spec.payload_description
         assert spec.straggler
         assert spec.exact
         assert spec.choose_when
@@ -53,7 +62,7 @@ def test_every_room_says_what_a_user_chooses_by() -> None:
 
 
 @pytest.mark.parametrize("name", algorithms.specs())
-def test_the_traffic_that_a_room_declares_is_that_of_its_page(name: str, monkeypatch) -> None:
+def test_the_declared_traffic_matches_the_implementation(name: str, monkeypatch) -> None:
     num_hosts, num_steps, width = 8, 24, 256
     sent, put, meet = [], Exchange.put, Exchange.meet
 
@@ -62,7 +71,7 @@ def test_the_traffic_that_a_room_declares_is_that_of_its_page(name: str, monkeyp
         return put(exchange, source, target, num_bytes, on_arrival)
 
     def counted_meet(exchange, rank, key, kind, value, num_bytes, **more):
-        sent.append(2 * num_bytes)  # on a long ring
+        sent.append(2 * num_bytes)  # The traffic of a large ring.
         return meet(exchange, rank, key, kind, value, num_bytes, **more)
 
     monkeypatch.setattr(Exchange, "put", counted_put)
@@ -83,7 +92,7 @@ def test_the_traffic_that_a_room_declares_is_that_of_its_page(name: str, monkeyp
         return in_steps
 
     model_sizes = min(SimulatedCluster(num_hosts).run(body)) / (num_hosts * num_steps * 4 * width**2)
-    # An eighth of what lies in shards is a host's own, and the last exchange has only begun.
+    # An eighth of the sharded data stays on its host, and the last exchange has only begun.
     assert model_sizes == pytest.approx(algorithms.spec(name).traffic_model_sizes, rel=0.3)
 
 
@@ -102,11 +111,12 @@ def test_powersgd_sends_what_it_says_for_the_model_at_hand(rest: str) -> None:
         return model_sizes
 
     sent, _ = SimulatedCluster(2).run(body)
-    assert sent == pytest.approx(spec.payload_model_sizes(settings, shapes), abs=0.003)  # and some counters
+    # Control counters add a little.
+    assert sent == pytest.approx(spec.payload_model_sizes(settings, shapes), abs=0.003)
 
 
-def test_every_room_has_a_page_an_oracle_and_a_time_line() -> None:
+def test_every_spec_has_an_implementation_an_oracle_and_a_cost_model() -> None:
     for spec in algorithms.specs().values():
         for part in (spec.implementation, spec.oracle, spec.cost_model):
-            assert part is not None, f"{spec.name} can't be replayed, or planned"
+            assert part is not None, f"{spec.name} cannot be replayed or planned"
             assert algorithms.load(part)

@@ -1,4 +1,4 @@
-"""scripts/experiment: its tables go into README files without loss, and mistakes in its plan are one line."""
+"""Tests that scripts/experiment copies its tables into pages without loss, and reports invalid plans in one line."""
 
 from __future__ import annotations
 
@@ -67,15 +67,15 @@ def test_differences_are_drawn_where_a_seed_has_both(tmp_path: Path) -> None:
         ("seeds: [0", "runs.yaml: while parsing"),
         ("- 1", "needs `seeds` and `variants`"),
         ("{seeds: [0], num_ranks: 2}", "needs `seeds` and `variants`"),
-        ("{seeds: [0], variants: {a: --tau 1}}", "runs.yaml: it needs num_ranks"),
-        ("{seeds: [0], variants: {a: --tau 1}, cluster: c, num_ranks: 2}", "it needs num_hosts"),
+        ("{seeds: [0], variants: {a: --tau 1}}", "runs.yaml: the plan needs num_ranks"),
+        ("{seeds: [0], variants: {a: --tau 1}, cluster: c, num_ranks: 2}", "the plan needs num_hosts"),
         (
             "{seeds: [0], variants: {a: --tau 1}, groups: {large: {num_hosts: 2}}}",
             "group large needs num_ranks",
         ),
         ("{seeds: [0], variants: {a: --tau 1}, groups: {large: }}", "group large needs num_ranks"),
         ("{seeds: [0], variants: {a: --tau 1}, groups: [large]}", "groups must be a mapping"),
-        ("{seeds: [0], variants: {a: --tau 1}, num_ranks: 2, baseline: b}", "baseline b is none"),
+        ("{seeds: [0], variants: {a: --tau 1}, num_ranks: 2, baseline: b}", "baseline b is not one"),
         ("{seeds: 3, variants: {a: --tau 1}, num_ranks: 2}", "seeds must be a list"),
         ("{seeds: [0], variants: {}, num_ranks: 2}", "at least one variant"),
         ("{seeds: [0], variants: {a: }, num_ranks: 2}", "variant a needs"),
@@ -89,7 +89,7 @@ def test_mistakes_in_a_plan_are_one_line(text, words, tmp_path, monkeypatch) -> 
     with pytest.raises(ValueError, match=words) as caught:
         experiment.read_plan(folder)
     assert "\n" not in str(caught.value)
-    with pytest.raises(ValueError, match="name a folder of experiments/"):
+    with pytest.raises(ValueError, match="name an experiment's directory"):
         experiment.read_plan(tmp_path)
 
 
@@ -132,8 +132,8 @@ def test_differences_to_the_baseline_are_paired_by_seed_within_a_group():
     assert len({line.count("|") for line in lines}) == 1
 
 
-def test_a_run_joins_results_of_an_earlier_version_and_their_numbers_stay(tmp_path, monkeypatch):
-    """Which had the median iteration of a run, where there is now the mean."""
+def test_new_runs_are_merged_into_older_results(tmp_path, monkeypatch):
+    """Older results have the median iteration time instead of the mean."""
     monkeypatch.setattr(experiment, "ROOT", tmp_path)
     (tmp_path / "settings.yaml").write_text("data: {dataset: digits}")
     (tmp_path / "README.md").touch()

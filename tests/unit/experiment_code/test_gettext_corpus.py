@@ -1,4 +1,4 @@
-"""Sentences of programs' messages: without markup and marks of keys, and no split with those of an earlier one."""
+"""Tests that the gettext corpus has no markup or mnemonic markers, and that its splits share no sentence."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_message_becomes_a_sentence(message: tuple[str, str], cleaned: tuple[s
         ("one two three", "a word " * 40),
     ],
 )
-def test_what_teaches_nothing_is_left_out(message: tuple[str, str]) -> None:
+def test_useless_messages_are_dropped(message: tuple[str, str]) -> None:
     assert list(sentences([message])) == []
 
 

@@ -1,4 +1,4 @@
-"""experiments/imagenet: its commands are understood, and are the paper's on every number of hosts."""
+"""Tests that the commands of experiments/imagenet parse and give the paper's recipe on every number of hosts."""
 
 from __future__ import annotations
 

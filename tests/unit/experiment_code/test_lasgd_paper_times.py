@@ -1,9 +1,8 @@
-"""experiments/lasgd_paper/times: from the paper's hours to iterations, what counts as inside, the cluster's meaning."""
+"""Tests the conversion of the paper's hours, the verdicts, the cluster model and the fit of lasgd_paper/times."""
 
 from __future__ import annotations
 
 import csv
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,15 +11,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-EXPERIMENT = Path(__file__).parents[3] / "experiments" / "lasgd_paper" / "times"
-sys.path.insert(0, str(EXPERIMENT))
-import cluster  # noqa: E402
-import fit  # noqa: E402
-from cluster import BOUNDS, CHOICES, Choice, Parameters, in_vector, iteration_seconds, of_vector  # noqa: E402
-from paper import Row, hours, read_rows, read_table_2, verdict  # noqa: E402
-from paper import iteration_seconds as paper_iteration_seconds  # noqa: E402
-from reduced_scale import speed_ups  # noqa: E402
+from experiments.lasgd_paper.times import cluster, fit
+from experiments.lasgd_paper.times.cluster import (
+    BOUNDS,
+    CHOICES,
+    Choice,
+    Parameters,
+    in_vector,
+    iteration_seconds,
+    of_vector,
+)
+from experiments.lasgd_paper.times.paper import Row, hours, read_rows, read_table_2, verdict
+from experiments.lasgd_paper.times.paper import iteration_seconds as paper_iteration_seconds
+from experiments.lasgd_paper.times.reduced_scale import speed_ups
 
+EXPERIMENT = Path(cluster.__file__).parent
 ROWS = read_rows(EXPERIMENT.parent / "lasgd_results.csv")
 CALM = Parameters(latency_seconds=0.001, step_jitter=0.0, in_host_seconds=0.010)
 SEPARATE = Choice(overlap=False, precision="", images_per_second=400.0)
@@ -28,7 +33,7 @@ SEPARATE = Choice(overlap=False, precision="", images_per_second=400.0)
 
 @pytest.fixture(autouse=True)
 def small_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As many bytes as the paper says, in equal parameters: without torchvision, which takes seconds to import."""
+    """Replaces ResNet-50 by equal parameters of the paper's total size, because torchvision is slow to import."""
     monkeypatch.setattr(cluster, "parameter_bytes", lambda: (1_000_000,) * 100)
 
 
@@ -73,7 +78,7 @@ interval = st.tuples(st.floats(0.1, 10), st.floats(0, 1)).map(lambda pair: (pair
 
 
 @given(interval, interval)
-def test_inside_is_to_have_a_value_in_common(paper, predicted) -> None:
+def test_inside_means_that_the_intervals_overlap(paper, predicted) -> None:
     apart = max(paper[0], predicted[0]) > min(paper[1], predicted[1])
     said = verdict(paper, predicted)
     assert (said == "inside") == (not apart)
@@ -81,7 +86,7 @@ def test_inside_is_to_have_a_value_in_common(paper, predicted) -> None:
         assert said.endswith("below" if predicted[1] < paper[0] else "above")
 
 
-def test_distances_of_what_is_outside() -> None:
+def test_distances_of_predictions_that_are_outside() -> None:
     assert verdict((0.99, 1.01), (0.5, 0.79)) == "outside, 20 % below"
     assert verdict((0.99, 1.01), (1.31, 2.0)) == "outside, 30 % above"
     assert fit.distance(1.0, (0.99, 1.01)) == 0.0
@@ -89,7 +94,7 @@ def test_distances_of_what_is_outside() -> None:
     assert fit.distance(0.89, (0.99, 1.01)) == pytest.approx(-0.1)
 
 
-# -- the cluster's meaning, by hand: a step of 64 images takes 160 ms, the model 80 ms on a link ----------------------
+# -- the cluster model by hand: a step of 64 images takes 160 ms, and sending the model takes 80 ms ---------------
 
 
 @pytest.mark.parametrize("num_hosts", [8, 16, 32])
@@ -156,14 +161,14 @@ def test_the_search_finds_the_parameters_that_made_the_rows(monkeypatch: pytest.
     assert found.accepted[0] == found.best
     misfits = [fit.misfit(made, SEPARATE, each) for each in found.accepted]
     assert max(misfits) <= found.best_misfit + fit.MARGIN + 1e-12
-    assert max(misfits) > found.best_misfit  # it has looked beyond the best
+    assert max(misfits) > found.best_misfit  # The search went beyond the best point.
     ranges = np.array([in_vector(each) for each in found.accepted])
     assert np.all(ranges.min(axis=0) - 0.05 <= in_vector(true))
     assert np.all(in_vector(true) <= ranges.max(axis=0) + 0.05)
 
 
 def test_the_committed_results_are_complete() -> None:
-    """A verdict for every row and choice, and the one that its own numbers give."""
+    """Every row and choice has a verdict, and it follows from the stored numbers."""
     with (EXPERIMENT / "times.csv").open(newline="") as file:
         records = list(csv.DictReader(file))
     assert len(records) == len(ROWS) * len(CHOICES)

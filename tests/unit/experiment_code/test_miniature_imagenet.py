@@ -1,4 +1,4 @@
-"""The miniature ImageNet: no validation image shows what a training image does, and all forms are the same."""
+"""Tests that the miniature ImageNet's validation and training crops are disjoint, and that all forms are equal."""
 
 from __future__ import annotations
 
@@ -74,9 +74,9 @@ def test_all_forms_hold_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize(
     ("target", "message"),
     [
-        ("a file", "a file exists, and holds something else"),
+        ("a file", "a file exists and is not empty"),
         ("a file/below", "cannot write to a file"),
-        ("a directory", "a directory exists, and holds something else"),
+        ("a directory", "a directory exists and is not empty"),
     ],
 )
 def test_a_target_that_cannot_be_one_is_refused_in_one_line(

@@ -1,10 +1,8 @@
-"""experiments/screening: its rules, for all workers at once, take the steps of the program's pages."""
+"""Tests that the batched rules of experiments/screening take the same steps as the real implementations."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -13,6 +11,8 @@ from torch import distributed
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector
 
+from experiments.screening.batched_rules import RULES, AveragedGradients
+from experiments.screening.batched_training import perceptron, take_gradients
 from pushreduce import algorithms
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.cluster.model import ClusterModel
@@ -20,10 +20,6 @@ from pushreduce.communication.simulated.cluster.transport import simulated_clust
 from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.command_line import parse
 from pushreduce.training.settings.run import Settings
-
-sys.path.insert(0, str(Path(__file__).parents[3] / "experiments" / "screening"))
-from batched_rules import RULES, AveragedGradients
-from batched_training import perceptron, take_gradients
 
 NUM_WORKERS, NUM_INPUTS, WIDTH = 8, 20, 12
 RATES = np.linspace(0.1, 0.02, 12).tolist()
@@ -58,19 +54,19 @@ def screened(settings: Settings) -> AveragedGradients:
                 "localsgd --local-steps 4 --outer nesterov --outer-lr 0.7",
             )
         ),
-        # These use a message as soon as it is there: equal where none is early.
+        # These use a message as soon as it arrives, so they match only if no message is early.
         ("lasgd --tau-max 5 --gradient-point 0.65", 4.0, 0.1),
         ("sgp --tau 1 --momentum-correction 0.1", 0.7, 0.0),
     ],
 )
-def test_a_rule_is_its_page(options: str, sending_steps: float, jitter: float) -> None:
+def test_a_rule_matches_the_real_implementation(options: str, sending_steps: float, jitter: float) -> None:
     settings = parse(f"--seed 3 --weight-decay 0.01 --algorithm {options}".split())
     rule = screened(settings)
 
     def body(communicator: Communicator) -> torch.Tensor:
         rank, model = communicator.rank, perceptron(NUM_INPUTS, WIDTH, seed=1).double()
         optimizer = build_optimizer(settings.optimizer, model)
-        page = algorithms.build(
+        algorithm = algorithms.build(
             settings.algorithm, model, optimizer, communicator, settings.of_algorithm, seed=settings.seed
         )
         random = np.random.default_rng(rank)
@@ -79,9 +75,9 @@ def test_a_rule_is_its_page(options: str, sending_steps: float, jitter: float) -
             optimizer.param_groups[0]["lr"] = rate
             optimizer.zero_grad()
             cross_entropy(model(inputs), targets).backward()
-            page.step(len(targets))
+            algorithm.step(len(targets))
         point = parameters_to_vector(model.parameters())
-        page.finish()
+        algorithm.finish()
         return torch.stack([point, parameters_to_vector(model.parameters())]).detach()
 
     cluster = ClusterModel(
@@ -97,7 +93,7 @@ def test_a_rule_is_its_page(options: str, sending_steps: float, jitter: float) -
 
 @pytest.mark.parametrize("options", ["localsgd", "sgp --tau 2", "sgp --graph ring", "lasgd --optimizer adam"])
 def test_options_that_no_rule_knows_are_refused(options: str) -> None:
-    with pytest.raises(ValueError, match="the screening has no --"):
+    with pytest.raises(ValueError, match="the screening does not support --"):
         screened(parse(f"--algorithm {options}".split()))
 
 

@@ -1,21 +1,22 @@
-"""experiments/simulated_cluster: what the simulation itself says, taken for measured, is found equal."""
+"""Tests the comparison of experiments/simulated_cluster by passing it simulated times as measurements."""
 
 from __future__ import annotations
 
-import sys
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 import pytest
 
-EXPERIMENTS = Path(__file__).parents[3] / "experiments"
-sys.path[:0] = [str(EXPERIMENTS / "simulated_cluster"), str(EXPERIMENTS / "speed")]
-import pieces  # noqa: E402
-from against_emulated import PARAMETER_BYTES, SYSTEMS, compare, table, with_links  # noqa: E402
-
-from pushreduce import algorithms  # noqa: E402
-from pushreduce.communication.simulated.cluster.model import ClusterModel  # noqa: E402
+from experiments.simulated_cluster.against_emulated import (
+    PARAMETER_BYTES,
+    SYSTEMS,
+    compare,
+    table,
+    with_links,
+)
+from experiments.speed import pieces
+from pushreduce import algorithms
+from pushreduce.communication.simulated.cluster.model import ClusterModel
 
 MODEL = ClusterModel(num_hosts=4, link_bits_per_second=5e7, latency_seconds=1e-4, step_seconds=0.58)
 
@@ -33,7 +34,7 @@ def measured_block(system: str, delay_ms: float = 0.0) -> dict:
         "stretch": 2.0,
         "rate_mbit": 100.0,
         "compute_ms": (1e3 * compute.T).tolist(),
-        "ended_ms": (100.0 + ends.T).tolist(),  # the clock's zero is anywhere
+        "ended_ms": (100.0 + ends.T).tolist(),  # The clock's origin is arbitrary.
         "cpu_ms": [0.0] * 4,
         "load_average": 0.0,
         "commit": "abc",
@@ -41,19 +42,19 @@ def measured_block(system: str, delay_ms: float = 0.0) -> dict:
 
 
 @pytest.mark.parametrize("system", SYSTEMS)
-def test_its_own_time_line_is_found_again(system):
+def test_a_simulated_timeline_matches_itself(system):
     (row,) = compare([{"machine": {}}, measured_block(system)], {(4, ""): MODEL})
     assert row["measured_ms"] == pytest.approx(row["simulated_ms"], rel=1e-9)
-    assert row["measured_ms"] > 280  # in the emulated cluster's time, not the stretched
+    assert row["measured_ms"] > 280  # The time stretch is divided out.
     assert (row["num_hosts"], row["system"], row["n"]) == (4, system, 1)
     assert "within 5 %" in table([row])
 
 
-def test_every_system_is_simulated_as_what_it_is():
+def test_every_system_uses_its_own_cost_model():
     assert {*pieces.OURS, pieces.NO_JITTER, pieces.INTENSIVE} < set(SYSTEMS)
-    with_time_line = [spec.cost_model for spec in algorithms.specs().values() if spec.cost_model]
+    cost_models = [spec.cost_model for spec in algorithms.specs().values() if spec.cost_model]
     assert all(
-        {each.name for each in algorithms.load(cost_model)} & set(SYSTEMS) for cost_model in with_time_line
+        {each.name for each in algorithms.load(cost_model)} & set(SYSTEMS) for cost_model in cost_models
     )
     assert sum(PARAMETER_BYTES) == 4 * pieces.NUM_PARAMETERS
     compute = 0.2 * np.random.default_rng(2).lognormal(
@@ -78,13 +79,13 @@ def test_a_calibration_holds_for_other_links():
     assert with_links(half, model) == replace(model, link_bits_per_second=MODEL.link_bits_per_second / 2)
 
 
-def test_what_takes_longer_than_simulated_is_outside():
+def test_a_slower_measurement_is_marked_as_outside():
     (row,) = compare([measured_block("SGP", delay_ms=100.0)], {(4, ""): MODEL})
     assert row["median"] < 0.95
     assert "**outside**" in table([row])
 
 
-def test_what_is_not_simulated_or_not_calibrated_is_left_out():
+def test_unknown_systems_and_uncalibrated_clusters_are_skipped():
     foreign = {**measured_block("SGP"), "system": "DDP"}
     assert not list(compare([foreign, {**foreign, "system": pieces.ALL_REDUCE}], {(4, ""): MODEL}))
     assert not list(compare([measured_block("SGP")], {(8, ""): MODEL}))

@@ -1,19 +1,16 @@
-"""experiments/speed without a cluster: what is kept of an interrupted measurement, and what becomes of its blocks."""
+"""Tests experiments/speed without a cluster: resuming an interrupted measurement, and the analysis of blocks."""
 
 from __future__ import annotations
 
 import json
-import sys
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-EXPERIMENT = Path(__file__).parents[3] / "experiments" / "speed"
-sys.path.insert(0, str(EXPERIMENT))
-import network_tables  # noqa: E402
-from blocks import keep_complete_rounds, read  # noqa: E402
-from pieces import (  # noqa: E402
+from experiments.speed import network_tables
+from experiments.speed.blocks import keep_complete_rounds, read
+from experiments.speed.pieces import (
     ALL_REDUCE,
     INTENSIVE,
     NETWORKS,
@@ -23,10 +20,9 @@ from pieces import (  # noqa: E402
     TRIAL,
     Piece,
 )
-from systems import SYSTEMS, Ours  # noqa: E402
-from tables import measures, summarise, write  # noqa: E402
-
-from pushreduce import algorithms  # noqa: E402
+from experiments.speed.systems import SYSTEMS, Ours
+from experiments.speed.tables import measures, summarise, write
+from pushreduce import algorithms
 
 PIECE = Piece(8, ("a", "b"), rounds=4, lead_in=1, steps=2, stretch=2.0)
 
@@ -39,7 +35,7 @@ def block(system: str, round_number: int, num_hosts: int = 8, **more) -> dict:
 def timed_block(
     system: str, round_number: int, step_ms: float, compute_ms: float, num_hosts: int = 8
 ) -> dict:
-    """All ranks alike, in the stretched cluster's own time; every rank on half a core."""
+    """Returns a block in stretched time in which all ranks are identical and each uses half a core."""
     ended = [10.0 + 2 * step_ms * index for index in range(4)]
     counted = {"steps_per_allreduce": {}, "cpu_ms": [3 * 2 * step_ms / 2] * num_hosts}
     times = {"ended_ms": [ended] * num_hosts, "compute_ms": [[2 * compute_ms] * 4] * num_hosts}
@@ -50,7 +46,7 @@ def write_lines(path: Path, lines: list[dict]) -> None:
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
 
 
-def test_only_complete_rounds_of_the_piece_are_taken_for_measured(tmp_path):
+def test_only_complete_rounds_of_the_piece_are_kept(tmp_path):
     path = tmp_path / "blocks.jsonl"
     assert keep_complete_rounds(PIECE, path) == 0
     of_others = [{"machine": {"cores": 2}}, block("a", 1, num_hosts=4)]
@@ -64,12 +60,12 @@ def test_only_complete_rounds_of_the_piece_are_taken_for_measured(tmp_path):
 def test_blocks_of_another_plan_are_refused_and_kept(tmp_path):
     path = tmp_path / "blocks.jsonl"
     write_lines(path, lines := [block("a", 0, stretch=4.0)])
-    with pytest.raises(ValueError, match="another plan for 8 hosts"):
+    with pytest.raises(ValueError, match="other settings for 8 hosts"):
         keep_complete_rounds(PIECE, path)
     assert read(path) == lines
 
 
-def test_an_iteration_is_the_progress_of_the_last_rank_and_the_computation_that_of_the_slowest():
+def test_iteration_and_compute_time_follow_the_slowest_rank():
     ended = [[100.0, 400.0, 900.0], [300.0, 500.0, 700.0]]
     compute = [[999.0, 200.0, 400.0], [999.0, 100.0, 300.0]]
     times = {"ended_ms": ended, "compute_ms": compute, "cpu_ms": [60.0, 180.0]}
@@ -81,7 +77,7 @@ def test_an_iteration_is_the_progress_of_the_last_rank_and_the_computation_that_
 
 
 def test_figures_are_ratios_within_a_round_with_their_bounds():
-    machine_speeds = [1.0, 3.0]  # it slows down between the rounds, which no ratio may show
+    machine_speeds = [1.0, 3.0]  # The machine slows down, which must not affect any ratio.
     milliseconds = {"SGD-AR, no overlap": 480.0, "LASGD(1)": 300.0, "OSGP(1)": 330.0, "SGP, no jitter": 0.0}
     size_over_rate = 32 * NUM_PARAMETERS / 100e3
     steps = []
@@ -105,8 +101,8 @@ def test_figures_are_ratios_within_a_round_with_their_bounds():
     assert found["Horovod / LASGD(1)"]["verdict"] == "not measured yet"
 
 
-def test_everything_is_written_also_of_a_part(tmp_path):
-    write(tmp_path)  # of nothing
+def test_all_outputs_are_written_from_partial_data(tmp_path):
+    write(tmp_path)  # There are no blocks yet.
     assert (tmp_path / "results.md").read_text().count("not measured yet") > 10
     lines: list[dict] = [{"machine": {"cores": 2}}]
     for num_hosts in (4, 16):
@@ -122,10 +118,10 @@ def test_everything_is_written_also_of_a_part(tmp_path):
     assert "| SGP | 400 (400 … 400) | 400 (400 … 400) |" in table
 
 
-def test_the_pieces_measure_what_the_figures_are_made_of():
+def test_the_pieces_cover_all_headline_results():
     eight = PIECES[8]
     assert eight.rounds * eight.steps >= 100
-    # A bootstrap interval of fewer than 6 values' median holds it less often than in 95 of 100 cases.
+    # With fewer than 6 values, the bootstrap interval of the median has less than 95 % coverage.
     assert all(piece.rounds >= 6 for piece in PIECES.values() if piece is not TRIAL)
     assert all(piece.rounds % 2 == 0 for piece in PIECES.values())
     assert PIECES[4].stretch == PIECES[16].stretch  # they are compared with each other

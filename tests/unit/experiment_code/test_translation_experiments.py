@@ -1,4 +1,4 @@
-"""The commands of experiments/wmt16_en_de are understood, and have the batches and rates that its page says."""
+"""Tests that the commands of experiments/wmt16_en_de parse and have the documented batch sizes and learning rates."""
 
 from __future__ import annotations
 
@@ -53,4 +53,4 @@ def test_the_small_form_is_understood() -> None:
     settings = parse(["--settings", str(ROOT / "experiments" / "translation" / "settings.yaml")])
     assert settings.data.model == "transformer-tiny"
     num_ranks = settings.optimizer.reference_batch_size / settings.data.batch_size_per_rank
-    assert num_ranks == 2  # the rate is for them
+    assert num_ranks == 2  # The learning rate is set for two ranks.

@@ -1,0 +1,1 @@
+"""How the consensus distance relates to the final accuracy."""

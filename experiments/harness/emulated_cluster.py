@@ -1,0 +1,134 @@
+"""Drives scripts/emulated_cluster as a user would, and inspects the cluster from outside. It needs root."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from experiments.harness.checkout import ROOT, activated_environment
+
+SCRIPT = ROOT / "scripts" / "emulated_cluster"
+TIMEOUT_SECONDS = 120.0
+STATE = Path("/run/pushreduce-cluster")
+NETWORK_NAMESPACES = Path("/run/netns")
+
+
+@contextmanager
+def hosts(
+    name: str, num_hosts: int, link_mbit: float, stretch: float, *, has_fair_links: bool = False
+) -> Iterator[Path]:
+    """Creates a cluster, yields its hostfile, and removes the cluster afterwards."""
+    words = ["--name", name, "--hosts", str(num_hosts), "--rate", f"{link_mbit:g}mbit"]
+    words += ["--stretch", f"{stretch:g}", *(["--fair-links"] if has_fair_links else [])]
+    try:
+        done = subprocess.run(
+            [str(SCRIPT), "up", *words], capture_output=True, text=True, env=activated_environment()
+        )
+        if done.returncode:
+            raise ValueError(done.stderr.strip().removeprefix("error: "))
+    except BaseException as error:
+        # After a ValueError, a cluster of that name may belong to another user, so leave it alone.
+        if not isinstance(error, ValueError):
+            take_down(name)
+        raise
+    try:
+        yield STATE / name / "hostfile"
+    finally:
+        take_down(name)
+
+
+def take_down(name: str) -> None:
+    """Removes the cluster and ends all its processes."""
+    subprocess.run([str(SCRIPT), "down", "--name", name], env=activated_environment(), check=False)
+
+
+def on_all_hosts(name: str, hostfile: Path, program: Sequence[str]) -> list[str]:
+    """Returns the command that runs Python with the arguments `program` on all ranks of a cluster."""
+    launch = [sys.executable, str(ROOT / "scripts" / "launch"), "--hostfile", str(hostfile)]
+    return [str(SCRIPT), "run", "--name", name, "--", *launch, sys.executable, *program]
+
+
+class Emulated:
+    """A handle on an emulated cluster, which may be up or down. Its name is unique to this process."""
+
+    def __init__(self, kind: str) -> None:
+        self.name = f"test_{kind}_{os.getpid()}"
+        self.directory = STATE / self.name
+
+    def call(self, action: str, *words: str) -> subprocess.CompletedProcess[str]:
+        """Runs the emulator's `action` on this cluster to its end."""
+        return self.finish(self.start(action, *words))
+
+    def finish(
+        self, process: subprocess.Popen[str], timeout_seconds: float = TIMEOUT_SECONDS
+    ) -> subprocess.CompletedProcess[str]:
+        """Waits for a process that `start` returned. After the timeout, it also removes the cluster."""
+        try:
+            out, err = process.communicate(timeout=timeout_seconds)
+        except BaseException:
+            process.kill()
+            self.remove()  # Leftover processes would keep the pipes open.
+            process.communicate()
+            raise
+        return subprocess.CompletedProcess(process.args, process.returncode, out, err)
+
+    def start(self, action: str, *words: str, cwd: Path | None = None, **extra: str) -> subprocess.Popen[str]:
+        """Starts the emulator's `action` on this cluster."""
+        return subprocess.Popen(
+            [str(SCRIPT), action, "--name", self.name, *words],
+            cwd=cwd,
+            env=activated_environment(extra),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
+
+    def up(self, *words: str) -> None:
+        done = self.call("up", *words)
+        assert done.returncode == 0, done.stderr
+
+    def run(self, *command: str, host: int = 0) -> subprocess.CompletedProcess[str]:
+        """Runs a command on a host."""
+        return self.call("run", "--host", str(host), "--", *command)
+
+    def output(self, *command: str, host: int = 0) -> str:
+        """Returns the output of a command, which must succeed."""
+        done = self.run(*command, host=host)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout.strip()
+
+    def remove(self) -> None:
+        """Removes the cluster, or its remains."""
+        subprocess.run(
+            [str(SCRIPT), "down", "--name", self.name], capture_output=True, timeout=TIMEOUT_SECONDS
+        )
+
+    def namespaces(self) -> list[Path]:
+        """Returns the files of the cluster's network namespaces."""
+        if not NETWORK_NAMESPACES.is_dir():
+            return []
+        return sorted(path for path in NETWORK_NAMESPACES.iterdir() if f"-{self.name}-" in path.name)
+
+    def pids(self) -> set[int]:
+        """Returns the IDs of the processes on the hosts."""
+        return processes_in({path.stat().st_ino for path in self.namespaces()})
+
+    def holder(self, host: str) -> int:
+        return int((self.directory / "holders" / host).read_text())
+
+
+def processes_in(inodes: set[int]) -> set[int]:
+    """Returns the IDs of the processes in these network namespaces, even if a namespace has lost its name."""
+    found = set()
+    for entry in Path("/proc").iterdir():
+        if entry.name.isdigit():
+            with suppress(OSError):  # The process has ended.
+                if (entry / "ns" / "net").stat().st_ino in inodes:
+                    found.add(int(entry.name))
+    return found

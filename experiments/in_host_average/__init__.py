@@ -1,0 +1,1 @@
+"""Whether averages within a host wait for averages between hosts."""

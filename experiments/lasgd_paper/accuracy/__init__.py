@@ -1,0 +1,1 @@
+"""The paper's accuracy comparison, at a reduced scale."""

@@ -1,0 +1,1 @@
+"""The paper's training times, predicted from a model of its cluster."""

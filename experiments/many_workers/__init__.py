@@ -1,0 +1,1 @@
+"""The accuracy and costs of the algorithms with many workers."""

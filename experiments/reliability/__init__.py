@@ -1,0 +1,1 @@
+"""How real runs behave under faults."""

@@ -1,0 +1,1 @@
+"""A fast screening of update rules on a small perceptron."""

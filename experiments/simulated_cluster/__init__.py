@@ -1,0 +1,1 @@
+"""A check of the simulated cluster against the emulated one."""

@@ -1,0 +1,1 @@
+"""The iteration times of all algorithms and baselines on emulated clusters."""

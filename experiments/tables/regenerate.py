@@ -1,0 +1,72 @@
+"""Regenerates the tables and plots from the stored data, and copies the tables into the pages that mark them.
+
+    python -m experiments.tables.regenerate                about a minute
+    python -m experiments.tables.regenerate --copy-only    only copies the existing tables into the pages
+
+It measures and trains nothing. Some outputs have no stored data, so only their own scripts can write them: the
+training curves, many_workers/costs.md, simulated_cluster/bare_tcp.md, and the fits of lasgd_paper/times.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import io
+import re
+
+from experiments.consensus_distance import measure as consensus_distance
+from experiments.harness import experiment
+from experiments.harness.checkout import EXPERIMENTS, ROOT
+from experiments.harness.readme_tables import insert_table
+from experiments.harness.table_files import read_rows, write_table
+from experiments.lasgd_paper.accuracy import analyse
+from experiments.lasgd_paper.times import reduced_scale
+from experiments.reliability import provoke, slowed
+from experiments.screening import screen
+from experiments.simgrid import compare as simgrid
+from experiments.simulated_cluster import against_emulated, fair_links, text_workloads
+from experiments.speed import network_tables
+from experiments.speed import tables as speed_tables
+from experiments.tables import algorithm_table
+from experiments.time_to_accuracy.final import final_times
+
+
+def regenerate() -> None:
+    """Writes every table and plot that can be computed from the stored data."""
+    for plan in sorted(EXPERIMENTS.rglob("runs.yaml")):
+        if rows := list(experiment.read_results(plan.parent).values()):
+            experiment.report(plan.parent, rows, experiment.read_plan(plan.parent).get("baseline"))
+    speed_tables.write(EXPERIMENTS / "speed")
+    network_tables.write(EXPERIMENTS / "speed" / "networks")
+    for name in text_workloads.TRAININGS:
+        write_table(EXPERIMENTS / name / "emulated.md", text_workloads.table(EXPERIMENTS / name))
+    write_table(simgrid.HERE / "results.md", simgrid.table(read_rows(simgrid.HERE / "results.csv")))
+    for module in (consensus_distance, provoke, slowed, screen, fair_links, final_times):
+        module.report()
+    for module in (analyse, reduced_scale, against_emulated):
+        module.main()
+    algorithm_table.write_tables()
+
+
+def copy_tables() -> None:
+    """Copies each table into the pages that mark it with `<!-- table: FILE -->`."""
+    for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *EXPERIMENTS.rglob("*.md")):
+        for name in re.findall(r"^<!-- table: (\S+) -->$", page.read_text(), flags=re.MULTILINE):
+            insert_table(page, (page.parent / name).resolve())
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--copy-only", action="store_true", help="do not regenerate the tables before copying them"
+    )
+    if not parser.parse_args().copy_only:
+        with contextlib.redirect_stdout(io.StringIO()):  # The scripts also print their tables.
+            regenerate()
+    copy_tables()
+
+
+if __name__ == "__main__":
+    main()

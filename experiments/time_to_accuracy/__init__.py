@@ -1,0 +1,1 @@
+"""Measurements that relate iteration times and accuracy."""

@@ -1,0 +1,1 @@
+"""The effect of jitter, and a check of the planner's advice."""

@@ -1,0 +1,1 @@
+"""The effect of 16-bit messages on the consensus distance."""
