@@ -257,7 +257,10 @@ def table(rows: list[dict[str, Any]], baseline: str | None, headline: Metric) ->
     if baseline:
         columns += [f"Difference to {baseline}, paired by seed, mean [95 % interval]"]
         columns += [f"Validation loss minus {baseline}'s (x 1000), mean [95 % interval]"]
-    columns += ["Mean iteration time (ms), median over seeds (min … max)"]
+    # Older runs recorded the median iteration time instead of the mean. The table never mixes the two.
+    kind = "mean" if any(row.get("iteration_ms_mean") for row in rows) else "median"
+    iteration = f"iteration_ms_{kind}"
+    columns += [f"{kind.capitalize()} iteration time (ms), median over seeds (min … max)"]
     lines = ["| " + " | ".join(columns) + " |", "|" + "---|" * len(columns)]
     by_key = {(row["group"], row["variant"], int(row["seed"])): row for row in rows}
     for group, variant in dict.fromkeys((row["group"], row["variant"]) for row in rows):
@@ -271,8 +274,7 @@ def table(rows: list[dict[str, Any]], baseline: str | None, headline: Metric) ->
                 cells += [
                     show_interval(differences, num_digits) if variant != baseline and differences else ""
                 ]
-        # Older runs recorded the median iteration time instead of the mean. That column stays in results.csv.
-        milliseconds = [float(row["iteration_ms_mean"]) for row in own if row.get("iteration_ms_mean")]
+        milliseconds = [float(row[iteration]) for row in own if row.get(iteration)]
         cells += [
             f"{statistics.median(milliseconds):.1f} ({min(milliseconds):.1f} … {max(milliseconds):.1f})"
             if milliseconds

@@ -43,7 +43,7 @@ COLD = "PUSHREDUCE_TEST_COLD"
 
 
 def are_possible() -> bool:
-    """Returns whether warm starts work. They do not with a GPU, because CUDA may start at import and cannot be forked."""
+    """Returns whether warm starts work. With a GPU they do not, because an import may start CUDA before the fork."""
     import torch
 
     return COLD not in os.environ and not torch.cuda.is_available()

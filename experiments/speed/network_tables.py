@@ -109,10 +109,10 @@ def draw(results: Sequence[Row], png: Path) -> None:
     """Plots the median and range of each system's iteration time over compute time, with one panel per network."""
     ratios = {row["network"]: row["send_over_compute"] for row in results}
     with plt.rc_context(STYLE):
-        figure, axes = plt.subplots(1, len(ratios), figsize=(4.4 * len(ratios), 4.8), squeeze=False)
+        figure, axes = plt.subplots(1, len(ratios), figsize=(4.4 * len(ratios), 5.6), squeeze=False)
         for axis, (network, ratio) in zip(axes[0], ratios.items(), strict=True):
             draw_network(axis, sorted(of_measure(results, network), key=lambda row: -row["median"]))
-            axis.set_title(f"Send time / compute time = {ratio:.2f}\n(as for ResNet-50 on {network})")
+            axis.set_title(f"Send / compute = {ratio:.2f}\n(ResNet-50's on {network})")
         handles = [Patch(color=colour, label=kind) for kind, colour in KINDS.items()]
         figure.supxlabel(
             "Iteration time / compute time (8 emulated hosts, 1 MiB model, sleep as compute; median and range)"

@@ -270,7 +270,8 @@ def draw(rows: Mapping[Key, Sequence[Mapping[str, Any]]], png: Path) -> None:
                 each, place - 0.4, place + 0.4, color=COLOURS[6], linewidth=1, linestyle=":", label=label
             )
         axis.set_xticks(range(len(sizes)), [f"{size} hosts" for size in sizes])
-        axis.set_ylabel("iteration time (ms), 1 MiB model with sleep as compute")
+        axis.set_ylabel("Iteration time (ms)")
+        axis.set_xlabel("Emulated cluster, 1 MiB model, sleep as compute")
         axis.set_ylim(bottom=0)
         axis.grid(axis="x", visible=False)
         axis.legend(ncols=3, loc="lower center", bbox_to_anchor=(0.5, 1.0))

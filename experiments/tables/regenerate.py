@@ -1,10 +1,11 @@
 """Regenerates the tables and plots from the stored data, and copies the tables into the pages that mark them.
 
-    python -m experiments.tables.regenerate                about a minute
+    python -m experiments.tables.regenerate                regenerates and copies the tables
     python -m experiments.tables.regenerate --copy-only    only copies the existing tables into the pages
 
-It measures and trains nothing. Some outputs have no stored data, so only their own scripts can write them: the
-training curves, many_workers/costs.md, simulated_cluster/bare_tcp.md, and the fits of lasgd_paper/times.
+It measures and trains nothing. The training curves, many_workers/costs.md and simulated_cluster/bare_tcp.md have no
+stored data, and the predictions of lasgd_paper/times and time_to_accuracy/final take minutes. Only their own scripts
+write those outputs.
 """
 
 from __future__ import annotations
@@ -28,11 +29,10 @@ from experiments.simulated_cluster import against_emulated, fair_links, text_wor
 from experiments.speed import network_tables
 from experiments.speed import tables as speed_tables
 from experiments.tables import algorithm_table
-from experiments.time_to_accuracy.final import final_times
 
 
 def regenerate() -> None:
-    """Writes every table and plot that can be computed from the stored data."""
+    """Writes every table and plot that can be computed quickly from the stored data."""
     for plan in sorted(EXPERIMENTS.rglob("runs.yaml")):
         if rows := list(experiment.read_results(plan.parent).values()):
             experiment.report(plan.parent, rows, experiment.read_plan(plan.parent).get("baseline"))
@@ -41,7 +41,7 @@ def regenerate() -> None:
     for name in text_workloads.TRAININGS:
         write_table(EXPERIMENTS / name / "emulated.md", text_workloads.table(EXPERIMENTS / name))
     write_table(simgrid.HERE / "results.md", simgrid.table(read_rows(simgrid.HERE / "results.csv")))
-    for module in (consensus_distance, provoke, slowed, screen, fair_links, final_times):
+    for module in (consensus_distance, provoke, slowed, screen, fair_links):
         module.report()
     for module in (analyse, reduced_scale, against_emulated):
         module.main()

@@ -150,3 +150,17 @@ def test_new_runs_are_merged_into_older_results(tmp_path, monkeypatch):
     *_, first, last = (tmp_path / "results.md").read_text().splitlines()
     assert first.endswith("| - |")
     assert "| 60.5 " in last
+
+
+def test_results_without_means_show_their_median_iteration_times() -> None:
+    row = {
+        "group": "",
+        "variant": "a",
+        "seed": 0,
+        "num_ranks": 4,
+        "top1_percent": 90,
+        "iteration_ms_median": "58.2",
+    }
+    heading, _, line = experiment.table([row], None, Metric("top1_percent", "top-1", "%")).splitlines()
+    assert "| Median iteration time" in heading
+    assert line.endswith("| 58.2 (58.2 … 58.2) |")

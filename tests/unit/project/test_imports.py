@@ -85,7 +85,7 @@ def names_in(module: str) -> set[str]:
 
 
 def test_experiments_import_what_there_is() -> None:
-    """They are run by hand, months apart: a name that was removed from the package would be missed only then."""
+    """Experiments are run rarely, so check every name that they import, even inside a function."""
     missing = {
         f"{path.relative_to(ROOT)}: {node.module}.{alias.name}"
         for path in (ROOT / "experiments").rglob("*.py")
