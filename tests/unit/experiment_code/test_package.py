@@ -31,9 +31,11 @@ def test_every_module_can_be_imported() -> None:
         for path in FILES
         if path.name != "in_simgrid.py"  # It runs under Debian's Python, which has SimGrid.
     ]
-    program = (
-        f"import {', '.join(modules)}, sys; assert 'mpi4py.MPI' not in sys.modules, 'an import started MPI'"
-    )
+    program = f"""
+import sys, {", ".join(modules)}
+mpi = sys.modules.get("mpi4py.MPI")
+assert mpi is None or not mpi.Is_initialized(), "an import started MPI"
+"""
     done = subprocess.run(
         [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=240
     )
