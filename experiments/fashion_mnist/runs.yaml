@@ -1,4 +1,4 @@
-# num_ranks, seeds, and for every variant the options that it adds to settings.yaml.
+# The seeds, and the options that each variant adds to settings.yaml.
 num_ranks: 4
 seeds: [0, 1, 2]
 known_to_plan: true

@@ -1,13 +1,13 @@
-# Section 5.2 of the LASGD paper: ResNet-50 on ImageNet-1k as in Goyal et al. (2017), but 64 images a GPU.
+# Section 5.2 of the LASGD paper: ResNet-50 on ImageNet-1k as in Goyal et al. (2017), but with 64 images per GPU.
 data:
   dataset: imagefolder
-  data_dir: /data/imagenet             # train/CLASS/*.JPEG and val/CLASS/*.JPEG, at the same place on every host
+  data_dir: /data/imagenet             # Holds train/CLASS/*.JPEG and val/CLASS/*.JPEG on every host.
   model: resnet50
   batch_size_per_rank: 64
-  num_loader_workers: 8                # a p3.8xlarge has 32 virtual processors for 4 GPUs
+  num_loader_workers: 8                # A p3.8xlarge has 32 vCPUs for 4 GPUs.
 optimizer:
   optimizer: sgd
-  base_lr: 0.1                         # for a global batch of 256, one host's: 0.1 x hosts
+  base_lr: 0.1                         # For one host's batch of 256. It scales with the number of hosts.
   reference_batch_size: 256
   momentum: 0.9
   nesterov: true
@@ -22,4 +22,4 @@ training:
   checkpoint_every_epochs: 5.0
   device: cuda
 lasgd:
-  gradient_point: 1.0           # the paper's form; the default of many workers is 0.65
+  gradient_point: 1.0           # The paper's update rule. The default for many workers is 0.65.

@@ -1,11 +1,11 @@
-# A language model on text of your own, once `scripts/prepare_text` has made it ready: one pass over it.
+# Trains a language model for one pass over text that `pushreduce prepare-text` has prepared.
 data:
-  dataset: text                 # in data/text, where scripts/prepare_text writes it; or --data-dir
-  model: gpt-tiny               # for a laptop; larger: gpt-10m, gpt2
+  dataset: text                 # Read from data/text, the default output of prepare-text, or from --data-dir.
+  model: gpt-tiny               # Suits a laptop. gpt-10m and gpt2 are larger.
 optimizer:
   optimizer: adamw
   adam_betas: [0.9, 0.95]
-  base_lr: 1.0e-3               # of 64 sequences a step of all ranks, and in proportion of more
+  base_lr: 1.0e-3               # For a global batch of 64 sequences. It scales with the batch.
   reference_batch_size: 64
   weight_decay: 0.1
   max_grad_norm: 1.0

@@ -1,4 +1,5 @@
-# Shared by all runs of this experiment; runs.yaml has what differs. 750 steps of 4 x 4 x 128 tokens: a fifth of the text.
+# Settings shared by all runs. runs.yaml holds the differences.
+# A run has 750 steps of 4 x 4 x 128 tokens, which is a fifth of the text.
 data:
   dataset: text
   data_dir: data/language_model

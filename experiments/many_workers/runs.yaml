@@ -1,4 +1,4 @@
-# Seeds, and for every variant the options that it adds to settings.yaml.
+# The seeds, and the options that each variant adds to settings.yaml.
 cluster: ../lasgd_paper/accuracy/cluster.yaml
 num_hosts: 32
 seeds: [0, 1, 2, 3, 4]
@@ -15,7 +15,7 @@ variants:
   "OSGP, momentum 0.95 corrected": --algorithm sgp --tau 1 --momentum 0.95 --base-lr 0.003125 --momentum-correction 0.1
   Pipe-SGD(1), damped: --algorithm pipesgd
   Pipe-SGD(1), damped, rank 8: --algorithm pipesgd --sent-rank 8
-  # Four workers a host, with a quarter of the batch each: SGD-AR's global batch and rate.
+  # Four workers per host with a quarter of the batch each, which keeps SGD-AR's global batch and learning rate.
   PowerSGD(4), 128 workers: {options: --algorithm powersgd --batch-size-per-rank 4, ranks_per_host: 4}
   PowerSGD(4), feedback, 128 workers:
     {options: --algorithm powersgd --gradient-rest feedback --batch-size-per-rank 4, ranks_per_host: 4}

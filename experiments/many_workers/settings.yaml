@@ -1,4 +1,4 @@
-# Shared by all runs of this experiment; runs.yaml has what differs. As ../lasgd_paper/accuracy.
+# Settings shared by all runs. runs.yaml holds the differences. They match ../lasgd_paper/accuracy.
 data:
   dataset: fashion-mnist
   model: mlp

@@ -1,5 +1,5 @@
-# What screen.py trains. Options are the program's, added to ../many_workers/settings.yaml. Every group has SGD-AR, too.
-# Results go by name: other options need another one.
+# The variants that screen.py trains. Their options are added to ../many_workers/settings.yaml, and every group also
+# trains SGD-AR. Results are stored by name, so rename a variant when you change its options.
 seeds: [0, 1, 2, 3, 4]
 more_seeds: [5, 6, 7, 8, 9, 10, 11, 12, 13, 14]
 variants:
@@ -113,7 +113,7 @@ groups:
       - Pipe-SGD(1), damped
       - Pipe-SGD(1), damped, rank 8
   32 workers, width 128: {num_workers: 32, width: 128, variants: *survivors}
-  32 workers, 64 images:  # at the rate of 16 images
+  32 workers, 64 images:  # Uses the learning rate of 16 images.
     {num_workers: 32, options: --batch-size-per-rank 64 --reference-batch-size 64, variants: *survivors}
   128 workers, 4 images: {num_workers: 128, options: --batch-size-per-rank 4, variants: *survivors}
   8 workers, skewed:

@@ -1,10 +1,10 @@
-# English to German on the messages of programs, in ten minutes on two ranks of one core each.
+# Translates software messages from English to German. It trains in ten minutes on two ranks with one core each.
 data:
   dataset: translation
   data_dir: data/gettext_en_de
   model: transformer-tiny
   batch_size_per_rank: 512
-  dropout: 0.0  # no pair is seen often enough to be learnt by heart
+  dropout: 0.0  # No pair is seen often enough to be memorised.
 translation:
   max_extra_tokens: 20
 optimizer:

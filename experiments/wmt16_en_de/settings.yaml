@@ -1,4 +1,4 @@
-# Shared by all runs of this experiment: 25 000 target tokens a step on 8 GPUs. Options of the commands say what differs.
+# The big Transformer on WMT'16 English-German, with 25,000 target tokens per step on 8 GPUs.
 data:
   dataset: translation
   data_dir: data/wmt16_en_de

@@ -1,4 +1,4 @@
-# Seeds, for every group its workers and options, and for every variant the options that it adds to settings.yaml.
+# The seeds, the groups of workers, and the options that each variant adds to settings.yaml.
 cluster: cluster.yaml
 seeds: [0, 1, 2, 3, 4]
 baseline: SGD-AR
@@ -11,7 +11,7 @@ known_to_plan: true
 variants:
   SGD-AR: --algorithm allreduce
   LASGD(1): --algorithm lasgd
-  # As on a network six times as slow, where an average takes five steps: elsewhere it would be LASGD(1).
+  # Steps are a sixth as long, so that an all-reduce lasts five of them. Otherwise this would behave like LASGD(1).
   LASGD(5): --algorithm lasgd --tau-max 5 --emulated-step-seconds 0.029 --emulated-jitter 0.07
   LASGD(1), gradient point 0.65: --algorithm lasgd --gradient-point 0.65
   LASGD(5), gradient point 0.65:
@@ -20,7 +20,7 @@ variants:
   OSGP(1): --algorithm sgp --tau 1
   Local SGD(8): --algorithm localsgd
   SlowMo(8): --algorithm localsgd --outer slowmo
-  # SlowMo's outer momentum: its paper's 0.9 is for AdamW inside, and blocks of hundreds of steps.
+  # The outer momentum of 0.9 in DiLoCo's paper assumes AdamW inside and hundreds of local steps.
   DiLoCo(8): --algorithm localsgd --outer nesterov --outer-lr 0.7 --outer-momentum 0.5
   CO2(8): --algorithm localsgd --delay-steps 8
   post-local SGD(8): --algorithm localsgd --averaged-steps 470

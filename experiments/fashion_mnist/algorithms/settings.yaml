@@ -1,5 +1,5 @@
-# Shared by all runs of this experiment; runs.yaml has what differs. The rate is that of lasgd_paper/accuracy, whose
-# schedule this has in a third of its epochs.
+# Settings shared by all runs. runs.yaml holds the differences.
+# The learning rate is that of lasgd_paper/accuracy, with the schedule compressed into a third of the epochs.
 data:
   dataset: fashion-mnist
   model: mlp

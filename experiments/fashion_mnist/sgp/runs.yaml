@@ -1,4 +1,4 @@
-# Seeds, for every group its ranks and options, and for every variant the options that it adds to settings.yaml.
+# The seeds, the groups of workers, and the options that each variant adds to settings.yaml.
 seeds: [0, 1, 2, 3, 4]
 baseline: allreduce
 groups:
@@ -14,7 +14,7 @@ variants:
   osgp-tau1: --algorithm sgp --tau 1
   osgp-tau1-biased: --algorithm sgp --tau 1 --biased
   hybrid: --algorithm sgp --average-rounds 100
-  # SGD-AR for three quarters of the first epoch; then the workers' momenta learn from what comes (docs/algorithms.md).
+  # All-reduce for three quarters of the first epoch, then SGP with momentum correction (docs/algorithms.md).
   hybrid-corrected: >-
     --algorithm sgp --average-rounds 176 --momentum-correction 0.4 --momentum 0.95 --base-lr 0.05
   pipesgd-damped: --algorithm pipesgd

@@ -1,4 +1,4 @@
-# Shared by all runs of this experiment; runs.yaml has what differs.
+# Settings shared by all runs. runs.yaml holds the differences.
 data:
   dataset: fashion-mnist
   model: cnn

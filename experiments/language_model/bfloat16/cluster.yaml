@@ -1,4 +1,4 @@
-# Nothing is scaled: the model's 44 MB on Gigabit Ethernet, and the time that half of a core needs for a step.
+# An unscaled cluster: the 44 MB model on Gigabit Ethernet, with the step time of half a CPU core.
 num_hosts: 4
 link_bits_per_second: 1.0e+9
 latency_seconds: 50.0e-6

@@ -1,4 +1,4 @@
-# Seeds, and for every variant the options that it adds to settings.yaml.
+# The seeds, and the options that each variant adds to settings.yaml.
 cluster: cluster.yaml
 num_hosts: 4
 seeds: [0, 1, 2]

@@ -1,4 +1,4 @@
-# Shared by all runs of this experiment; runs.yaml has what differs. 200 steps of 4 x 2 x 64 tokens.
+# Settings shared by all runs. runs.yaml holds the differences. A run has 200 steps of 4 x 2 x 64 tokens.
 data:
   dataset: text
   data_dir: data/language_model_bfloat16

@@ -1,4 +1,4 @@
-# A worker of WLASGD is a GPU, of the others a node of four; a GPU's batch is 4 here and 64 in the paper.
+# A worker is one GPU in WLASGD and a node of four GPUs otherwise. A GPU's batch is 4 here and 64 in the paper.
 cluster: cluster.yaml
 seeds: [0, 1, 2, 3, 4]
 baseline: SGD-AR

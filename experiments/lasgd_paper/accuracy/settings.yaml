@@ -1,5 +1,6 @@
-# Shared by all runs of this experiment; runs.yaml has what differs. A node's batch of 16 stands for the paper's 256: so
-# the rate of one node is the paper's 0.1 divided by 16, and a tenth of its 90 epochs has its schedule.
+# Settings shared by all runs. runs.yaml holds the differences.
+# A node's batch of 16 stands for the paper's 256, so the learning rate per node is the paper's 0.1 divided by 16.
+# The paper's 90-epoch schedule is compressed into 9 epochs.
 data:
   dataset: fashion-mnist
   model: mlp

@@ -1,4 +1,5 @@
-# Shared by all runs of this experiment; runs.yaml has what differs. Half of the perceptron's rate: LeNet-5 has no norms.
+# Settings shared by all runs. runs.yaml holds the differences.
+# The learning rate is half the perceptron's, because LeNet-5 has no normalisation layers.
 data:
   dataset: fashion-mnist
   model: lenet

@@ -1,5 +1,5 @@
-# A Transformer of base size (61 million parameters) on 10 Gbit/s between hosts of one accelerator: its 244 MB take 0.2 s on a
-# link, and a worker's 3125 of 25 000 tokens 0.1 s at 11 TFLOP/s. Here the model has 2.35 MB, and the link is slower by as much.
+# Imitates a base Transformer (244 MB) at 10 Gbit/s with one GPU per host: sending the model takes 0.2 s, and a worker's
+# 3125 tokens take 0.1 s at 11 TFLOP/s. The link is slowed in proportion to this model's 2.35 MB.
 num_hosts: 4
 link_bits_per_second: 94.0e+6
 latency_seconds: 50.0e-6

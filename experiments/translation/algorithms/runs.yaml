@@ -1,5 +1,5 @@
-# Seeds, and for every variant the options that it adds to settings.yaml. Who has an Adam of their own takes twice the
-# rate, the root of the number of workers: see README.md.
+# The seeds, and the options that each variant adds to settings.yaml.
+# Workers with their own Adam moments use twice the learning rate (the square root of 4 workers). See README.md.
 cluster: cluster.yaml
 num_hosts: 4
 seeds: [0, 1, 2, 3, 4]

@@ -1,4 +1,5 @@
-# Shared by all runs of this experiment; runs.yaml has what differs. 1024 tokens a step of all workers, one pass over 1.6 million.
+# Settings shared by all runs. runs.yaml holds the differences.
+# A run is one pass over 1.6 million tokens, with a global batch of 1024 tokens.
 data:
   dataset: translation
   data_dir: data/short_en_de
