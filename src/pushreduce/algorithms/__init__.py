@@ -1,6 +1,6 @@
-"""The catalogue: one line an algorithm. No file outside an algorithm's folder, tests and documents names it but this.
+"""The registry of algorithms. Outside an algorithm's package, tests and documentation, only this file names it.
 
-Importing it costs nothing: pages, oracles and time lines are imported when they are asked for.
+Importing the registry is cheap, because implementations, oracles and cost models are imported on demand.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ if TYPE_CHECKING:
 
 _SPECS: dict[str, AlgorithmSpec] = {}
 DEFAULT = lasgd.SPEC.name
-"""What trains where nothing is said."""
+"""The name of the default algorithm."""
 
 
 def register(spec: AlgorithmSpec) -> None:
-    """Makes an algorithm known by its name to all programs of this process; call it before they read settings.
+    """Registers an algorithm under its name for this process. Call it before the settings are parsed.
 
     Raises:
-        ValueError: another one has the name.
+        ValueError: if another algorithm has the same name.
     """
     if _SPECS.setdefault(spec.name, spec) is not spec:
         raise ValueError(f"an algorithm named {spec.name} is registered already: choose another name")
@@ -59,18 +59,18 @@ register(parameter_server.SPEC)
 
 
 def specs() -> dict[str, AlgorithmSpec]:
-    """All registered algorithms by name, in order."""
+    """Returns all registered algorithms by name, in the order of registration."""
     return dict(_SPECS)
 
 
 def spec(name: str) -> AlgorithmSpec:
-    """The algorithm of that name.
+    """Returns the spec of the algorithm with this name.
 
     Raises:
-        ValueError: there is none.
+        ValueError: if no such algorithm is registered.
     """
     if name not in _SPECS:
-        raise ValueError(f"no algorithm is named {name}: known are {', '.join(_SPECS)}")
+        raise ValueError(f"no algorithm is named {name}: choose one of {', '.join(_SPECS)}")
     return _SPECS[name]
 
 
@@ -86,17 +86,17 @@ def build(
     drop_in: bool = False,
     **shared: Unpack[Shared],
 ) -> Algorithm:
-    """The algorithm of that name, among ranks or among hosts. Collective.
+    """Creates the named algorithm. It is collective.
 
     Args:
-        settings: its section; None: its defaults.
-        worker: "process" or "host": what counts as one worker.
-        seed: of what the algorithm draws at random; the same on all ranks.
-        drop_in: take the implementation for other people's loops, if the algorithm has a separate one.
-        shared: as for `Algorithm`.
+        settings: the algorithm's own settings, or None for its defaults.
+        worker: "process" makes each rank a worker, and "host" makes all ranks of a host one worker.
+        seed: the seed of the algorithm's random choices. It must be the same on all ranks.
+        drop_in: whether to use the implementation for existing training loops, if the algorithm has a separate one.
+        shared: see `Algorithm`.
 
     Raises:
-        ValueError: no such algorithm, or as for `Algorithm` and `HostWorker`.
+        ValueError: if no such algorithm is registered. See also `Algorithm` and `HostWorker`.
     """
     implementation = load((drop_in and spec(name).drop_in) or spec(name).implementation)
 
@@ -109,7 +109,7 @@ def build(
 
         if not spec(name).among_hosts:
             raise ValueError(
-                f"{spec(name).title} averages over all ranks: hosts as workers change nothing, use it as it is"
+                f"{spec(name).title} averages over all ranks, so hosts as workers change nothing: use process workers"
             )
         return HostWorker(model, optimizer, communicator, build_among, **shared)
     return build_among(communicator)

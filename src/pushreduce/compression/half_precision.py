@@ -1,7 +1,7 @@
-"""Averages that travel as bfloat16 or float16, of weights and of gradients: half of what is sent, and nothing lost.
+"""All-reduces of weights and gradients in bfloat16 or float16, which halve the payload and use error feedback.
 
-What rounding takes stays with a rank (`Communicator.average_rounded_async`), and goes with its next message: what all
-ranks hold and keep adds up to the same as in full precision. Owns what is rounded, and where the rest is kept.
+A rank keeps its rounding error as a residual (see `Communicator.average_rounded_async`) and adds it to its next
+message. The ranks' values and residuals therefore sum to the same total as in full precision.
 """
 
 from __future__ import annotations
@@ -15,61 +15,67 @@ from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.wire import HALF_TYPES
 
 _LARGE = 0.1
-"""Of the mean size, at least. Smaller ones are less than a tenth of the model together, and Horovod fuses its sums."""
+"""The fraction of the mean parameter size from which a gradient is rounded. The smaller ones together are less than a
+tenth of the model, and Horovod fuses their all-reduces.
+"""
 
 
 class RoundedWeights:
-    """Averages of a fragment of the weights, sent as distances to the last mean c, which all ranks know.
+    """Averages a fragment of the weights by sending its difference from the last mean c, which all ranks know.
 
-    A distance is small, and so rounded finely. In place of s_i others get c + Q(s_i - c). The rest stays in x_i, as a
-    page does x_i += z - s_i with what is left of s_i then: of which the mean is z.
+    The difference is small, so its rounding error is small too. With Q the rounding, the other ranks receive
+    c + Q(s_i - c) instead of s_i. The residual is subtracted from s_i, so that z is the mean of the s_i and the
+    algorithm's
+    update x_i += z - s_i leaves the residual in x_i.
 
     Args:
         wire_dtype: a key of `HALF_TYPES`.
-        common: memory for c [num_elements]. A page may write into it what is nearer to the weights to come, if it is
-            the same on all ranks.
+        common: the memory for c [num_elements]. An algorithm may overwrite it with a better prediction of the next
+            weights, as long as that is the same on all ranks.
     """
 
     def __init__(self, communicator: Communicator, wire_dtype: str, common: torch.Tensor) -> None:
         self._communicator, self._dtype, self.common = communicator, HALF_TYPES[wire_dtype], common
         self.in_full = True
-        """The next average is not rounded, as c is not known yet, or nothing is to be kept after it. Alike on all."""
+        """Whether the next all-reduce uses full precision, because c is not known yet or no residual may remain.
+        It must be the same on all ranks.
+        """
 
     def num_bytes(self, message: torch.Tensor) -> int:
-        """Of what is sent of `message` next."""
+        """Returns the number of bytes that the next all-reduce of `message` sends."""
         if self.in_full:
             return message.nbytes
         return message[len(self.common) :].nbytes + self._dtype.itemsize * len(self.common)
 
     def average_async(self, message: torch.Tensor, name: str, *, out: torch.Tensor) -> Handle:
-        """As `Communicator.average_async`, of a message that begins with the fragment; what follows it is not rounded.
+        """Works like `Communicator.average_async`. The message starts with the fragment, and only that part is rounded.
 
-        Once the mean is there, `message` holds what this rank has given to it. The handle's `wait` raises
-        FloatingPointError, on all ranks alike, where a distance does not fit float16.
+        Once the mean has arrived, `message` holds this rank's actual contribution to it. The handle's `wait` raises
+        FloatingPointError on all ranks if a difference does not fit float16.
         """
         num_elements = len(self.common)
         if self.in_full:
             handle = self._communicator.average_async(message, name, out=out)
-            return _Completed([handle], lambda: self._remember(handle.wait()))
+            return _CombinedHandle([handle], lambda: self._remember(handle.wait()))
         weights, mean = message[:num_elements], out[:num_elements]
-        rest = torch.sub(weights, self.common, out=mean)
-        distance = self._communicator.average_rounded_async(rest, name, self._dtype)
-        behind = self._communicator.average_async(
+        residual = torch.sub(weights, self.common, out=mean)
+        distance = self._communicator.average_rounded_async(residual, name, self._dtype)
+        tail = self._communicator.average_async(
             message[num_elements:], f"{name}.behind", out=out[num_elements:]
         )
 
         def complete() -> torch.Tensor:
-            behind.wait()
+            tail.wait()
             mean_distance = distance.wait()
             if self._dtype == torch.float16 and not bool(mean_distance.isfinite().all()):
                 raise FloatingPointError(
-                    "how far weights have moved does not fit float16 (--wire-dtype bfloat16 takes larger distances)"
+                    "the change of the weights does not fit float16: use --wire-dtype bfloat16 for its larger range"
                 )
-            weights.sub_(rest)
+            weights.sub_(residual)
             torch.add(self.common, mean_distance, out=mean)
             return self._remember(out)
 
-        return _Completed([distance, behind], complete)
+        return _CombinedHandle([distance, tail], complete)
 
     def _remember(self, average: torch.Tensor) -> torch.Tensor:
         self.common.copy_(average[: len(self.common)])
@@ -77,14 +83,16 @@ class RoundedWeights:
 
 
 class RoundedGradients:
-    """Averages of one parameter's gradients, to each of which comes what rounding has taken of the last.
+    """Averages one parameter's gradients in 16 bits, and adds each rounding error to the next gradient.
 
-    What is kept is in units of the loss: where a `GradScaler` changes its scale, that little weighs more or less.
+    The residual is in the units of the scaled loss. When a `GradScaler` changes its scale, the small residual is
+    therefore
+    weighted slightly wrongly.
 
     Args:
         wire_dtype: a key of `HALF_TYPES`.
-        may_overflow: a gradient of some rank may not be finite, and then all leave out the step: what was kept for
-            it is lost, and ranks whose gradients were finite keep what rounding took of these.
+        may_overflow: whether a rank's gradient may be non-finite, which makes all ranks skip the step. The residuals
+            added to that step are then lost, and ranks with finite gradients keep their new rounding errors.
     """
 
     def __init__(
@@ -98,17 +106,18 @@ class RoundedGradients:
         self._size, self._stride = parameter.size(), parameter.stride()
         wide = torch.promote_types(parameter.dtype, torch.float32)
         self.rest = torch.zeros(parameter.numel(), dtype=wide, device=parameter.device)
-        """[num_elements], in the order of memory."""
+        """The residual [num_elements], in the parameter's memory order."""
 
     @property
     def num_bytes(self) -> int:
-        """Of what is sent of a gradient."""
+        """The number of bytes that are sent per gradient."""
         return self._dtype.itemsize * len(self.rest)
 
     def average_async(self, gradient: torch.Tensor | None, name: str, *, out: torch.Tensor) -> Handle:
-        """As `Communicator.average_async`; `gradient` may be changed at once.
+        """Works like `Communicator.average_async`, except that `gradient` may be changed at once.
 
-        None: this rank has none. What it keeps then waits for its next one, since the others' mean may not count.
+        If `gradient` is None, this rank sends zeros and keeps its residual for later, because the mean may be
+        discarded.
         """
         if gradient is None:
             sent = torch.zeros_like(self.rest)
@@ -125,22 +134,22 @@ class RoundedGradients:
                 self.rest.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
             return out
 
-        return _Completed([handle], complete)
+        return _CombinedHandle([handle], complete)
 
     def _shaped(self, flat: torch.Tensor) -> torch.Tensor:
         return flat.as_strided(self._size, self._stride, flat.storage_offset())
 
 
 def is_large(parameter: nn.Parameter, parameters: Sequence[nn.Parameter]) -> bool:
-    """Whether it is worth two stages of its own to round its gradient."""
+    """Returns whether a gradient is large enough to justify its own two-stage rounded all-reduce."""
     return parameter.numel() * len(parameters) >= _LARGE * sum(each.numel() for each in parameters)
 
 
-class _Completed:
-    """Averages under way that are one to the caller.
+class _CombinedHandle:
+    """A single handle for several all-reduces in flight.
 
     Args:
-        complete: waits for them, and makes the result; called once, by `wait`.
+        complete: waits for them and returns the result. `wait` calls it once.
     """
 
     def __init__(self, handles: Sequence[Handle], complete: Callable[[], torch.Tensor]) -> None:

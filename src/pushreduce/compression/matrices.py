@@ -1,4 +1,4 @@
-"""Gradients and updates as matrices [rows, columns]: which of them are worth it, and where a power iteration begins."""
+"""Gradients and updates as matrices [rows, columns], with the building blocks of a power iteration on them."""
 
 from __future__ import annotations
 
@@ -9,18 +9,22 @@ import numpy as np
 import torch
 from torch import nn
 
-_NOTHING_NEW = 1e-3
-"""Share of a column's norm that those before it must leave. A direction is as inexact as rounding over that share, and
-what is left of the next column may be no more than that: so it must be above the root of float32's rounding."""
+_INDEPENDENCE_THRESHOLD = 1e-3
+"""The share of a column's norm that must remain after projecting out the earlier columns, for it to be independent.
+
+A direction's error is the rounding error divided by this share, and a remainder of that size may appear in the next
+column. The share must therefore exceed the square root of float32's rounding error.
+"""
 
 
 class Matrix:
-    """The gradient of one parameter: a row for each index of its first dimension.
+    """The gradient of one parameter as a matrix, with one row per index of its first dimension.
 
     Args:
-        parameter: and its `index` among all that are trained.
-        rest: memory [rows, columns] for what the part of low rank leaves.
-        first_right: the first Q [columns, r].
+        parameter: the parameter.
+        index: its index among the trained parameters.
+        rest: the memory [rows, columns] for the residual of the low-rank approximation.
+        first_right: the initial Q [columns, r].
     """
 
     def __init__(
@@ -28,46 +32,47 @@ class Matrix:
     ) -> None:
         self.parameter, self.index, self.rest = parameter, index, rest
         self.right = self._first_right = first_right
-        """Q of the last round, the same on all workers."""
+        """The Q of the last round, which is the same on all workers."""
 
     def begin(self) -> torch.Tensor:
-        """The Q that the next round begins with."""
+        """Returns the Q with which the next round starts."""
         return without_empty_columns(self.right, self._first_right)
 
 
 def without_empty_columns(factor: torch.Tensor, first: torch.Tensor) -> torch.Tensor:
-    """Columns that found nothing begin anew, as in `first`: after a gradient of zeros all would stay empty for ever."""
+    """Replaces zero columns by those of `first`. Otherwise one zero gradient would leave them all zero for ever."""
     return torch.where(factor.any(dim=-2, keepdim=True), factor, first)
 
 
 def orthonormalise(matrices: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """Of each matrix [rows, r] orthonormal columns that span the same; zeros for those that the ones before them span.
+    """Returns an orthonormal basis for each matrix [rows, r], with zeros in place of linearly dependent columns.
 
-    Of such a column rounding alone is left: scaled up, another direction on every type of processor.
+    Only rounding error remains of such a column. Normalising it would give a different direction on each type of
+    hardware.
     """
-    of_shape: dict[torch.Size, list[int]] = {}  # those that one call can do
+    by_shape: dict[torch.Size, list[int]] = {}  # Matrices of the same shape are handled in one call.
     for index, matrix in enumerate(matrices):
-        of_shape.setdefault(matrix.shape, []).append(index)
-    stacks = [torch.stack([matrices[index] for index in indices]) for indices in of_shape.values()]
+        by_shape.setdefault(matrix.shape, []).append(index)
+    stacks = [torch.stack([matrices[index] for index in indices]) for indices in by_shape.values()]
     bases: dict[int, torch.Tensor] = {}
-    for indices, stack in zip(of_shape.values(), orthonormalise_stacks(stacks), strict=True):
+    for indices, stack in zip(by_shape.values(), orthonormalise_stacks(stacks), strict=True):
         bases |= zip(indices, stack.unbind(), strict=True)
     return [bases[index] for index in range(len(matrices))]
 
 
 def orthonormalise_stacks(stacks: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """The same of tensors [matrices, rows, r]."""
+    """Does the same as `orthonormalise` for tensors [matrices, rows, r]."""
     if not stacks:
         return []
     bases, are_independent = [], []
     for stack in stacks:
         basis, triangle = torch.linalg.qr(stack)
         diagonal = triangle.diagonal(dim1=-2, dim2=-1)
-        is_new = diagonal.abs() > _NOTHING_NEW * torch.linalg.vector_norm(triangle, dim=-2)
+        is_new = diagonal.abs() > _INDEPENDENCE_THRESHOLD * torch.linalg.vector_norm(triangle, dim=-2)
         are_independent.append(is_new.all(dim=-1))
-        bases.append(basis * diagonal.sign().unsqueeze(-2))  # as below
+        bases.append(basis * diagonal.sign().unsqueeze(-2))  # These signs match Gram-Schmidt below.
     places = [(number, i) for number, stack in enumerate(stacks) for i in range(len(stack))]
-    # A device is waited for once, here.
+    # This is the only synchronisation with the device.
     for (number, i), is_independent in zip(places, torch.cat(are_independent).tolist(), strict=True):
         if not is_independent:
             bases[number][i] = _without_dependent_columns(stacks[number][i])
@@ -75,20 +80,20 @@ def orthonormalise_stacks(stacks: Sequence[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def _without_dependent_columns(matrix: torch.Tensor) -> torch.Tensor:
-    """By Gram and Schmidt: what QR puts in the place of such a column takes its part of those behind it."""
+    """Orthonormalises by Gram-Schmidt. QR would fill a dependent column with a direction that distorts later ones."""
     basis = torch.zeros_like(matrix)
     for j, column in enumerate(matrix.unbind(1)):
-        before, rest = basis[:, :j], column
-        for _ in range(2):  # once leaves too much of them in float32
-            rest = rest - before @ (before.T @ rest)
-        norm = torch.linalg.vector_norm(rest)
-        is_new = norm > _NOTHING_NEW * torch.linalg.vector_norm(column)
-        basis[:, j] = torch.where(is_new, rest / norm, 0.0)
+        before, remainder = basis[:, :j], column
+        for _ in range(2):  # A single pass is too inexact in float32.
+            remainder = remainder - before @ (before.T @ remainder)
+        norm = torch.linalg.vector_norm(remainder)
+        is_new = norm > _INDEPENDENCE_THRESHOLD * torch.linalg.vector_norm(column)
+        basis[:, j] = torch.where(is_new, remainder / norm, 0.0)
     return basis
 
 
 def matrix_shapes(parameters: Sequence[nn.Parameter]) -> dict[int, tuple[int, int]]:
-    """Rows and columns of all that are no vectors, by index."""
+    """Returns the rows and columns of every parameter with at least two dimensions, by index."""
     return {
         index: (parameter.shape[0], parameter.shape[1:].numel())
         for index, parameter in enumerate(parameters)
@@ -97,39 +102,41 @@ def matrix_shapes(parameters: Sequence[nn.Parameter]) -> dict[int, tuple[int, in
 
 
 def larger_than_factors(parameters: Sequence[nn.Parameter], rank: int) -> dict[int, tuple[int, int]]:
-    """Those of `matrix_shapes` that have more elements than their two factors of that rank."""
+    """Returns the `matrix_shapes` of the matrices that have more elements than their two factors of this rank."""
     shapes = matrix_shapes(parameters)
     return {index: each for index, each in shapes.items() if rank * sum(each) < each[0] * each[1]}
 
 
 def first_right(index: int, num_columns: int, rank: int, seed: int) -> torch.Tensor:
-    """The first Q of a parameter, float64 [num_columns, rank]: standard normal, and the same on all workers."""
+    """Returns a parameter's initial Q, float64 [num_columns, rank]. It is standard normal and equal on all workers."""
     return torch.from_numpy(np.random.default_rng([seed, index]).standard_normal((num_columns, rank)))
 
 
 def find_matrices(
     parameters: Sequence[nn.Parameter], rank: int, seed: int, dtype: torch.dtype
 ) -> tuple[list[Matrix], torch.Tensor]:
-    """The gradients that are larger than their two factors of that rank; and all their `rest` as one [num_elements]."""
+    """Returns the matrices that are larger than their factors, and a flat buffer [num_elements] of their residuals."""
     shapes = larger_than_factors(parameters, rank)
     sizes = [rows * columns for rows, columns in shapes.values()]
-    rests = torch.zeros(sum(sizes), dtype=dtype, device=parameters[0].device)
+    residuals = torch.zeros(sum(sizes), dtype=dtype, device=parameters[0].device)
     matrices = [
-        Matrix(parameters[index], index, rest.view(shape), first_right(index, shape[1], rank, seed).to(rests))
-        for (index, shape), rest in zip(shapes.items(), rests.split(sizes), strict=True)
+        Matrix(
+            parameters[index], index, rest.view(shape), first_right(index, shape[1], rank, seed).to(residuals)
+        )
+        for (index, shape), rest in zip(shapes.items(), residuals.split(sizes), strict=True)
     ]
-    return matrices, rests
+    return matrices, residuals
 
 
 def places_of(indices: Iterable[int], parameters: Sequence[nn.Parameter]) -> list[list[int]]:
-    """Of each of these matrices its index, its first element among those of all parameters, rows and columns."""
+    """Returns [index, offset in the flattened parameters, rows, columns] for each of these matrices."""
     begins = list(accumulate((parameter.numel() for parameter in parameters), initial=0))
     shapes = matrix_shapes(parameters)
     return [[index, begins[index], *shapes[index]] for index in indices]
 
 
 def as_gradient_of(parameter: nn.Parameter, gradient: torch.Tensor) -> torch.Tensor:
-    """In the parameter's shape, type and order of memory (channels_last), which fused optimizers rely on."""
+    """Converts to the parameter's shape, dtype and memory format (such as channels_last), as fused optimizers need."""
     gradient = gradient.view(parameter.shape).to(parameter.dtype)
     if gradient.stride() == parameter.stride():
         return gradient

@@ -1,7 +1,7 @@
-"""What a pushed message holds: a share of the numerator, in the precision of the wire, and its canary.
+"""The wire format of a PushSum message, which holds a share of the numerator and its canary [num_elements + 1].
 
-Owns rounding, the memory's layout [num_elements + 1], and the checks on both ends. The canary is the last element: it
-is treated as a parameter is, so that the values themselves say what weight they carry.
+This module rounds the values and checks them at both ends. The canary is the last element. It is scaled like a
+parameter, so the values themselves show which PushSum weight they carry.
 """
 
 from __future__ import annotations
@@ -14,18 +14,19 @@ from numpy.typing import NDArray
 
 HALF_TYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 _CANARY_TOLERANCES = {torch.float64: 1e-9, torch.float32: 1e-3, torch.bfloat16: 0.1, torch.float16: 0.05}
-"""Relative; rounding errors add up between two drains, a lost message takes a third or half."""
+"""Relative tolerances. Rounding errors accumulate between two drains, but a lost message removes a third or a half."""
 
 
 class Wire:
     """Encodes and decodes payloads.
 
-    The mailbox's memory is the processor's. Where the numerator is on a GPU, payloads are staged through pinned memory
-    of one message, which copies go to and from at the full rate of the bus.
+    The mailbox is in CPU memory. If the numerator is on a GPU, payloads are staged through one pinned buffer, so that
+    the
+    copies run at the full speed of the bus.
 
     Args:
         name: "full" (the payload's own precision), "bfloat16" or "float16".
-        numerator: like those to come: [num_elements + 1], float32 or float64.
+        numerator: an example of the tensors to encode: [num_elements + 1], float32 or float64.
     """
 
     def __init__(self, name: str, numerator: torch.Tensor) -> None:
@@ -38,10 +39,10 @@ class Wire:
         self._at_least_float32 = torch.promote_types(self.dtype, torch.float32)
 
     def encode(self, x: torch.Tensor, share: float, memory: NDArray[np.uint8]) -> torch.Tensor:
-        """Writes share x into `memory`; returns what a receiver will read, on x's device.
+        """Writes `share * x` into `memory`, and returns the values that a receiver will read, on x's device.
 
         Raises:
-            FloatingPointError: it does not fit float16.
+            FloatingPointError: if the values do not fit float16.
         """
         payload = torch.from_numpy(memory).view(self.dtype)
         if self._pinned is None:
@@ -50,15 +51,17 @@ class Wire:
             sent = (x * share).to(self.dtype)
             payload.copy_(self._pinned.copy_(sent))
         if self.dtype == torch.float16 and not bool(sent.isfinite().all()):
-            raise FloatingPointError("weights do not fit float16 (--wire-dtype bfloat16 takes larger ones)")
+            raise FloatingPointError(
+                "weights do not fit float16: use --wire-dtype bfloat16, which has a larger range"
+            )
         return sent
 
     def decode(self, memory: NDArray[np.uint8], weight: float, where: str) -> torch.Tensor:
-        """The payload on x's device (on the CPU a view of `memory`), checked to be finite and to carry `weight`.
+        """Returns the payload on x's device, after checking it. On the CPU, the result is a view of `memory`.
 
         Raises:
-            FloatingPointError: NaN or infinity.
-            RuntimeError: the canary contradicts the weight.
+            FloatingPointError: if the payload contains NaN or infinity.
+            RuntimeError: if the canary contradicts `weight`.
         """
         payload = torch.from_numpy(memory).view(self.dtype)
         if not math.isfinite(payload.sum(dtype=self._at_least_float32)):
@@ -67,7 +70,7 @@ class Wire:
         return payload if self._pinned is None else self._pinned.copy_(payload).to(self._device)
 
     def check_canary(self, canary: float, weight: float, where: str) -> None:
-        """Raises RuntimeError where the values do not carry the weight that came with them."""
+        """Raises RuntimeError if the canary does not match the weight that came with the values."""
         if abs(canary - weight) > _CANARY_TOLERANCES[self.dtype] * weight:
             raise RuntimeError(
                 f"{where} the values carry a weight of {canary}, not {weight}: a message was torn, lost or applied "

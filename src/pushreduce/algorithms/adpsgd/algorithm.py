@@ -1,20 +1,20 @@
 """AD-PSGD, asynchronous decentralised parallel SGD (Lian, Zhang, Zhang, Liu 2018).
 
-Ranks are active, the even ones, or passive, so that the graph of pairs is bipartite. At its own pace worker i takes
+Even ranks are active and odd ranks are passive, so the graph of pairs is bipartite. Each worker i repeats
 
-    x_i <- x_i - gamma g(x^_i)                              x^_i: x_i as it was when the gradient was begun
-    x_i, x_j <- (x_i + x_j) / 2                             begun by an active i, with a random passive j
+    x_i <- x_i - gamma g(x^_i)                              x^_i is x_i at the start of the gradient computation
+    x_i, x_j <- (x_i + x_j) / 2                             started by an active i, with a random passive j
 
-of which the second is atomic: nobody sees a pair half averaged, and its sum is conserved. A passive worker keeps,
-beside the weights z_j that it trains, the m_j that others average with, in memory that is changed under a lock without
-it: so nobody waits for a worker that computes. Each worker has one exchange under way while it takes its next step:
+The averaging is atomic: no worker sees a half-averaged pair, and the pair's sum is conserved. A passive worker trains
+the weights z_j and exposes a second copy m_j, which active workers update under a lock without its participation. No
+worker therefore waits for another one's computation. Each worker has one exchange in flight during its next step:
 
-    active   s <- x_i;   m_j <- (m_j + s) / 2;                     then x_i <- x_i + m_j - s
-    passive  s <- z_j;   m_j <- m_j + what z_j has moved by since  then z_j <- z_j + m_j - s
+    active   s <- x_i;   m_j <- (m_j + s) / 2;                               then x_i <- x_i + m_j - s
+    passive  s <- z_j;   m_j <- m_j + (change of z_j since last exchange);   then z_j <- z_j + m_j - s
 
-where the last is done when the exchange is seen to be over. An exchange holds one lock and waits for no other one's
-steps, so that no order of partners can lock workers up. x_i of active workers, m_j, and what the z_j have moved by
-since, add up to what gradients make of it.
+The last assignment runs once the worker sees that the exchange has completed. An exchange holds only one lock and never
+waits for another worker's steps, so no order of partners can deadlock. Only gradient steps change the sum of the active
+workers' x_i, the m_j, and the changes of the z_j that have not yet been added to m_j.
 """
 
 from __future__ import annotations
@@ -39,17 +39,21 @@ if TYPE_CHECKING:
 
 
 class ADPSGD(AsyncAlgorithm):
-    """AD-PSGD; memory beside the model: s and the result, on passive ranks m as well, and what z and m last agreed on.
+    """One worker of AD-PSGD. With a single worker, it is plain SGD.
 
-    One worker alone is plain SGD.
+    Besides the model, it stores s and the result of an exchange. A passive rank also stores m, and the value of m at
+    its
+    last exchange.
 
-    Args: those of `Algorithm`, and
-        settings: how long an exchange may take.
-        seed: of the partners; the same on all ranks.
+    Args:
+        settings: the staleness, which limits the number of steps that an exchange may take.
+        seed: the seed from which partners are drawn. It must be the same on all ranks.
+
+    See `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: the MPI's windows cannot be used; on all ranks alike.
-        FloatingPointError: in `step` and `finish`, on one rank: weights of a partner are not finite.
+        ValueError: on all ranks, if the MPI library's windows cannot be used.
+        FloatingPointError: from `step` or `finish` on one rank, if a partner's weights are not finite.
     """
 
     def __init__(
@@ -71,12 +75,12 @@ class ADPSGD(AsyncAlgorithm):
         if communicator.size == 1:
             return
         self._sent = self.parameters.new_host_payload()  # s
-        self._result = self.parameters.new_host_payload()  # m as the exchange has left it
-        self._agreed = self._sent[:0]  # of a passive rank: m as z has last taken it
+        self._result = self.parameters.new_host_payload()  # m after the exchange
+        self._agreed = self._sent[:0]  # On a passive rank, the value of m at its last exchange.
         if self._is_passive:
             self._agreed = self.parameters.new_host_payload()
             self.parameters.copy_to(self._agreed)
-        self._vectors = communicator.open_vectors(self._agreed)  # m; an active rank's is empty
+        self._vectors = communicator.open_vectors(self._agreed)  # m, which is empty on an active rank
 
     def _take_step(self, num_samples: int) -> Waits[None]:
         self._local_step(num_samples)
@@ -93,7 +97,7 @@ class ADPSGD(AsyncAlgorithm):
             result.copy_(m)
             return True
 
-        def bring_in(m: torch.Tensor) -> bool:
+        def add_own_steps(m: torch.Tensor) -> bool:
             m.add_(torch.sub(sent, agreed, out=result))
             result.copy_(m)
             return True
@@ -104,18 +108,18 @@ class ADPSGD(AsyncAlgorithm):
         assert self._vectors is not None
         self.stats.messages += not self._is_passive
         self.stats.bytes_sent += 0 if self._is_passive else sent.nbytes
-        return [self._vectors.change(self._partner, bring_in if self._is_passive else average)]
+        return [self._vectors.change(self._partner, add_own_steps if self._is_passive else average)]
 
     def _apply(self) -> None:
-        """x <- x + m - s"""
+        """Applies the result of an exchange: x <- x + m - s."""
         with self._timed("communication_seconds"), torch.no_grad():
             self.parameters.add_(
                 torch.sub(self._result, self._sent, out=self._sent).to(self.parameters.device)
             )
             if not math.isfinite(float(self._result.sum())):
                 raise FloatingPointError(
-                    f"the weights that rank {self.communicator.rank} has averaged with in its step {self._step_number} "
-                    "are not finite: look for another rank's first error"
+                    f"the weights that rank {self.communicator.rank} averaged with in step {self._step_number} "
+                    "are not finite: look for the first error on another rank"
                 )
             if self._is_passive:
                 self._agreed, self._result = self._result, self._agreed
@@ -123,17 +127,19 @@ class ADPSGD(AsyncAlgorithm):
         self._record("take", exchange=self._num_exchanges, partner=self._partner, number=change.number)
         self.stats.distributions["exchange_steps"][self._exchanges.steps_since_start] += 1
 
-    # -- the end ---------------------------------------------------------------------------------------------------
+    # -- finishing -------------------------------------------------------------------------------------------------
 
     def _drain(self) -> Waits[None]:
-        """A passive worker brings in what its last steps have done; an active one's x has it."""
+        """Completes the exchanges. A passive worker also adds its last steps to m, whereas an active one keeps them in
+        x.
+        """
         if self._is_passive:
             yield from self._exchanges.drain()
         elif self._exchanges.in_flight:
             yield from self._exchanges.complete()
 
     def _settle(self) -> Waits[None]:
-        """A passive worker takes what others have made of m since."""
+        """On a passive worker, applies the changes that other workers have made to m in the meantime."""
         if self._is_passive:
             self._exchanges.start()
             yield from self._exchanges.complete()
@@ -147,7 +153,7 @@ class ADPSGD(AsyncAlgorithm):
         self._set_vector()
 
     def _set_vector(self) -> None:
-        """m <- z, on all passive ranks, before anyone begins an exchange."""
+        """Sets m <- z on all passive ranks, before any rank starts an exchange."""
         if self._vectors is None:
             return
         if self._is_passive:

@@ -1,4 +1,4 @@
-"""What AD-PSGD would take on a cluster, by the time line of workers at their own pace (`cluster/locked_vectors.py`)."""
+"""The cost model of AD-PSGD, based on the timeline of asynchronous exchanges in `cluster/locked_vectors.py`."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from pushreduce.communication.simulated.cluster.timeline import Program, Seconds
 def adpsgd(
     model: ClusterModel, num_model_bytes: int, compute_seconds: Seconds, exchange_steps: int, seed: int = 0
 ) -> Timeline:
-    """Active workers change the vectors of passive ones, and those their own.
+    """Returns the timeline of AD-PSGD. An active worker updates a passive worker's vector, and a passive worker its
+    own.
 
     Args:
-        num_model_bytes: of the weights.
-        compute_seconds: [iterations, workers].
-        exchange_steps, seed: the setting, and of the partners.
+        num_model_bytes: the size of the weights.
+        compute_seconds: the compute times [iterations, workers].
+        exchange_steps: the staleness.
+        seed: the seed from which partners are drawn.
     """
     num_workers = compute_seconds.shape[1]
 
@@ -29,10 +31,10 @@ def adpsgd(
     return asynchronous_exchanges(model, compute_seconds, targets, period=1, wait_after=exchange_steps)
 
 
-def _of(exchange_steps: int) -> Program:
+def _program(exchange_steps: int) -> Program:
     return lambda model, parameter_bytes, compute: adpsgd(
         model, sum(parameter_bytes), compute, exchange_steps
     )
 
 
-VARIANTS = (Variant("AD-PSGD", "--algorithm adpsgd", _of(1), demand=45.0, among_hosts=True),)
+VARIANTS = (Variant("AD-PSGD", "--algorithm adpsgd", _program(1), demand=45.0, among_hosts=True),)

@@ -1,17 +1,17 @@
-"""AD-PSGD from the global view: all workers at once, in float64 NumPy, along a trace.
+"""The oracle of AD-PSGD, which replays a trace for all workers at once in float64 NumPy.
 
-Shares nothing with `algorithm.py`, and must not. Odd ranks are passive: others average with their m. Events, one list a
-rank:
+It must share no code with `algorithm.py`. Odd ranks are passive, and the others average with their copy m. The trace
+has one list of events per rank:
 
     {"event": "step", "step": k, "num_samples": b, "learning_rate": eta}    local step k, counted from 0
     {"event": "begin", "exchange": e}                                       s <- x
     {"event": "take", "exchange": e, "partner": j, "number": v}
 
-of which the last is, of an active rank, a <- (m_j + s) / 2, m_j <- a, x <- x + a - s; and of a passive one, with j its
-own rank, m <- m + d, x <- x + m - s, where d is what its x has moved by from where it last agreed with m to s.
+On an active rank, "take" means a <- (m_j + s) / 2, m_j <- a, x <- x + a - s. On a passive rank, j is the rank itself,
+and "take" means m <- m + d, x <- x + m - s, where d is s minus the value of m at the rank's last exchange.
 
-Changes of one m happened in the order of their numbers. They are followed where they are taken: a rank has one under
-way, so that nothing before a take in its own trace can have followed from it.
+The changes to one m happened in the order of their numbers. The oracle applies each change at its "take" event. This is
+valid because a rank has only one exchange in flight, so no earlier event of that rank can depend on the change.
 """
 
 from __future__ import annotations
@@ -42,25 +42,26 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """AD-PSGD along a trace.
+    """Replays a trace of AD-PSGD.
 
     Args:
-        x0, events, gradient, rule: see `global_view.py`; every worker gets a copy of the rule.
+        x0, events, gradient, rule: see `oracles/global_view.py`. Every worker gets a copy of the rule.
 
     Returns:
-        The workers' parameters at the end, float64 [n, d].
+        The workers' final parameters, float64 [n, d].
 
     Raises:
-        ValueError: the trace breaks a rule; names rank and event. Steps and exchanges count up, one is under way at
-            most, for `exchange_steps` steps at most, and with a passive rank.
+        ValueError: if the trace is invalid. The message names the rank and the event. Steps and exchanges must be
+            numbered consecutively. A rank may have only one exchange in flight, for at most `exchange_steps` steps and
+            with a passive rank.
     """
     workers = workers_at(x0, len(events), rule, for_steps=settings.exchange_steps)
     m = {worker.rank: worker.x for worker in workers if worker.rank % 2 == 1}
-    agreed = dict(m)  # where x and m of a passive rank last agreed
+    agreed = dict(m)  # The value of m at each passive rank's last exchange.
     changes = NumberedChanges(events, lambda event: event["partner"] if event["event"] == "take" else None)
 
     def advance(rank: int, event: Event) -> bool:
-        """Lets `event` happen; False: it cannot yet."""
+        """Applies `event`, or returns False if it cannot happen yet."""
         worker = workers[rank]
         match event:
             case {"event": "step"}:
@@ -79,8 +80,12 @@ def replay(
                     m[partner] = (m[partner] + sent) / 2
                 worker.end(m[partner] - sent)
             case _:
-                reject(rank, event, "this is no event of AD-PSGD")
+                reject(rank, event, "this is not an event of AD-PSGD")
         return True
 
-    follow(events, advance, lambda _rank, _event: "an earlier change of the same weights is in no trace")
+    follow(
+        events,
+        advance,
+        lambda _rank, _event: "an earlier change of the same weights is missing from the trace",
+    )
     return np.stack([worker.x for worker in workers])

@@ -1,4 +1,4 @@
-"""Who averages with whom in AD-PSGD: pure arithmetic, of page and time line alike."""
+"""The choice of partners in AD-PSGD, which the implementation and the cost model share."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import random
 
 
 def is_passive(rank: int) -> bool:
-    """Whether others average with the rank, or it with others: the graph of pairs is bipartite."""
+    """Returns whether other ranks average with this rank, rather than the reverse. The graph of pairs is bipartite."""
     return rank % 2 == 1
 
 
 def partner_of(rank: int, exchange: int, num_ranks: int, seed: int) -> int:
-    """A passive rank for an active one, each with the same probability.
+    """Returns a uniformly drawn passive partner for an active rank.
 
-    From rank, number of the exchange and seed alone, so that a resumed run goes on drawing as it would have.
+    The draw depends only on the arguments, so a resumed run draws the same partners as an uninterrupted one.
     """
     return random.Random(f"{seed} {rank} {exchange}").randrange(1, num_ranks, 2)

@@ -1,4 +1,4 @@
-"""SGD-AR, synchronous all-reduce SGD: what the others are measured against."""
+"""SGD-AR, synchronous all-reduce SGD, which is the baseline for the other algorithms."""
 
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.spec import AlgorithmSpec
@@ -6,7 +6,7 @@ from pushreduce.algorithms.base.spec import AlgorithmSpec
 SPEC = AlgorithmSpec(
     name="allreduce",
     title="SGD-AR",
-    summary="gradients averaged before every step, while backward still runs",
+    summary="gradients are averaged before every step, overlapped with the backward pass",
     implementation="pushreduce.algorithms.allreduce.algorithm:AllReduceSGD",
     drop_in="pushreduce.algorithms.allreduce.drop_in:DropInAllReduce",
     settings=AllReduceSettings,
@@ -14,12 +14,12 @@ SPEC = AlgorithmSpec(
     cost_model="pushreduce.algorithms.allreduce.cost_model:VARIANTS",
     among_hosts=False,
     is_baseline=True,
-    payload_description="the gradients, by an all-reduce at every step",
+    payload_description="the gradients, by an all-reduce in every step",
     traffic_model_sizes=2.0,
     payload_model_sizes=lambda settings, shapes: settings.wire_share,
-    # What rounding leaves is kept, and as much again is under way.
+    # A 16-bit wire format needs one model size for the residual and another for the messages in flight.
     memory_model_sizes=lambda settings: 1.0 + 2.0 * (settings.wire_dtype != "full"),
-    exact="the steps of one machine with the global batch",
-    straggler="all wait for it at every step",
-    choose_when="the network hides behind the backward pass, or accuracy must be one machine's",
+    exact="the steps equal those of one machine with the global batch",
+    straggler="all workers wait for it in every step",
+    choose_when="the backward pass hides the communication, or the accuracy must match that of one machine",
 )

@@ -1,15 +1,15 @@
-"""SGD-AR, synchronous all-reduce SGD: gradients are averaged over all workers before every step.
+"""SGD-AR, synchronous all-reduce SGD, which averages the gradients of all workers before every step.
 
-The average of a parameter's gradient starts as soon as `backward()` has finished it (a post-accumulate-gradient hook),
-so that communication overlaps the rest of the backward pass; Horovod fuses what is ready at the same time.
+A post-accumulate-gradient hook starts a gradient's all-reduce as soon as `backward()` has computed it, so communication
+overlaps the rest of the backward pass. Horovod fuses the gradients that are ready at the same time.
 
-The mean is over samples: sum_i b_i g_i / sum_i b_i, with b_i the samples of rank i in this round, 0 for a rank that has
-none left. A hook cannot know b_i yet, so it sends g_i as it is; that is right, up to a factor, when all contributing
-ranks have equal b_i. Only where they differ does a second average put it right; and not there either where the loop
-divides every rank's sum of losses by one number D (`loss_divisor`): what it sends is b_i g_i / D then.
+The mean is taken over samples: sum_i b_i g_i / sum_i b_i, where b_i is the number of samples of rank i in this round,
+or 0 if its data has run out. The hook does not know b_i yet, so it sends g_i unweighted. This is correct up to a factor
+if all contributing ranks have the same b_i. Otherwise a second all-reduce corrects the mean. That is unnecessary if the
+loop divides every rank's summed loss by the same number D (`loss_divisor`), because the hook then sends b_i g_i / D.
 
-With a `wire_dtype` large gradients travel rounded, and what rounding takes comes to the next gradient (error feedback:
-Seide et al. 2014, Karimireddy et al. 2019); small ones go in full, since Horovod fuses those.
+With a 16-bit `wire_dtype`, large gradients are rounded, and the rounding error is added to the next gradient (error
+feedback: Seide et al. 2014, Karimireddy et al. 2019). Small gradients keep full precision, because Horovod fuses them.
 """
 
 from __future__ import annotations
@@ -37,18 +37,27 @@ from pushreduce.compression.half_precision import RoundedGradients, is_large
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-_NUM_COUNTS = 5  # squares of samples, ranks that contribute, that finish, that want to stop, loss divisors
+# The control counters are the squared number of samples, whether the rank contributes, whether it is finishing, whether
+# it wants to stop, and its loss divisor.
+_NUM_COUNTS = 5
 
 
 class AllReduceSGD(Algorithm):
-    """Synchronous all-reduce SGD; memory beside the model and its gradients: one more set of gradients, or three.
+    """One worker of synchronous all-reduce SGD.
 
-    Inside `accumulating()` a backward pass sends nothing, also the last one before a step, which then sends itself. So
-    does a loop that changes gradients in between (its own clipping, `GradScaler.unscale_`), or may leave out a step on
-    one rank: that gradient does not count, and the others wait for the rank's next one.
+    It stores one extra set of gradients, or three with a 16-bit wire format.
 
-    Args: those of `Algorithm`, and
-        settings: how gradients are rounded; by default they are not.
+    A backward pass inside `accumulating()` sends nothing. If the last pass of a step is inside it too, `step()` sends
+    the
+    gradients. A loop must work that way if it changes the gradients before `step()` (its own clipping,
+    `GradScaler.unscale_`), or if it may omit `step()` on one rank. An omitted gradient does not count, and the other
+    ranks
+    wait for that rank's next one.
+
+    Args:
+        settings: the wire format of the gradients. By default, they are not rounded.
+
+    See `Algorithm` for the other arguments.
     """
 
     replicas_are_identical = True
@@ -65,9 +74,9 @@ class AllReduceSGD(Algorithm):
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
         self._trainable = self.parameters.parameters
-        # All are in the same round: where rates differ, replicas drift apart for good.
-        rate_watch = LearningRateCheck(communicator.rank, tolerance=1e-6, patience_steps=1)
-        self._contributions = Contributions(self._trainable, optimizer, rate_watch)
+        # All ranks are in the same round, so any difference in learning rates separates the replicas permanently.
+        learning_rate_check = LearningRateCheck(communicator.rank, tolerance=1e-6, patience_steps=1)
+        self._contributions = Contributions(self._trainable, optimizer, learning_rate_check)
         self._averages: list[torch.Tensor | None] = [None] * len(self._trainable)
         self._names = [self._name(f"gradient.{index}") for index in range(len(self._trainable))]
         self._handles: dict[int, Handle] = {}
@@ -81,14 +90,14 @@ class AllReduceSGD(Algorithm):
                 if is_large(parameter, self._trainable)
             }
         self._accumulating = False
-        self._loss_divisor = 0  # D of the step under way; 0: none
+        self._loss_divisor = 0  # D of the current step, or 0 if there is none.
         self._round = 0
         self._own_sums: deque[tuple[int, torch.Tensor]] = deque(maxlen=2)
-        """Step -> `_sum_of_own`, on accelerators, where trouble is found one step late."""
+        """`_sum_of_own()` by step. It is used on accelerators, where a non-finite value is detected one step late."""
         self._versions: dict[int, int] = {}
-        """Of the gradients that are on their way."""
+        """The version counters of the gradients in flight, by parameter index."""
         self._hooks: list[RemovableHandle] = []
-        if communicator.size > 1:  # of one rank's gradients the mean is there already
+        if communicator.size > 1:  # A single rank's gradients are already the mean.
             self._hooks = [
                 parameter.register_post_accumulate_grad_hook(
                     lambda _, index=index: self._gradient_ready(index)
@@ -106,7 +115,7 @@ class AllReduceSGD(Algorithm):
 
     def _step(self, num_samples: int) -> None:
         self._refuse_changed()
-        if self.communicator.size == 1:  # its gradients are the mean
+        if self.communicator.size == 1:  # The rank's gradients are already the mean.
             self._end_round(num_samples, num_samples, stop_wanted=self._stop_wanted)
         else:
             self._complete_round(self._begin_round(num_samples), num_samples)
@@ -118,12 +127,14 @@ class AllReduceSGD(Algorithm):
             self._loss_divisor = loss_divisor or 0
 
     def _skip_step(self) -> None:
-        """The others' round needs this rank's part, without a gradient."""
+        """Takes part in the round without a gradient, because the other ranks wait for this one."""
         self._contributions.withdraw()
         self._step(0)
 
     def _refuse_changed(self) -> None:
-        """What a gradient is after it was sent, the others will never know."""
+        """Raises RuntimeError if a gradient has changed since it was sent, because the other ranks would miss the
+        change.
+        """
         for index, version in self._versions.items():
             parameter = self._trainable[index]
             if parameter.grad is None or parameter.grad._version != version:
@@ -135,12 +146,12 @@ class AllReduceSGD(Algorithm):
 
     def _finish(self) -> Waits[None]:
         if self._handles:
-            raise RuntimeError("gradients are on their way: call step() before finish()")
+            raise RuntimeError("gradients are in flight: call step() before finish()")
         if self.communicator.size == 1:
             self._end_round(0, 0, stop_wanted=self._stop_wanted)
             return
         all_finishing = False
-        while not all_finishing:  # others still have data: their rounds need this rank's zeros
+        while not all_finishing:  # Ranks that still have data need this rank's zeros in their rounds.
             self._contributions.withdraw()
             counters = self._begin_round(0, finishing=True)
             with self._timed("blocked_seconds"):
@@ -148,15 +159,16 @@ class AllReduceSGD(Algorithm):
             all_finishing = self._complete_round(counters, 0)
 
     def _gradient_ready(self, index: int) -> None:
-        """Runs inside `backward()`, once a parameter."""
+        """Sends one gradient. A hook calls it inside `backward()`, once per parameter."""
         if self._accumulating:
             return
         if index in self._handles:
             raise RuntimeError(
-                "backward() ran twice before step(): wrap all but the last in `with algorithm.accumulating():`; where "
-                "a step may be left out, wrap them all, or give the GradScaler to the algorithm"
+                "backward() ran twice before step(): wrap all but the last in `with algorithm.accumulating():`. If "
+                "a step may be skipped, wrap them all, or give the GradScaler to the algorithm"
             )
-        clock = self.communicator.clock  # no context manager: this runs once a parameter and step
+        # `_timed` is too slow for code that runs once per parameter and step.
+        clock = self.communicator.clock
         start = clock.now()
         self._post(index)
         gradient = self._trainable[index].grad
@@ -179,7 +191,7 @@ class AllReduceSGD(Algorithm):
         self.stats.bytes_sent += num_bytes
 
     def _begin_round(self, num_samples: int, *, finishing: bool = False) -> Handle:
-        """All that this rank gives to a round of all ranks. Returns the average of what they tell beside gradients."""
+        """Sends this rank's control counters and gradients. Returns the handle of the counters' all-reduce."""
         handle = self._post_counters(num_samples, finishing=finishing)
         self._post_gradients()
         return handle
@@ -201,20 +213,20 @@ class AllReduceSGD(Algorithm):
                     self._post(index, is_missing=is_missing)
 
     def _complete_round(self, counters: Handle, num_samples: int) -> bool:
-        """The averages, then the same update everywhere. Returns whether all ranks were finishing."""
+        """Waits for the means and applies the same update on every rank. Returns whether all ranks were finishing."""
         samples, num_finishing, num_stopping = self._place_means(counters, num_samples)
         self._end_round(num_samples, samples, stop_wanted=num_stopping > 0)
         return num_finishing == self.communicator.size
 
     def _place_means(self, counters: Handle, num_samples: int) -> tuple[int, int, int]:
-        """Leaves the mean gradients in `.grad`. Returns the samples, and how many ranks finish and want to stop."""
+        """Puts the mean gradients in `.grad`. Returns the numbers of samples, finishing ranks and stop requests."""
         self._versions.clear()
         with self._timed("blocked_seconds"):
             sums = self._wait(counters) * self.communicator.size
             averages = [self._handles.pop(index).wait() for index in range(len(self._trainable))]
-        counts, told = sums.split([_NUM_COUNTS, self._contributions.num_elements])
+        counts, contributions = sums.split([_NUM_COUNTS, self._contributions.num_elements])
         squares, num_contributing, num_finishing, num_stopping, divisors = map(round, counts.tolist())
-        samples = round(told[-1].item())
+        samples = round(contributions[-1].item())
         with self._timed("communication_seconds"), torch.no_grad():
             if divisors > 0:
                 if num_samples > 0 and divisors != num_contributing * self._loss_divisor:
@@ -229,14 +241,16 @@ class AllReduceSGD(Algorithm):
             elif 0 < num_contributing < self.communicator.size:
                 torch._foreach_mul_(averages, self.communicator.size / num_contributing)
             for index, parameter in enumerate(self._trainable):
-                self._averages[index] = parameter.grad  # its memory takes the next round's average
-            self._contributions.place(averages, told, num_samples)
+                self._averages[index] = parameter.grad  # The next round's mean reuses this memory.
+            self._contributions.place(averages, contributions, num_samples)
             if self.parameters.device.type == "cuda":
                 self._own_sums.append((self._step_number, self._sum_of_own()))
         return samples, num_finishing, num_stopping
 
     def _end_round(self, num_samples: int, samples: int, *, stop_wanted: bool) -> None:
-        """The update, with the mean gradient in `.grad`; of `samples` of all ranks, this rank's among them."""
+        """Applies the mean gradient in `.grad`. `num_samples` counts this rank's samples, and `samples` those of all
+        ranks.
+        """
         if samples > 0:
             self._local_update()
         facts: dict[str, Any] = (
@@ -252,14 +266,14 @@ class AllReduceSGD(Algorithm):
         self.progress.stop_requested = self.progress.stop_requested or stop_wanted
 
     def _rounded_elements(self) -> list[list[int]]:
-        """First and end of each gradient that is rounded, among the elements of all."""
+        """Returns the [start, end) range of each rounded gradient within the flattened gradients."""
         ends = list(accumulate((parameter.numel() for parameter in self._trainable), initial=0))
         return [ends[index : index + 2] for index in self._rounded]
 
     def _correct_for_unequal_samples(
         self, averages: list[torch.Tensor], num_samples: int, samples: int
     ) -> None:
-        """Adds the mean of (n b_i / sum_j b_j - 1) g_i: the sample-weighted mean less the plain one."""
+        """Adds the mean of (n b_i / sum_j b_j - 1) g_i, which is the sample-weighted mean minus the plain mean."""
         factor = self.communicator.size * num_samples / samples - 1.0
         handles = [
             self.communicator.average_async(factor * parameter.grad, self._name(f"correction.{index}"))
@@ -273,28 +287,31 @@ class AllReduceSGD(Algorithm):
         return self._round + 1
 
     def _refuse_non_finite(self, step: int) -> None:
-        """All ranks have the same mean, and find it at the same step: they tell each other whose gradient it was."""
+        """Raises an error that names the ranks with a non-finite gradient.
+
+        It can communicate, because all ranks hold the same mean and so arrive here in the same step.
+        """
         if self.communicator.size == 1 or self.updater.gradients_are_finite():
-            super()._refuse_non_finite(step)  # the update alone overflowed
+            super()._refuse_non_finite(step)  # Only the update overflowed.
         own = torch.zeros(self.communicator.size)
         own[self.communicator.rank] = not math.isfinite(dict(self._own_sums).get(step, self._sum_of_own()))
         ranks = self.communicator.average(own, self._name("non_finite")).nonzero().flatten().tolist()
         whose = f"on rank {', '.join(map(str, ranks))}" if ranks else "as a sum over the ranks"
         if self._wire_dtype == "float16" and not ranks:
-            whose += ", or does not fit float16 (--wire-dtype bfloat16 takes larger ones)"
+            whose += ", or does not fit float16 (--wire-dtype bfloat16 has a larger range)"
         raise FloatingPointError(f"the gradient at step {step} is not finite {whose}")
 
     def _sum_of_own(self) -> torch.Tensor:
-        """Of this rank's gradients, after their memory and the averages' have changed places."""
+        """Returns `sum_of` this rank's own gradients, after they have been swapped with the means."""
         return sum_of([own for own in self._averages if own is not None])
 
     @contextmanager
     def _parameters_averaged(self) -> Iterator[None]:
-        yield  # all workers hold the same parameters
+        yield  # All workers already hold the same parameters.
 
     @property
     def is_in_flight(self) -> bool:
-        """A step leaves nothing in flight."""
+        """Whether gradients have been sent for which `step()` has not been called yet."""
         return bool(self._handles)
 
     def refuse_in_flight(self) -> None:
@@ -309,9 +326,9 @@ class AllReduceSGD(Algorithm):
 
     def _restore(self, state: dict[str, Any]) -> None:
         self._round = state["round"]
-        for index, rest in state["rests"].items():  # none, of a run in full precision
+        for index, residual in state["rests"].items():  # There are none if the run used full precision.
             if index in self._rounded:
-                self._rounded[index].rest.copy_(rest)
+                self._rounded[index].rest.copy_(residual)
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)
@@ -320,5 +337,5 @@ class AllReduceSGD(Algorithm):
 
     def close(self) -> None:
         super().close()
-        for hook in self._hooks:  # else the next backward() would send to nobody
+        for hook in self._hooks:  # Otherwise the next backward() would send gradients that no rank receives.
             hook.remove()

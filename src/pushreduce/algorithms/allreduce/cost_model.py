@@ -1,8 +1,7 @@
-"""What SGD-AR would take on a cluster: its time lines without gradients, one iteration like another.
+"""The cost model of SGD-AR, which predicts its timeline without computing gradients.
 
-Owns when a worker waits and for whom, as `algorithm.py` does it; a test holds the page and this module against each other
-to 1e-9. Does not own what an average takes (`communication/simulated/cluster/model.py`) or how compute times are
-distributed: they are given, [iterations, workers].
+It models when each worker waits, and a test checks that it agrees with `algorithm.py` to 1e-9. The duration of an
+all-reduce comes from `communication/simulated/cluster/model.py`, and the caller supplies the compute times.
 """
 
 from __future__ import annotations
@@ -24,19 +23,20 @@ def allreduce(
     has_counters: bool = True,
     is_rounded: bool = False,
 ) -> Timeline:
-    """SGD-AR whose gradients are averaged after the backward pass.
+    """Returns the timeline of SGD-AR when the gradients are averaged after the backward pass.
 
     Args:
-        parameter_bytes: of each parameter, in forward order.
-        compute_seconds: [iterations, workers].
-        has_counters: with this program's small average that makes unequal batches right. PyTorch DDP has none.
-        is_rounded: gradients travel in bfloat16 or float16.
+        parameter_bytes: the size of each parameter, in forward order.
+        compute_seconds: the compute times [iterations, workers].
+        has_counters: whether to include the small all-reduce of control counters, which PyTorch DDP does not have. It
+            lets SGD-AR weight unequal batches correctly.
+        is_rounded: whether the gradients are sent in bfloat16 or float16.
     """
     num_workers = compute_seconds.shape[1]
     seconds = model.average_seconds(sum(parameter_bytes), num_workers, is_rounded=is_rounded)
     if has_counters:
         seconds += _counters_seconds(model, len(parameter_bytes), num_workers)
-    return _in_step(compute_seconds, compute_seconds.max(axis=1) + seconds)
+    return _synchronous_timeline(compute_seconds, compute_seconds.max(axis=1) + seconds)
 
 
 def overlapped_allreduce(
@@ -47,54 +47,59 @@ def overlapped_allreduce(
     has_counters: bool = True,
     is_rounded: bool = False,
 ) -> Timeline:
-    """SGD-AR that sends gradients while the backward pass goes on, as Horovod and PyTorch DDP do.
+    """Returns the timeline of SGD-AR when gradients are sent during the backward pass, as in Horovod and PyTorch DDP.
 
-    The forward pass takes the share of a step that `training/compute/emulated_compute.py` gives it; in the rest gradients
-    become ready at equal distances, from the last parameter to the first. Horovod, whenever it is idle, averages all
-    gradients that all ranks have ready; what becomes ready meanwhile waits for the next time. Rounded ones are taken
-    for fused, too, and both of their stages for one after the other.
+    The forward pass takes the share of a step that `training/compute/emulated_compute.py` gives it. In the remaining
+    time,
+    the gradients become ready at equal intervals, from the last parameter to the first. Whenever Horovod is idle, it
+    averages all gradients that are ready on every rank, and later gradients wait for the next cycle. The model assumes
+    that
+    rounded gradients are fused too, and that the two stages of their all-reduce run one after the other.
 
-    Args: see `allreduce`.
+    See `allreduce` for the arguments.
     """
     num_workers = compute_seconds.shape[1]
     num_parameters = len(parameter_bytes)
     sums = np.concatenate(([0], np.cumsum(parameter_bytes[::-1], dtype=np.int64)))
     ready_shares = FORWARD_SHARE + (1 - FORWARD_SHARE) * np.arange(1, num_parameters + 1) / num_parameters
-    known: dict[int, float] = {}  # bytes -> seconds of their average: the same few come again and again
+    known: dict[int, float] = {}  # Caches the duration of an all-reduce by its size, because few sizes occur.
 
     def average_seconds(num_bytes: int) -> float:
         if num_bytes not in known:
             known[num_bytes] = model.average_seconds(num_bytes, num_workers, is_rounded=is_rounded)
         return known[num_bytes]
 
-    # All begin together, so that a gradient is ready on all ranks when it is on the slowest; iterations are independent
-    # of each other, and the k-th averages of all are dealt with at once.
+    # All ranks start an iteration together, so a gradient is ready everywhere once it is ready on the slowest rank. The
+    # iterations are independent, so each pass of the loop handles the k-th all-reduce of every iteration.
     slowest = compute_seconds.max(axis=1)
     now, num_sent = np.zeros(len(slowest)), np.zeros(len(slowest), np.int64)
     while len(left := np.flatnonzero(num_sent < num_parameters)):
         first = num_sent[left]
         begin = np.maximum(now[left], ready_shares[first] * slowest[left])
-        is_timed = slowest[left] > 0  # else all is ready at once
+        is_timed = slowest[left] > 0  # Without compute time, all gradients are ready at once.
         share = np.divide(begin, slowest[left], out=np.ones(len(left)), where=is_timed)
         num_ready = np.searchsorted(ready_shares, share, side="right")
-        num_ready = np.maximum(num_ready, first + 1)  # a quotient that was rounded down must not stop it
+        num_ready = np.maximum(num_ready, first + 1)  # Rounding in the division must not stall the loop.
         num_bytes = sums[num_ready] - sums[first]
         now[left] = begin + [average_seconds(each) for each in num_bytes.tolist()]
         num_sent[left] = num_ready
-    if has_counters:  # it goes with the last gradients
+    if has_counters:  # The counters are sent with the last gradients.
         now += _counters_seconds(model, num_parameters, num_workers)
-    return _in_step(compute_seconds, now)
+    return _synchronous_timeline(compute_seconds, now)
 
 
 def _counters_seconds(model: ClusterModel, num_parameters: int, num_workers: int) -> float:
-    """SGD-AR's second, small average: 6 counters, a flag a parameter and a learning rate; negotiated with the first."""
+    """Returns the duration of the all-reduce of 6 counters, one flag per parameter and a learning rate.
+
+    It is negotiated together with the gradients.
+    """
     if num_workers == 1:
         return 0.0
     return model.average_message_seconds(8 * (7 + num_parameters), num_workers)
 
 
-def _in_step(compute_seconds: Seconds, iteration_seconds: Seconds) -> Timeline:
-    """All workers begin every iteration together."""
+def _synchronous_timeline(compute_seconds: Seconds, iteration_seconds: Seconds) -> Timeline:
+    """Returns the timeline of workers that start every iteration together."""
     ends = np.cumsum(iteration_seconds)[:, None].repeat(compute_seconds.shape[1], axis=1)
     return Timeline(compute_seconds, ends)
 

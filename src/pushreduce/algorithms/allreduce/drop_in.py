@@ -8,7 +8,7 @@ neither. In every round, each rank says what it is doing:
     finishing    in `finish()`: it contributes zeros, and takes the others' updates
 
 If some ranks average while others step, or ranks step with different numbers of samples or loss scales, the early
-mean was the wrong one. All ranks then go back to their own gradients, and from then on average in `step()` only.
+mean was the wrong one. All ranks then return to their own gradients, and from then on average in `step()` only.
 """
 
 from __future__ import annotations
@@ -42,26 +42,27 @@ class _Vote(NamedTuple):
     holds_mean: float = 0.0
     sampled_norm: float = 0.0
     sampled_sum: float = 0.0
-    """Both are of the mean that it holds. They show whether all ranks have changed the mean in the same way."""
+    """The norm and the sum are samples of the rank's mean. They show whether all ranks have changed it in the same way.
+    """
     is_edited: float = 0.0
-    """The loop has done more to the mean than to unscale it."""
+    """Whether the loop has changed the mean other than by unscaling it."""
     changed_buffers: float = 0.0
     buffer_layout: float = 0.0
-    """A checksum of their shapes. A cache may have grown on one rank, and then cannot be copied."""
+    """A checksum of the buffers' shapes. A cache may have grown on one rank, and then cannot be copied."""
     learning_rates: float = 0.0
     """The sum over the optimizer's groups."""
     stop_wanted: float = 0.0
 
 
 class DropInAllReduce(AllReduceSGD, EarlyAverage):
-    """See above. The arguments are those of `AllReduceSGD`."""
+    """All-reduce SGD that averages at the end of `backward()`. The arguments are those of `AllReduceSGD`."""
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
-        for hook in self._hooks:  # the loop may accumulate or change gradients after a hook has sent them
+        for hook in self._hooks:  # The loop may accumulate or change gradients after a hook has sent them.
             hook.remove()
         self._votes = self.communicator.size > 1
-        # What rounding leaves is added to the next gradient, so it must not come from one that is scaled or overflowed.
+        # A rounding residual is added to the next gradient, so it must not come from a scaled or overflowed one.
         self.averages_early = self._votes and not self._rounded
         self.is_averaged = False
         self._placed: list[tuple[int, int]] = []
@@ -80,7 +81,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             vote, counters = self._post_vote(_Vote(averages=1)), self._begin_round(1)
             votes = self._read_votes(vote)
         except RankEndedError:
-            # One rank may go on alone after training, for example to compute a saliency map. A step would still fail.
+            # One rank may continue alone after training, for example for a saliency map. A step would still fail.
             self.averages_early = False
             return
         if _irregularity(votes):
@@ -97,8 +98,8 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         if _versions(self._gradients()) != self._placed or not torch.equal(
             self._sample(), self._placed_sample
         ):
-            return False  # the loop has cleared or changed the mean, and goes on from what it made of it
-        # Going on from the own gradient keeps it available, should this step turn out to need other weights.
+            return False  # The loop has cleared or changed the mean, and continues from that value.
+        # Continuing from this rank's own gradient keeps it available in case this step needs a different weighting.
         self._restore_own(scale=1.0)
         return True
 
@@ -148,23 +149,23 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         """
         with self._timed("blocked_seconds"):
             sums = self._wait(counters) * self.communicator.size
-        told = sums[-self._contributions.num_elements :]
+        reduced = sums[-self._contributions.num_elements :]
         groups = self.optimizer.param_groups
-        own_rates = [group["lr"] for group in groups]
+        own_learning_rates = [group["lr"] for group in groups]
         if has_mean:
-            self._contributions.place([parameter.grad for parameter in self._trainable], told, num_samples)
+            self._contributions.place([parameter.grad for parameter in self._trainable], reduced, num_samples)
         else:
             self._place_means(counters, num_samples)
-        for group, rate in zip(groups, own_rates, strict=True):
-            group["lr"] = rate
-        samples = round(told[-1].item())
+        for group, learning_rate in zip(groups, own_learning_rates, strict=True):
+            group["lr"] = learning_rate
+        samples = round(reduced[-1].item())
         rates_differ = samples > 0 and len({each.learning_rates for each in votes}) > 1
-        with self._contributions.at_mean_rates(told) if rates_differ else nullcontext():
+        with self._contributions.at_mean_rates(reduced) if rates_differ else nullcontext():
             self._end_round(num_samples, samples, stop_wanted=any(each.stop_wanted for each in votes))
         return not any(each.steps for each in votes)
 
     def _average_again(self, votes: list[_Vote], counters: Handle, own: _Vote, missing: list[int]) -> None:
-        """The step in which gradients are sent."""
+        """Completes a step in which the gradients have to be sent, because no valid early mean exists."""
         if own.holds_mean:
             # Otherwise all ranks hold the mean, and keeping it keeps their edits.
             if _irregularity(votes) and (
@@ -178,7 +179,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
                     )
                 self._restore_own(scale=scale)
             self._post_gradients()
-        if any(each.averages for each in votes):  # they will send again, in their own step()
+        if any(each.averages for each in votes):  # Those ranks will send again in their own step().
             self._discard_round(counters, missing)
             self._step(round(own.num_samples))
         else:
@@ -189,7 +190,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             yield from super()._finish()
             return
         own = self._averages
-        if self.is_averaged:  # the rounds below would overwrite this rank's own gradients
+        if self.is_averaged:  # The rounds below would overwrite this rank's own gradients.
             self._averages = [None] * len(own)
         while True:
             self._contributions.withdraw()
@@ -202,7 +203,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
                 self._discard_round(counters, missing)
             elif self._update(counters, votes, 0, has_mean=False):
                 break
-            self._mean_is_outdated = True  # the others have gone on without this rank
+            self._mean_is_outdated = True  # The other ranks have taken a step without this one.
         if self.is_averaged:
             self._averages = own
 
@@ -237,8 +238,8 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             self._trainable[index].grad = None
 
     def _post_vote(self, own: _Vote) -> Handle:
-        rates = sum(float(group["lr"]) for group in self.optimizer.param_groups)
-        own = own._replace(learning_rates=rates, stop_wanted=self._stop_wanted)
+        learning_rates = sum(float(group["lr"]) for group in self.optimizer.param_groups)
+        own = own._replace(learning_rates=learning_rates, stop_wanted=self._stop_wanted)
         rows = torch.zeros(self.communicator.size, len(own), dtype=torch.float64)
         rows[self.communicator.rank] = torch.tensor(own, dtype=torch.float64)
         return self.communicator.average_async(rows, self._name("vote"))
@@ -261,25 +262,24 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         return [each for each in buffers if each is not None and not each.is_complex()]
 
     def _sample(self) -> torch.Tensor:
-        """A few thousand elements of the gradients. `GradScaler.unscale_` and `.data` leave no other trace."""
+        """Returns a few thousand elements of the gradients, which reveal edits by `GradScaler.unscale_` or `.data`."""
         gradients = self._gradients()
         chosen = gradients[:: max(1, len(gradients) // _NUM_SAMPLED_TENSORS)]
         parts = [each.as_strided((min(each.numel(), _NUM_SAMPLED_ELEMENTS),), (1,)) for each in chosen]
         return (torch.cat(parts) if parts else torch.empty(0)).detach().cpu().double()
 
     def _scale(self) -> float | None:
-        """The number by which the loop has multiplied the mean, as unscaling and clipping do; None if there is none."""
+        """Returns the factor by which the loop has scaled the mean, as unscaling and clipping do, or else None."""
         now, placed = self._sample(), self._placed_sample
         if now.shape != placed.shape:
             return None
         scale = float(now.norm() / placed.norm()) if placed.any() else 1.0
-        return (
-            scale if torch.dist(now, scale * placed) <= 1e-2 * now.norm() else None
-        )  # bfloat16 rounds that coarsely
+        tolerance = 1e-2  # bfloat16 rounds this coarsely.
+        return scale if torch.dist(now, scale * placed) <= tolerance * now.norm() else None
 
 
 def _irregularity(votes: list[_Vote]) -> str:
-    """Why the early mean is not the right one in this step; empty if it is, or if there is none."""
+    """Returns why the early mean is wrong for this step. The result is empty if the mean is right or there is none."""
     if any(each.averages for each in votes) and any(each.steps for each in votes):
         return "ranks ran different numbers of backward passes before step()"
     norms = [each.sampled_norm for each in votes if each.holds_mean]
@@ -296,14 +296,14 @@ def _versions(tensors: list[torch.Tensor]) -> list[tuple[int, int]]:
 
 
 def _fingerprint(buffers: list[torch.Tensor]) -> object:
-    """Changes when the buffers do. Writes through `.data` change no version, so some values are added up as well."""
+    """Returns a value that changes with the buffers. It samples values too, since `.data` bypasses versions."""
     samples = [each.detach().flatten()[:: each.numel() // _NUM_SAMPLED_ELEMENTS + 1] for each in buffers]
     sums = [each.double().sum().to(samples[0].device) for each in samples]
     return _versions(buffers), torch.stack(sums).nan_to_num().tolist() if sums else []
 
 
 def _buffers_that_affect_training(model: nn.Module) -> list[tuple[nn.Module, str]]:
-    """DDP copies all buffers from rank 0 in every step, but running statistics matter only in `consensus()`."""
+    """Returns the buffers to copy from rank 0. DDP copies all, but running statistics matter only in `consensus()`."""
     return [
         (module, name)
         for module in model.modules()

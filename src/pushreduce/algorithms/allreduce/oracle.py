@@ -1,12 +1,13 @@
-"""SGD-AR from the global view: one model, the mean gradient of all ranks, in float64 NumPy, along a trace.
+"""The oracle of SGD-AR, which replays a trace with one model and the mean gradient of all ranks in float64 NumPy.
 
-Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
+It must share no code with `algorithm.py`. The trace has one list of events per rank, in that rank's order:
 
-    {"event": "round", "round": k, "num_samples": b, "learning_rate": eta}  b = 0: contributes nothing
+    {"event": "round", "round": k, "num_samples": b, "learning_rate": eta}  b = 0 means that it contributes nothing
 
-They may have "loss_divisor": D, the same on all ranks, where b g / D travels and not g, which matters to rounding.
+An event may have "loss_divisor": D, which is the same on all ranks. Then b g / D is sent instead of g, which affects
+the rounding.
 
-The first round's have "rounded": [[a, b], ...] where gradients are: the elements a to b - 1 of each.
+If gradients are rounded, the first round has "rounded": [[a, b], ...], where each pair means the elements a to b - 1.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """A run's trace; see `replay_allreduce`, and `spec.AlgorithmSpec.oracle`."""
+    """Replays a run's trace. See `replay_allreduce` and `AlgorithmSpec.oracle`."""
     return replay_allreduce(x0, events, gradient, rule, wire_dtype=settings.wire_dtype)
 
 
@@ -41,23 +42,22 @@ def replay_allreduce(
     *,
     wire_dtype: str = "full",
 ) -> Vector:
-    """SGD-AR along a trace: x <- rule(x, sum_i b_i g_i / sum_i b_i), the same on all workers.
+    """Replays a trace of SGD-AR, in which every worker applies x <- rule(x, sum_i b_i g_i / sum_i b_i).
 
-    A rank's mini-batches are counted by the rounds that it contributes to. A round to which nobody
-    contributes changes nothing.
-
-    Where gradients are rounded, what a worker keeps of a round (`rounded_mean`) comes to its next gradient.
+    A rank uses its next mini-batch in each round to which it contributes. A round without contributions changes
+    nothing.
+    If gradients are rounded, a worker adds its residual (see `rounded_mean`) to its next gradient.
 
     Args:
-        x0, events, gradient, rule: see `global_view.py`.
-        wire_dtype: how large gradients travel.
+        x0, events, gradient, rule: see `oracles/global_view.py`.
+        wire_dtype: the wire format of large gradients.
 
     Returns:
-        The workers' parameters at the end, float64 [n, d]; all rows are equal.
+        The workers' final parameters, float64 [n, d]. All rows are equal.
 
     Raises:
-        ValueError: the trace breaks a rule; names rank and event. All ranks take the same rounds, counted
-            from 0, and update with the same learning rate.
+        ValueError: if the trace is invalid. The message names the rank and the event. All ranks must take the same
+            rounds, counted from 0, and update with the same learning rate.
     """
     x, rule = x0.astype(np.float64), copy.deepcopy(rule)
     num_steps = [0] * len(events)
@@ -68,7 +68,9 @@ def replay_allreduce(
         divisor = max(trace[k].get("loss_divisor", 0) for trace in events if k < len(trace))
         for rank, trace in enumerate(events):
             if k == len(trace):
-                reject(rank, trace[-1] if trace else {}, f"the trace ends; others go on to round {k}")
+                reject(
+                    rank, trace[-1] if trace else {}, f"the trace ends, but other ranks continue to round {k}"
+                )
             match trace[k]:
                 case {"event": "round", "round": number, "num_samples": b, "learning_rate": learning_rate}:
                     if number != k:
@@ -79,7 +81,7 @@ def replay_allreduce(
                         num_steps[rank] += 1
                         samples[rank] = b
                 case _:
-                    reject(rank, trace[k], "this is no event of SGD-AR")
+                    reject(rank, trace[k], "this is not an event of SGD-AR")
         if samples.any():
             for rank, learning_rate in enumerate(learning_rates):
                 if learning_rate != learning_rates[0]:
@@ -89,29 +91,29 @@ def replay_allreduce(
 
 
 class _Wire:
-    """The mean over samples, of gradients that are rounded where `ranges` [[a, b], ...] say."""
+    """Computes the mean over samples of gradients that are rounded within `ranges` [[a, b], ...]."""
 
     def __init__(
         self, wire_dtype: str, ranges: Sequence[Sequence[int]], num_workers: int, num_elements: int
     ) -> None:
         self._wire_dtype, self._ranges = wire_dtype, [slice(*each) for each in ranges]
-        self._rests = np.zeros((num_workers, num_elements))
+        self._residuals = np.zeros((num_workers, num_elements))
 
     def mean(self, gradients: Vector, samples: Vector, loss_divisor: int) -> Vector:
-        """Of gradients [n, d] by the samples of each [n]; with a divisor (not 0) they travel weighted already."""
+        """Returns the mean of `gradients` [n, d], weighted by `samples` [n]. With a divisor, they are sent weighted."""
         mean = samples @ gradients / samples.sum()
         if loss_divisor > 0:
             gradients = gradients * samples[:, None] / loss_divisor
         contributing = samples[samples > 0]
         for own in self._ranges:
-            waiting = np.where(samples[:, None] > 0, 0.0, self._rests[:, own])
-            sending = gradients[:, own] + self._rests[:, own] - waiting
-            sent, rests = rounded_mean(sending, self._wire_dtype)
-            self._rests[:, own] = rests + waiting
+            waiting = np.where(samples[:, None] > 0, 0.0, self._residuals[:, own])
+            sending = gradients[:, own] + self._residuals[:, own] - waiting
+            sent, residuals = rounded_mean(sending, self._wire_dtype)
+            self._residuals[:, own] = residuals + waiting
             if loss_divisor > 0:
                 mean[own] = sent * len(samples) * loss_divisor / samples.sum()
             elif (contributing == contributing[0]).all():
                 mean[own] = sent * len(samples) / len(contributing)
-            else:  # by a second average, which is not rounded
+            else:  # A second all-reduce, which is not rounded, corrects the weights.
                 mean[own] += sent - gradients[:, own].mean(axis=0)
         return mean

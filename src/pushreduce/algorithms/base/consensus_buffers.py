@@ -1,9 +1,9 @@
-"""What the consensus model does with buffers, which stay local to a worker while it trains.
+"""Pools the model's buffers for the consensus model. During training, the buffers stay local to each worker.
 
-Running statistics of BatchNorm: their mean over workers; to the variance the spread of the workers' means is added,
-since the variance of a mixture is the mean variance plus the variance of the means. Other floating-point buffers are
-averaged. Each rank keeps its own integers (`num_batches_tracked`) and what a model does not save, since it can compute
-it anew: such a table may have grown with the longest text that the rank has seen.
+BatchNorm's running statistics are averaged over the workers. The variance of the workers' means is added to the running
+variance, because the variance of a mixture is the mean variance plus the variance of the means. Other floating-point
+buffers are averaged. Each rank keeps its own integer buffers (`num_batches_tracked`) and non-persistent buffers. The
+model can recompute the latter, and their size may differ: a table may have grown with the longest text on that rank.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pushreduce.communication.interface.communicator import Communicator
 
 @torch.no_grad()
 def average_buffers(model: nn.Module, communicator: Communicator) -> None:
-    """Replaces the model's saved floating-point buffers by the workers' pooled ones, in place. Collective."""
+    """Replaces the model's persistent floating-point buffers by the pooled ones, in place. It is collective."""
     saved = model.state_dict()
     buffers = {
         name: buffer for name, buffer in model.named_buffers() if buffer.is_floating_point() and name in saved
@@ -25,7 +25,7 @@ def average_buffers(model: nn.Module, communicator: Communicator) -> None:
         return
     own_means = [buffers[name] for name in _running_mean_names(model)]
     squares = [mean.double().square() for mean in own_means]
-    # One message in float64: a variance is a difference of nearly equal numbers.
+    # The message uses float64, because a variance is a difference of nearly equal numbers.
     payload = torch.cat([t.double().reshape(-1) for t in [*buffers.values(), *squares]])
     pooled = communicator.average(payload, "consensus.buffers")
     parts = list(pooled.split([t.numel() for t in [*buffers.values(), *squares]]))

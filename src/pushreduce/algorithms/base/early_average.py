@@ -6,16 +6,16 @@ from abc import ABC, abstractmethod
 
 
 class EarlyAverage(ABC):
-    """With it, code between `backward()` and `step()`, such as clipping, sees the mean gradient of all ranks."""
+    """Lets code between `backward()` and `step()`, such as clipping, see the mean gradient of all ranks."""
 
     averages_early: bool
-    """False on one rank, with rounded gradients, and after ranks have differed in their passes or samples."""
+    """False with a single rank or rounded gradients, and once ranks have differed in backward passes or samples."""
     is_averaged: bool
     """Whether `.grad` holds the mean over ranks."""
 
     @abstractmethod
     def average_gradients(self) -> None:
-        """Replaces the gradients in `.grad` by their mean over ranks. Collective."""
+        """Replaces the gradients in `.grad` by their mean over ranks. It is collective."""
 
     @abstractmethod
     def after_finish(self) -> None:

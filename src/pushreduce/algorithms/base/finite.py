@@ -1,7 +1,7 @@
-"""Whether numbers are finite, found without waiting for an accelerator.
+"""Checks that tensors are finite without synchronising with an accelerator.
 
-On processors at once. On an accelerator a sum is copied to the host while it computes, and read one step later; a
-`settle()` before anything is saved reads the last one.
+On a CPU, the result is available at once. On an accelerator, a sum is copied to the host in the background and read one
+step later. Calling `settle()` before saving anything reads the last result.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from pushreduce.communication.interface.host_copy import HostCopy
 
 
 class FiniteCheck:
-    """Looks at tensors of one device after every step."""
+    """Checks tensors on one device after every step."""
 
     def __init__(self) -> None:
         self._pending: tuple[HostCopy, int] | None = None
 
     def look(self, tensors: Sequence[torch.Tensor], step: int) -> int | None:
-        """The number of a step after which `tensors` were not finite: `step`, or on accelerators one before it."""
+        """Returns the step after which `tensors` were not finite, or None. An accelerator reports it one call later."""
         total = HostCopy(sum_of(tensors))
         if not total.is_in_flight:
             return None if math.isfinite(total.wait()) else step
@@ -30,7 +30,7 @@ class FiniteCheck:
         return found
 
     def settle(self) -> int | None:
-        """The number of the last step, where the tensors were not finite after it and `look` has not said so yet."""
+        """Returns the last step if its tensors were not finite and `look` has not reported this yet, or else None."""
         if self._pending is None:
             return None
         (total, step), self._pending = self._pending, None
@@ -38,8 +38,8 @@ class FiniteCheck:
 
 
 def sum_of(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """One number, on their device, that is finite if all of theirs are. One pass, on accelerators one for all."""
-    filled = [each for each in tensors if each.numel() > 0] or [tensors[0]]  # nothing has no largest element
+    """Returns a scalar on the tensors' device that is finite if all their elements are. It reads them in one pass."""
+    filled = [each for each in tensors if each.numel() > 0] or [tensors[0]]  # An empty tensor has no maximum.
     if len(filled) == 1:
         return filled[0].sum(dtype=torch.promote_types(filled[0].dtype, torch.float32))
     return torch.stack([norm.float() for norm in torch._foreach_norm(filled, math.inf)]).sum()

@@ -1,6 +1,6 @@
-"""The phases of a step by name in the trace of a torch profiler, whoever's it is: the loop's own or a user's.
+"""Labels the phases of a step in the trace of any torch profiler, whether the training loop's or a user's.
 
-Costs nothing worth measuring where no profiler runs: 0.1 us a phase.
+Without a running profiler, a phase costs 0.1 us.
 """
 
 from __future__ import annotations
@@ -14,5 +14,5 @@ _UNNAMED: AbstractContextManager[object] = nullcontext()
 
 
 def phase(name: str) -> AbstractContextManager[object]:
-    """What is inside is called `name` in the trace, on the processor and, where there is one, beside its kernels."""
+    """Returns a context that appears as `name` in the trace, both on the CPU and beside an accelerator's kernels."""
     return record_function(name) if torch.autograd._profiler_enabled() else _UNNAMED

@@ -1,4 +1,4 @@
-"""How far a run is, and what a rank has spent on it: the numbers that every algorithm keeps."""
+"""The progress of a run and the statistics of a rank, which every algorithm keeps."""
 
 from __future__ import annotations
 
@@ -14,48 +14,48 @@ from pushreduce.communication.interface.communicator import Clock
 
 @dataclass
 class Progress:
-    """How far the whole run is, as this rank knows it."""
+    """The progress of the whole run, as far as this rank knows it."""
 
     size: int
-    """Number of workers."""
+    """The number of workers."""
     agreed_samples: int = 0
-    """Global samples that all ranks have agreed on."""
+    """The global number of samples on which all ranks have agreed."""
     own_samples: int = 0
-    """This worker's samples that the agreed ones do not contain yet."""
+    """The number of this worker's samples that `agreed_samples` does not include yet."""
     stop_requested: bool = False
-    """At least one rank wants the run to stop. The same on all ranks after `finish()`."""
+    """Whether any rank wants the run to stop. It is the same on all ranks after `finish()`."""
     share: float | None = None
-    """Of all samples, those that this worker is to have; None: all workers have equal shares."""
+    """This worker's expected share of all samples. If it is None, all workers have equal shares."""
 
     @property
     def samples(self) -> int:
-        """Global samples: agreed + own since then / share. Exact with one worker, and after `finish()`."""
+        """The estimate `agreed_samples + own_samples / share`. It is exact with one worker, and after `finish()`."""
         since = self.size * self.own_samples if self.share is None else round(self.own_samples / self.share)
         return self.agreed_samples + since
 
 
 @dataclass
 class Stats:
-    """Cumulative counters of one rank since the algorithm was made."""
+    """The cumulative counters of one rank since the algorithm was created."""
 
     bytes_sent: int = 0
-    """Payload handed to the communicator (not the bytes on the wire)."""
+    """The payload bytes passed to the communicator, which may differ from the bytes on the wire."""
     messages: int = 0
     local_update_seconds: float = 0.0
-    """In the optimizer's own step, clipping included."""
+    """The time spent in the optimizer's step, including clipping."""
     communication_seconds: float = 0.0
-    """Copying, posting and applying: work for communication that is not waiting."""
+    """The time spent copying, sending and applying messages. It excludes waiting."""
     blocked_seconds: float = 0.0
-    """Waiting for other ranks."""
+    """The time spent waiting for other ranks."""
     counters: Counter[str] = field(default_factory=Counter)
-    """What else the algorithm counts, by the names that its room declares (`spec.Quantity`)."""
+    """The algorithm's own counters, under the names that its spec declares (see `Quantity`)."""
     distributions: dict[str, Counter[int]] = field(default_factory=lambda: defaultdict(Counter))
-    """Likewise: a whole number -> how often it came."""
+    """The algorithm's own histograms. Each maps an integer to the number of its occurrences."""
     gauges: dict[str, float] = field(default_factory=dict)
-    """Likewise: the newest value."""
+    """The latest values of the algorithm's own gauges."""
 
     def shown(self, quantities: Sequence[Quantity]) -> dict[str, Any]:
-        """The values of what a room declares, as JSON can hold them; None: a gauge without a value yet."""
+        """Returns the JSON-serialisable values of `quantities`. A gauge that has no value yet gives None."""
         read: dict[str, Callable[[str], Any]] = {
             "counter": lambda name: self.counters[name],
             "distribution": lambda name: dict(self.distributions[name]),
@@ -65,9 +65,11 @@ class Stats:
 
 
 class Timed:
-    """Context manager that adds the time inside to a counter; a generator's would cost a small model's step more.
+    """A context manager that adds its duration to a counter.
 
-    In a profiler's trace what is inside is called by the counter, as "local_update", "communication" or "blocked".
+    It is a class because a generator-based context manager would slow a small model's step more. A profiler's trace
+    shows
+    it under the counter's name: "local_update", "communication" or "blocked".
     """
 
     __slots__ = ("_clock", "_counter", "_phase", "_start", "_stats")

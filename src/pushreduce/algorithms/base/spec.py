@@ -1,6 +1,6 @@
-"""What an algorithm says of itself: where its parts are, and what it wants shown. No torch, no NumPy.
+"""The description of an algorithm: where its parts are and which quantities it reports. It imports no torch or NumPy.
 
-Whoever draws, records, checks, replays, plans or documents algorithms knows this and no algorithm by name.
+Code that plots, records, checks, replays, plans or documents algorithms uses their specs and never names an algorithm.
 """
 
 from __future__ import annotations
@@ -16,71 +16,76 @@ from pushreduce.settings.section import Section
 
 @dataclass(frozen=True)
 class Quantity:
-    """Something that an algorithm counts or measures, beside what all do (`contract.Stats`)."""
+    """A quantity that one algorithm reports in addition to the common ones in `Stats`."""
 
     name: str
-    """In `Stats.shown`, the record and the summary; with its unit, as other names of numbers."""
+    """The key in `Stats.shown`, the run's record and its summary. Like other names of numbers, it includes the unit."""
     title: str
-    """For people: at most some thirty characters, after which TensorBoard cuts."""
+    """The title for display. TensorBoard truncates it after about thirty characters."""
     kind: Literal["counter", "distribution", "gauge"]
-    """A sum since the start (int); how often each whole number came, likewise; the newest value (float)."""
+    """A counter is a running total (int), a distribution a running histogram of integers, and a gauge the latest float.
+    """
     axis: str = ""
-    """What a distribution's whole numbers are; the unit of the others."""
+    """The meaning of a distribution's integers, or the unit of a counter or gauge."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class AlgorithmSpec:
-    """One algorithm. Parts are given as "module:name" and imported when they are needed: `--help` answers at once."""
+    """The description of one algorithm. Its parts are "module:name" strings, imported lazily to keep `--help` fast."""
 
     name: str
-    """Of `--algorithm`."""
+    """The value of `--algorithm` that selects it."""
     title: str
     summary: str
-    """A clause for `--help`."""
+    """A one-clause description for `--help`."""
     implementation: str
-    """A subclass of `contract.Algorithm`."""
+    """A subclass of `Algorithm`."""
     payload_description: str
-    """What a worker sends, for people."""
+    """A description of the data that a worker sends."""
     traffic_model_sizes: float
-    """What leaves a host in a step, in model sizes: the mean of many hosts of one worker, with default settings."""
+    """The mean outgoing traffic per host and step, in model sizes, for many single-worker hosts and default settings.
+    """
     payload_model_sizes: Callable[[Any, Sequence[Sequence[int]]], float]
-    """What a worker sends at a time, in model sizes, by the algorithm's settings and the parameters' shapes."""
+    """Returns the size of a worker's payload, in model sizes, given the settings and the parameters' shapes."""
     memory_model_sizes: Callable[[Any], float]
-    """Memory beside model, gradients and optimizer, in model sizes, by its settings."""
+    """Returns the memory needed besides the model, gradients and optimizer, in model sizes, given the settings."""
     exact: str
-    """What holds up to rounding whatever the timing, with default settings, for people."""
+    """A description of the invariant that holds up to rounding, whatever the timing, with default settings."""
     straggler: str
-    """What a slow worker costs the others, for people."""
+    """A description of how a slow worker affects the others."""
     choose_when: str
-    """For people."""
+    """A description of when to choose this algorithm."""
     drop_in: str | None = None
-    """A subclass of `implementation` and of `early_average.EarlyAverage` for `DistributedOptimizer`; None: it uses `implementation`."""
+    """A subclass of `implementation` and `EarlyAverage`. `DistributedOptimizer` uses it instead of `implementation`."""
     settings: type[Section] | None = None
-    """Its section; None: it has no settings."""
+    """The class of the algorithm's settings, or None if it has no settings."""
     defaults_of_run: Callable[[Any, int, float], dict[str, Any]] | None = None
-    """(its settings, workers, their Nesterov momentum or 0) -> what its page takes for settings that are left open, by
-    name; None: no default depends on the run."""
+    """Returns, by name, the values that the implementation uses for unset settings whose default depends on the run.
+    Its arguments are the settings, the number of workers and their Nesterov momentum (or 0).
+    """
     oracle: str | None = None
-    """(x0, events by rank, gradient, rule, its settings, seed=) -> final parameters by rank; see `global_view.py`."""
+    """A function (x0, events by rank, gradient, rule, settings, seed=) that returns the final parameters by rank.
+    See `oracles/global_view.py`.
+    """
     cost_model: str | None = None
-    """A sequence of `timeline.Variant`: what `scripts/plan` predicts."""
+    """A sequence of `timeline.Variant`, which are the configurations that `pushreduce plan` predicts."""
     shows: tuple[Quantity, ...] = ()
     among_hosts: bool = True
     """Whether whole hosts may be its workers (`--worker host`)."""
     is_baseline: bool = False
-    """What the others are measured against; one algorithm is."""
+    """Whether the other algorithms are compared with this one. Exactly one algorithm is the baseline."""
 
     @property
     def section(self) -> str:
-        """The name of its section of the settings."""
+        """The name of the algorithm's section in the settings."""
         return self.name.replace("-", "_")
 
 
 def num_factor_elements(rank: int, shape: Sequence[int]) -> int:
-    """Of a parameter's two factors of that rank, or its own where they are no fewer."""
+    """Returns the number of elements in a parameter's two low-rank factors, capped at the parameter's own size."""
     return min(prod(shape), rank * (prod(shape[:1]) + prod(shape[1:])))
 
 
 def load(part: str) -> Any:
-    """The object that "module:name" names."""
+    """Imports and returns the object that "module:name" refers to."""
     return resolve_name(part)

@@ -1,7 +1,7 @@
-"""Whether what the optimizer trains is still what travels, looked at in every step.
+"""Checks in every step that the optimizer still trains exactly the parameters that are synchronised.
 
-A layer unfrozen midway, or a parameter with other memory, would go on training on every rank for itself, and nobody
-would hear of it. Looking costs a comparison of addresses: a fraction of a microsecond a parameter.
+Otherwise a layer that is unfrozen during the run, or a parameter whose memory is replaced, would silently be trained
+separately on each rank. The check compares addresses, which costs a fraction of a microsecond per parameter.
 """
 
 from __future__ import annotations
@@ -14,68 +14,70 @@ from torch import nn
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.flat import FlatParameters
 
-_REMEDY = "finish() on all ranks and make the algorithm anew after such a change"
+_REMEDY = "call finish() on all ranks and create a new algorithm after such a change"
 
 
 class TrainableSet:
-    """What an optimizer trains of a model, as it was when the algorithm was made.
+    """The parameters that an optimizer trained when the algorithm was created.
 
     Args:
-        model: gives the names.
-        optimizer: over parameters of the model.
-        travelling: the model's trainable parameters.
+        model: the model, which supplies the parameters' names.
+        optimizer: an optimizer over parameters of the model.
+        synchronised: the model's trainable parameters.
 
     Raises:
-        ValueError: the optimizer trains what is none of the model's parameters.
+        ValueError: if the optimizer trains a tensor that is not a parameter of the model.
     """
 
     def __init__(
-        self, model: nn.Module, optimizer: torch.optim.Optimizer, travelling: FlatParameters
+        self, model: nn.Module, optimizer: torch.optim.Optimizer, synchronised: FlatParameters
     ) -> None:
         self._model, self._optimizer = model, optimizer
         self._in_optimizer = self._find_in_optimizer()
         self._ids = list(map(id, self._in_optimizer))
-        ids_travelling = set(map(id, travelling.parameters))
-        self._others = [parameter for parameter in self._in_optimizer if id(parameter) not in ids_travelling]
+        synchronised_ids = set(map(id, synchronised.parameters))
+        self._others = [
+            parameter for parameter in self._in_optimizer if id(parameter) not in synchronised_ids
+        ]
         for parameter in self._others:
             if parameter.requires_grad:
                 raise UsageError(
-                    f"{self.name(parameter)} is trained by the optimizer, but is none of the model's parameters: it "
-                    "would differ by rank; make it one"
+                    f"{self.name(parameter)} is trained by the optimizer but is not a parameter of the model, so it "
+                    "would differ between ranks: add it to the model"
                 )
 
-    def check(self, travelling: FlatParameters) -> None:
-        """Raises ValueError where it is not what it was, or not where `travelling` has put it; names the tensor."""
+    def check(self, synchronised: FlatParameters) -> None:
+        """Raises a ValueError that names the tensor if the set has changed or a parameter has left the flat buffer."""
         if (
-            list(map(torch.Tensor.data_ptr, travelling.parameters)) != travelling.addresses
+            list(map(torch.Tensor.data_ptr, synchronised.parameters)) != synchronised.addresses
             or list(map(id, self._find_in_optimizer())) != self._ids
             or any(parameter.requires_grad for parameter in self._others)
         ):
-            self._refuse(travelling)
+            self._refuse(synchronised)
 
-    def _refuse(self, travelling: FlatParameters) -> NoReturn:
-        for moved, address in zip(travelling.parameters, travelling.addresses, strict=True):
+    def _refuse(self, synchronised: FlatParameters) -> NoReturn:
+        for moved, address in zip(synchronised.parameters, synchronised.addresses, strict=True):
             if moved.data_ptr() != address:
                 raise UsageError(
-                    f"{self.name(moved)} no longer lies in the memory that travels (model.to() or .half(), or its "
-                    f".data was replaced): {_REMEDY}"
+                    f"{self.name(moved)} is no longer a view of the flat communication buffer (after model.to(), "
+                    f".half() or an assignment to .data): {_REMEDY}"
                 )
         for parameter in self._others:
             if parameter.requires_grad:
-                raise UsageError(f"{self.name(parameter)} was frozen and is to be trained now: {_REMEDY}")
+                raise UsageError(f"{self.name(parameter)} has been unfrozen: {_REMEDY}")
         now = self._find_in_optimizer()
         new = [parameter for parameter in now if id(parameter) not in self._ids]
         if new:
-            raise UsageError(f"{self.name(new[0])} has come into the optimizer: {_REMEDY}")
+            raise UsageError(f"{self.name(new[0])} has been added to the optimizer: {_REMEDY}")
         gone = [each for each in self._in_optimizer if id(each) not in map(id, now)]
         what = self.name(gone[0]) if gone else "a parameter"
-        raise UsageError(f"{what} has left its place in the optimizer: {_REMEDY}")
+        raise UsageError(f"{what} has been removed from the optimizer or reordered: {_REMEDY}")
 
     def _find_in_optimizer(self) -> list[torch.Tensor]:
         return [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
 
     def name(self, wanted: torch.Tensor) -> str:
-        """In words."""
+        """Returns a description of a parameter, for use in an error message."""
         for name, parameter in self._model.named_parameters():
             if parameter is wanted:
                 return f"parameter '{name}'"

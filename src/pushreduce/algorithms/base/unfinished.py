@@ -1,21 +1,21 @@
-"""What a rank owes the others until `finish()`, and what is said where its process ends before."""
+"""Tracks whether a rank still has to call `finish()`, and explains the problem if its process exits without it."""
 
 from __future__ import annotations
 
 
 class Unfinished:
-    """Of one algorithm, whose end it outlives."""
+    """Tracks one algorithm's steps and `finish()` calls. It outlives the algorithm, because it is read at exit."""
 
     def __init__(self) -> None:
         self._num_steps, self._is_finished = 0, False
 
     def count_step(self) -> None:
-        """A step has been taken: from now on others may wait for the next."""
+        """Records a step. From then on, other ranks may wait for this rank's next step."""
         self._num_steps += 1
         self._is_finished = False
 
     def finish(self) -> None:
-        """Nobody waits for this rank any more, until it takes another step."""
+        """Records that no rank waits for this one until it takes another step."""
         self._is_finished = True
 
     @property
@@ -24,8 +24,8 @@ class Unfinished:
         return self._num_steps > 0 and not self._is_finished
 
     def describe(self) -> str:
-        """See `Communicator.at_end`."""
+        """Returns the message for `Communicator.at_end`, which is empty if the algorithm has been finished."""
         if self._is_finished:
             return ""
         steps = "1 step" if self._num_steps == 1 else f"{self._num_steps} steps"
-        return f"ended without finish() after {steps}: call algorithm.finish() (or leave by consensus()) on every rank"
+        return f"ended without finish() after {steps}: call algorithm.finish() or consensus() on every rank"

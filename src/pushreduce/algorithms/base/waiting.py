@@ -1,6 +1,6 @@
-"""Waiting as a value: what an algorithm waits for, so that whoever runs it may have several wait at once.
+"""Runs methods that wait, in such a way that several algorithms can wait at the same time.
 
-A method that waits is a generator, which yields a `Wait` wherever it cannot go on. Owns only the running of them.
+A method that waits is a generator, which yields a `Wait` wherever it cannot continue.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ T = TypeVar("T")
 
 
 class Wait(NamedTuple):
-    """To go on when `condition()` is true, or the time is over; sent back is whether it is true."""
+    """A request to resume once `condition()` is true or the timeout expires. The generator is sent the condition's
+    value.
+    """
 
     condition: Callable[[], bool]
     timeout_seconds: float = math.inf
@@ -25,11 +27,11 @@ Waits = Generator[Wait, bool, T]
 
 
 class Questions:
-    """When one who waits asks again: the longer it has waited the more rarely, by a tenth of that time.
+    """The back-off schedule on which a waiting rank polls the others. Each pause is a tenth of the time waited so far.
 
     Args:
-        begin_seconds: of the wait, and when the first is due; infinite: none is.
-        shortest_seconds: between two.
+        begin_seconds: the start of the wait, when the first poll is due. If it is infinite, no poll is ever due.
+        shortest_seconds: the minimum pause between two polls.
     """
 
     def __init__(self, begin_seconds: float, shortest_seconds: float = 0.0) -> None:
@@ -37,7 +39,7 @@ class Questions:
         self.next_seconds = begin_seconds
 
     def is_due(self, now_seconds: float) -> bool:
-        """Whether to ask now; then the next is due later."""
+        """Returns whether a poll is due, and if so schedules the next one."""
         if now_seconds < self.next_seconds:
             return False
         pause = max(self._shortest_seconds, 0.1 * (now_seconds - self._begin_seconds))
@@ -46,12 +48,12 @@ class Questions:
 
 
 def until(condition: Callable[[], bool]) -> Waits[None]:
-    """Waits for no more than that."""
+    """Waits until `condition()` is true."""
     yield Wait(condition)
 
 
 def run(communicator: Communicator, waits: Waits[T]) -> T:
-    """Runs to the end; returns what it returns."""
+    """Runs a waiting generator to completion and returns its result."""
     try:
         wait = next(waits)
         while True:
@@ -61,14 +63,14 @@ def run(communicator: Communicator, waits: Waits[T]) -> T:
 
 
 def run_together(communicator: Communicator, all_waits: Sequence[Waits[None]]) -> None:
-    """Runs all to their ends, each going on as soon as it can."""
+    """Runs several waiting generators to completion, resuming each one as soon as it can continue."""
     if len(all_waits) == 1:
         run(communicator, all_waits[0])
         return
     clock = communicator.clock
     waiting: dict[Waits[None], tuple[Callable[[], bool], float]] = {}
 
-    def go_on(waits: Waits[None], in_time: bool | None) -> None:
+    def resume(waits: Waits[None], in_time: bool | None) -> None:
         try:
             wait = next(waits) if in_time is None else waits.send(in_time)
             waiting[waits] = (wait.condition, clock.now() + wait.timeout_seconds)
@@ -76,7 +78,7 @@ def run_together(communicator: Communicator, all_waits: Sequence[Waits[None]]) -
             waiting.pop(waits, None)
 
     for waits in all_waits:
-        go_on(waits, None)
+        resume(waits, None)
     while waiting:
         deadline = min(deadline for _, deadline in waiting.values())
         communicator.wait_until(
@@ -84,4 +86,4 @@ def run_together(communicator: Communicator, all_waits: Sequence[Waits[None]]) -
         )
         for waits, (condition, deadline) in list(waiting.items()):
             if (in_time := condition()) or clock.now() >= deadline:
-                go_on(waits, in_time)
+                resume(waits, in_time)

@@ -1,4 +1,5 @@
-"""What pages of more than one algorithm are made of: tallies, the precision of messages, averages inside a host.
+"""Building blocks that several algorithms share, such as control counters, PushSum and averaging within a host.
 
-A part comes here when a second page needs it, and knows `communication.contract` only. No algorithm is named here.
+Code moves here when a second algorithm needs it. It communicates only through `communication.interface`, and it imports
+no particular algorithm.
 """

@@ -1,8 +1,9 @@
-"""The mean of gradients over samples: who has one, how much it weighs, and whose learning rates hold.
+"""Averages gradients over samples when ranks may have different batch sizes, missing gradients or no data at all.
 
-Owns what ranks tell each other with their gradients (`Contributions`), and one way of sending both: all at once, in one
-payload. So do the ranks of a host (`host_worker.py`), and the synchronous rounds of SGP's hybrid schedule. SGD-AR sends
-every gradient as soon as `backward()` has it, and tells the same beside them (`allreduce/algorithm.py`).
+`Contributions` is the metadata that ranks send with their gradients. `GradientPayload` packs both into one message,
+which the ranks of a host (`host_worker.py`) and the synchronous rounds of SGP's hybrid schedule use. SGD-AR instead
+sends
+each gradient as soon as `backward()` has computed it, and the metadata separately (`allreduce/algorithm.py`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from pushreduce.communication.interface.communicator import Handle
 
 
 def dense_gradient(parameter: nn.Parameter) -> torch.Tensor:
-    """Its gradient, which must be there. A sparse one becomes dense in `.grad`: ranks have different rows of it."""
+    """Returns a parameter's gradient, which must exist. A sparse `.grad` is made dense, since ranks have different
+    rows.
+    """
     gradient = parameter.grad
     assert gradient is not None
     if gradient.is_sparse:
@@ -33,14 +36,16 @@ def dense_gradient(parameter: nn.Parameter) -> torch.Tensor:
 
 
 class Contributions:
-    """What a rank tells of its gradients: b times [whether each parameter has one, the learning rates, 1].
+    """The metadata of a rank's gradients: its batch size b times [a presence flag per parameter, the learning rates,
+    1].
 
-    So the sum of several ranks', or their mean, has all that the mean over samples needs: sum_i b_i g_i / sum_i b_i.
+    The sum or mean of this vector over the ranks supplies the weights of the mean over samples, sum_i b_i g_i / sum_i
+    b_i.
 
     Args:
-        parameters: that are trained.
-        optimizer: whose learning rates a rank without samples takes from the others.
-        rate_watch: told of the rates; None: others do that.
+        parameters: the trained parameters.
+        optimizer: the optimizer. On a rank without samples, its learning rates are set to those of the other ranks.
+        rate_watch: the check that compares the ranks' learning rates, or None if they are compared elsewhere.
     """
 
     def __init__(
@@ -57,65 +62,69 @@ class Contributions:
         return len(self._parameters) + len(self._optimizer.param_groups) + 1
 
     def own(self, num_samples: int) -> list[float]:
-        """This rank's part, [num_elements], the number of samples last; with 0 samples its gradients do not count."""
+        """Returns this rank's vector [num_elements], which ends with b. With b = 0, its gradients do not count."""
         present = [float(parameter.grad is not None) for parameter in self._parameters]
-        rates = [float(group["lr"]) for group in self._optimizer.param_groups]
-        return [num_samples * value for value in (*present, *rates, 1.0)]
+        learning_rates = [float(group["lr"]) for group in self._optimizer.param_groups]
+        return [num_samples * value for value in (*present, *learning_rates, 1.0)]
 
-    def place(self, gradients: Sequence[torch.Tensor | None], told: torch.Tensor, num_samples: int) -> None:
-        """Leaves the mean gradients in `.grad`; a rank without samples takes the others' rates as well.
+    def place(
+        self, gradients: Sequence[torch.Tensor | None], reduced: torch.Tensor, num_samples: int
+    ) -> None:
+        """Puts the mean gradients in `.grad`. A rank without samples also adopts the other ranks' learning rates.
 
-        Where no rank had a gradient it is None, since optimizers treat None (no update) and zero (momentum, weight
-        decay) differently.
+        A parameter for which no rank had a gradient gets None, because optimizers treat None (no update) and zero
+        (momentum,
+        weight decay) differently.
 
         Args:
-            gradients: the mean over samples, one a parameter.
-            told: the sum or the mean of all ranks' `own` [num_elements].
-            num_samples: b of this rank.
+            gradients: the mean over samples, one tensor per parameter.
+            reduced: the sum or the mean of all ranks' `own` [num_elements].
+            num_samples: this rank's b.
         """
-        *rest, samples = told.tolist()
+        *totals, samples = reduced.tolist()
         num_parameters = len(self._parameters)
         for parameter, gradient, is_present in zip(
-            self._parameters, gradients, rest[:num_parameters], strict=True
+            self._parameters, gradients, totals[:num_parameters], strict=True
         ):
             parameter.grad = gradient if is_present > 0 else None
         if num_samples > 0 and self._learning_rate_check is not None:
             own = [group["lr"] for group in self._optimizer.param_groups]
-            means = [total / samples for total in rest[num_parameters:]]
+            means = [total / samples for total in totals[num_parameters:]]
             self._num_rounds += 1
             self._learning_rate_check.look(sum(own), sum(means), self._num_rounds)
-        if num_samples == 0 and samples > 0:  # its own schedule stands still
-            tolerance = 4 * torch.finfo(told.dtype).eps  # the mean of equal rates may differ in the last bits
-            for group, total in zip(self._optimizer.param_groups, rest[num_parameters:], strict=True):
+        if num_samples == 0 and samples > 0:  # This rank's own schedule is not advancing.
+            # The mean of equal learning rates may differ from them in the last bits.
+            tolerance = 4 * torch.finfo(reduced.dtype).eps
+            for group, total in zip(self._optimizer.param_groups, totals[num_parameters:], strict=True):
                 if not math.isclose(group["lr"], total / samples, rel_tol=tolerance):
                     group["lr"] = total / samples
 
     @contextmanager
-    def at_mean_rates(self, told: torch.Tensor) -> Iterator[None]:
-        """Inside it all ranks have the mean of their learning rates, the same to the last bit; then their own again.
+    def at_mean_rates(self, reduced: torch.Tensor) -> Iterator[None]:
+        """Temporarily sets the learning rates to their mean over the ranks, which is bitwise identical on all ranks.
 
         Args:
-            told: the sum or the mean of all ranks' `own`, of which some had samples.
+            reduced: the sum or the mean of all ranks' `own`. At least one rank must have had samples.
         """
-        *rest, samples = told.tolist()
+        *totals, samples = reduced.tolist()
         groups = self._optimizer.param_groups
         own = [group["lr"] for group in groups]
-        for group, total in zip(groups, rest[len(self._parameters) :], strict=True):
+        for group, total in zip(groups, totals[len(self._parameters) :], strict=True):
             group["lr"] = total / samples
         try:
             yield
         finally:
-            for group, rate in zip(groups, own, strict=True):
-                group["lr"] = rate
+            for group, learning_rate in zip(groups, own, strict=True):
+                group["lr"] = learning_rate
 
     def withdraw(self) -> None:
-        """Clears `.grad` on a rank without samples: what others contributed is not its own to add to, or to send."""
+        """Clears `.grad` on a rank without samples, so that it neither accumulates onto nor sends the others' mean."""
         for parameter in self._parameters:
             parameter.grad = None
 
 
 class GradientPayload:
-    """All gradients of an algorithm as one payload [num_elements]: b g, and the `Contributions` behind it."""
+    """Packs all gradients of an algorithm into one payload [num_elements]: b g, followed by the `Contributions`."""
 
     def __init__(self, algorithm: Algorithm) -> None:
         self._algorithm, self._parameters = algorithm, algorithm.parameters
@@ -124,14 +133,15 @@ class GradientPayload:
         self.num_elements = self._parameters.num_elements + self.contributions.num_elements
 
     def new(self) -> torch.Tensor:
-        """An uninitialised payload."""
+        """Returns an uninitialised payload."""
         return self._parameters.new_payload(self.contributions.num_elements)
 
     def write(self, num_samples: int, payload: torch.Tensor) -> None:
-        """Writes this rank's part; with 0 samples its gradients do not count. Gradients may alias `payload`.
+        """Writes this rank's payload. With 0 samples, its gradients do not count. The gradients may alias `payload`.
 
         Raises:
-            FloatingPointError: they are not finite, and not to be left out; on accelerators one step late.
+            FloatingPointError: if the gradients are not finite and may not be skipped. On accelerators it is raised one
+                step later.
         """
         flat = self._parameters
         for parameter, part in zip(flat.parameters, self._parts(payload), strict=True):
@@ -146,22 +156,22 @@ class GradientPayload:
             self._algorithm.check_finite(self._finite, [payload])
 
     def read(self, num_samples: int, payload: torch.Tensor) -> None:
-        """Leaves the mean over samples in `.grad`, as views of `payload`; see `Contributions.place`.
+        """Puts the mean over samples in `.grad`, as views of `payload`. See `Contributions.place`.
 
         Args:
-            num_samples: b of this rank.
-            payload: the sum or the mean of all ranks' payloads; overwritten.
+            num_samples: this rank's b.
+            payload: the sum or the mean of all ranks' payloads. It is overwritten.
         """
-        told = payload[self._parameters.num_elements :]
-        samples = told[-1]
+        reduced = payload[self._parameters.num_elements :]
+        samples = reduced[-1]
         means = [
             part.div_(samples).to(parameter.dtype)
             for parameter, part in zip(self._parameters.parameters, self._parts(payload), strict=True)
         ]
-        self.contributions.place(means, told, num_samples)
+        self.contributions.place(means, reduced, num_samples)
 
     def _parts(self, payload: torch.Tensor) -> Iterator[torch.Tensor]:
-        """The place of every parameter's gradient, in the order of memory that the parameter has (channels_last)."""
+        """Yields a view of `payload` for each gradient, in its parameter's memory format (such as channels_last)."""
         offset = payload.storage_offset()
         for parameter in self._parameters.parameters:
             yield payload.as_strided(parameter.size(), parameter.stride(), offset)
@@ -169,11 +179,11 @@ class GradientPayload:
 
 
 class AveragedGradients:
-    """The averages of one algorithm's gradients in rounds that all ranks take together.
+    """Averages one algorithm's gradients in synchronous rounds.
 
     Args:
-        algorithm: whose gradients and ranks.
-        name: of the averages.
+        algorithm: the algorithm that supplies the gradients and the communicator.
+        name: the name of the all-reduces.
     """
 
     def __init__(self, algorithm: Algorithm, name: str) -> None:
@@ -184,13 +194,13 @@ class AveragedGradients:
         )
 
     def start(self, num_samples: int) -> Handle:
-        """With 0 samples this rank's gradients do not count. FloatingPointError: they are not finite. Collective."""
+        """Starts the collective all-reduce of the gradients. See `GradientPayload.write`."""
         own = self._payload.new()
         self._payload.write(num_samples, own)
         return self._communicator.average_async(own, self._name)
 
     def apply(self, num_samples: int, handle: Handle) -> None:
-        """The mean in place of the own gradients; see `GradientPayload.read`."""
+        """Replaces this rank's gradients by the mean. See `GradientPayload.read`."""
         self._payload.read(num_samples, handle.wait())
 
     def withdraw(self) -> None:

@@ -1,7 +1,6 @@
-"""How the ranks of a host add up their payloads, and take over the parameters of its leader, at every step.
+"""Sums the payloads of a host's ranks and copies the leader's parameters to them, in every step.
 
-Owns where both lie: in memory that the ranks share, where they compute on processors, or on the GPU of each, between
-which NCCL sums and copies. When they do is `host_worker.py`'s.
+Ranks that compute on CPUs use shared memory, and ranks on GPUs use NCCL. `host_worker.py` decides when this happens.
 """
 
 from __future__ import annotations
@@ -16,57 +15,59 @@ from pushreduce.communication.interface.flat import FlatParameters
 
 
 class HostExchange(ABC):
-    """The leader is rank 0 of the host.
+    """The interface for exchanges within a host. The leader is rank 0 of the host.
 
     Args:
-        host: its ranks.
-        parameters: this rank's.
-        num_elements: of a payload, of the parameters' payload type.
+        host: the ranks of the host.
+        parameters: this rank's parameters.
+        num_elements: the length of a payload, which has the parameters' payload dtype.
 
     Raises:
-        RuntimeError: out of memory; on this rank alone.
+        RuntimeError: on this rank only, if it runs out of memory.
     """
 
     row: torch.Tensor
-    """[num_elements]: this rank's payload, to be written before `sum`."""
+    """This rank's payload [num_elements], which must be written before `sum`."""
     total: torch.Tensor
-    """[num_elements]: the sum of all rows, after `sum`. The leader's to overwrite; others may see the same memory."""
+    """The sum of all rows [num_elements], after `sum`. Only the leader may overwrite it, as the memory may be shared.
+    """
 
     def __init__(self, host: HostGroup, parameters: FlatParameters, num_elements: int) -> None:
-        # Keeps no `parameters`: the leader's algorithm moves them, and the memory where they were would stay.
+        # A reference to `parameters` would keep their old memory alive after the leader's algorithm has moved them.
         self._host, self._num_elements, self._dtype = host, num_elements, parameters.payload_dtype
         self._layout = [(len(buffer), buffer.dtype) for buffer in parameters.buffers]
 
     @abstractmethod
     def connect(self) -> None:
-        """To be called next, once every rank has its exchange. Collective.
+        """Connects the ranks. It is collective, and must be called first once every rank has created its exchange.
 
         Raises:
-            ValueError: on all ranks of the host alike: too little shared memory, or no way between the devices.
+            ValueError: on all ranks of the host, if shared memory is too small or the devices cannot reach each other.
         """
 
     @abstractmethod
     def sum(self) -> None:
-        """Adds up the rows; collective."""
+        """Sums the rows into `total`. It is collective."""
 
     @abstractmethod
     def adopt(self, parameters: FlatParameters) -> None:
-        """Told on the leader, before the first step: these are the parameters that the others take over."""
+        """Registers the parameters that the other ranks copy. The leader calls it before the first step."""
 
     @abstractmethod
     def hand_on(self, buffers: Sequence[torch.Tensor]) -> None:
-        """Overwrites `buffers`, of the parameters, with the leader's; collective, between two of the host's barriers.
+        """Overwrites `buffers` with the leader's. It is collective, and must be called between two barriers of the
+        host.
 
         Args:
-            buffers: this rank's; on the leader those that it has adopted.
+            buffers: this rank's flat parameter buffers. On the leader, they must be those passed to `adopt`.
         """
 
-    def close(self) -> None:  # shared memory goes with the last tensor
-        """Gives back what it holds of the devices. Collective."""
+    def close(self) -> None:  # Shared memory is freed with its last tensor.
+        """Frees the resources on the devices. It is collective."""
 
 
 class SharedMemoryExchange(HostExchange):
-    """In the processor's memory: the sum is one pass by all ranks, what is handed on one copy."""
+    """An exchange through shared CPU memory. The ranks sum together in one pass and each copies the parameters once."""
 
     def connect(self) -> None:
         host, num_elements = self._host, self._num_elements
@@ -87,7 +88,7 @@ class SharedMemoryExchange(HostExchange):
 
 
 class DeviceExchange(HostExchange):
-    """On every rank's own GPU, in order with what it computes. Sums are rounded in the order that NCCL chooses."""
+    """An exchange between the ranks' GPUs, ordered with their computation. NCCL chooses the order of summation."""
 
     def __init__(self, host: HostGroup, parameters: FlatParameters, num_elements: int) -> None:
         super().__init__(host, parameters, num_elements)
@@ -101,7 +102,7 @@ class DeviceExchange(HostExchange):
         self._devices.sum_in_place(self.row)
 
     def adopt(self, parameters: FlatParameters) -> None:
-        """They are sent from where they are."""
+        """Does nothing, because the parameters are broadcast from their current memory."""
 
     def hand_on(self, buffers: Sequence[torch.Tensor]) -> None:
         for buffer in buffers:
@@ -112,5 +113,5 @@ class DeviceExchange(HostExchange):
 
 
 def exchange_for(parameters: FlatParameters) -> type[HostExchange]:
-    """The kind for where they are."""
+    """Returns the class of exchange that suits the parameters' device."""
     return SharedMemoryExchange if parameters.device.type == "cpu" else DeviceExchange

@@ -1,14 +1,14 @@
-"""A host as one worker: its ranks average their gradients before every local step of an algorithm among hosts.
+"""Makes a whole host one worker (`--worker host`), whose ranks average their gradients before every local step.
 
-The paper's LASGD and SGP, where a worker is a machine with several accelerators (`--worker host`; its WLASGD has a
-worker for each of them). The algorithm itself, its page as it is, runs on the first rank of every host, the leader, and
-on a communicator of the leaders only. A step of host h, with the ranks i of h:
+This is the setting of LASGD and SGP in the LASGD paper, where a worker is a machine with several accelerators. (The
+paper's WLASGD has one worker per accelerator.) The unchanged algorithm runs on the first rank of each host, the leader,
+with a communicator that contains only the leaders. A step of host h, whose ranks are i, is:
 
-    g_h <- sum_i b_i g_i / sum_i b_i         past Horovod's queue: in memory that the ranks share, or by NCCL on GPUs
+    g_h <- sum_i b_i g_i / sum_i b_i         through shared memory, or NCCL on GPUs, bypassing Horovod's queue
     the leader's algorithm takes its step with g_h and sum_i b_i samples
-    x_i <- x_h, on every rank                likewise (`host_exchange.py`)
+    x_i <- x_h, on every rank                in the same way (`host_exchange.py`)
 
-So all ranks of a host apply a synchronisation at the same local step.
+All ranks of a host therefore apply a synchronisation at the same local step.
 """
 
 from __future__ import annotations
@@ -36,21 +36,23 @@ if TYPE_CHECKING:
 
 
 class HostWorker(Algorithm):
-    """One rank of a host that is a worker of LASGD or SGP.
+    """One rank of a host that acts as a single worker of an algorithm such as LASGD or SGP.
 
-    Every rank of the host has the same `progress` and parameters after a step; counters of communication between hosts
-    are the leader's. A rank that is in `finish()` while others of its host take steps contributes nothing and takes
-    their updates. Memory beside the leader's algorithm: a set of gradients a rank.
+    After a step, all ranks of the host have the same `progress` and parameters. Only the leader counts the
+    communication
+    between hosts. A rank that is in `finish()` while others on its host still train contributes nothing and receives
+    their
+    updates. Besides the memory of the leader's algorithm, each rank needs one set of gradients.
 
     Args:
-        model, optimizer, communicator: this rank's, as for `Algorithm`; the optimizer is used on leaders only.
-        build: makes the algorithm of the hosts on the leaders' communicator, around the same model and optimizer.
-        shared: as for `Algorithm`. A scaler, and what is done where a gradient is not finite, are each rank's own, and
-            a rank whose step is left out contributes nothing; clipping and the trace of the algorithm are `build`'s.
+        model, optimizer, communicator: see `Algorithm`. Only a leader runs its optimizer.
+        build: creates the algorithm among the hosts from the leaders' communicator, with the same model and optimizer.
+        shared: see `Algorithm`. Each rank handles loss scaling and non-finite gradients itself, and contributes nothing
+            if it skips a step. The algorithm from `build` does the clipping and records the algorithm's trace.
 
     Raises:
-        ValueError: on all ranks alike, where start-up was not told of host workers, nothing can be exchanged inside a
-            host, or the algorithm cannot be built.
+        ValueError: on all ranks, if the communicator was not started for host workers, if the ranks of a host cannot
+            exchange data, or if the algorithm cannot be built.
     """
 
     def __init__(
@@ -64,9 +66,9 @@ class HostWorker(Algorithm):
         super().__init__(model, optimizer, communicator, **shared)
         self._algorithm_group.hosts = split = self._algorithm_group.hosts or communicator.split_by_host()
         self._host, self.worker_of_rank = split.host, split.host_of_rank
-        self._inner: Algorithm | None = None  # the leader's
-        self._exchange: HostExchange | None = None  # of a host with several ranks
-        agree(communicator, self._make_exchange)  # where one rank may fail alone
+        self._inner: Algorithm | None = None  # Only the leader has one.
+        self._exchange: HostExchange | None = None  # Only a host with several ranks has one.
+        agree(communicator, self._make_exchange)  # This may fail on a single rank.
         agree(communicator, self._connect)
         agree(communicator, lambda: self._build_inner(build, split))
         own = self.worker_of_rank[communicator.rank]
@@ -78,7 +80,7 @@ class HostWorker(Algorithm):
         return (self._inner or self).updater
 
     def _make_exchange(self) -> None:
-        """For payloads of gradients and tallies, and the leader's parameters."""
+        """Creates the exchange for the gradients, the control counters and the leader's parameters."""
         if self._host.size > 1:
             self._gradients = GradientPayload(self)
             num_elements = self._gradients.num_elements + ControlCounters.LENGTH
@@ -88,24 +90,25 @@ class HostWorker(Algorithm):
         if self._exchange is not None:
             self._exchange.connect()
             self._leaders_progress = self._host.shared(3, torch.int64)
-            # By rank: twice the rounds that it has begun, and one more where it waits in `finish()` for the next.
+            # Each rank's entry is twice the number of rounds that it has started, plus 1 while it waits in `finish()`
+            # for the next round.
             self._rounds_begun = self._host.shared(self._host.size, torch.int64)
             self._rounds_begun[self._host.rank] = 0
 
     def _build_inner(self, build: Callable[[Communicator], Algorithm], split: HostSplit) -> None:
-        share = self._host.size / self.communicator.size  # hosts may have different numbers of ranks
+        share = self._host.size / self.communicator.size  # Hosts may have different numbers of ranks.
         if split.leaders is None:
             self.progress = Progress(size=max(self.worker_of_rank) + 1, share=share)
             return
-        # Leaders' communicators are apart, but the names of their averages are not.
+        # The leaders' communicators are separate, but their all-reduces share one namespace.
         group_of(split.leaders).num_made = self.number
         self._inner = inner = build(split.leaders)
         inner.progress.share = share
-        inner.updater.scaler = None  # gradients are unscaled before they are added up
+        inner.updater.scaler = None  # The gradients are unscaled before they are summed.
         self.parameters, self.progress, self.stats = inner.parameters, inner.progress, inner.stats
         if self._exchange is not None:
             self._exchange.adopt(inner.parameters)
-            # The first would keep what the parameters were in before.
+            # The earlier payload object would keep the parameters' old memory alive.
             self._gradients = GradientPayload(self)
 
     # -- a step ----------------------------------------------------------------------------------------------------
@@ -115,38 +118,40 @@ class HostWorker(Algorithm):
         self._num_steps += 1
 
     def _skip_step(self) -> None:
-        """The other ranks of the host need this one's part, without a gradient."""
+        """Takes part in the round without a gradient, because the host's other ranks wait for this one."""
         self._take_round(0)
 
     def _finish(self) -> Waits[None]:
-        """Takes part in the rounds that others of this host still begin, then in one without a gradient of any."""
+        """Takes part in the rounds that the host's other ranks still start, and then in a final round without
+        gradients.
+        """
         has_ended = False
         while not has_ended:
-            if self._exchange is not None:  # the next that they begin may be another algorithm's
+            if self._exchange is not None:  # Their next round may belong to another algorithm.
                 yield self._next_round()
             has_ended = self._take_round(0, finishing=True)
 
     def _next_round(self) -> Wait:
-        """For another rank of the host to begin it; the leader does, once all wait here."""
+        """Returns a wait for another rank of the host to start a round. The leader does so once all wait here."""
         rounds, leads = self._rounds_begun, self._inner is not None
         rounds[self._host.rank] += 1
         own = int(rounds[self._host.rank])
         return Wait(lambda: bool((rounds > own).any()) or (leads and bool((rounds == own).all())))
 
     def _take_round(self, num_samples: int, *, finishing: bool = False) -> bool:
-        """One step of the host, or, where all its ranks are finishing, the end. Returns whether they are."""
-        told = ControlCounters(num_samples, int(finishing), int(self._stop_wanted))
-        if self._host.size > 1:  # one rank's gradient is the mean as it is, bit for bit
+        """Takes one step of the host, or finishes if all its ranks are finishing. Returns whether they are."""
+        counters = ControlCounters(num_samples, int(finishing), int(self._stop_wanted))
+        if self._host.size > 1:  # A single rank's gradient is already the exact mean.
             self._rounds_begun[self._host.rank] += 1 if finishing else 2
-            told = self._add_up(told)
-        all_finishing = told.finishing == self._host.size
+            counters = self._add_up(counters)
+        all_finishing = counters.finishing == self._host.size
         if self._inner is not None:
-            self._lead(self._inner, told, num_samples, all_finishing=all_finishing)
+            self._lead(self._inner, counters, num_samples, all_finishing=all_finishing)
         self._follow()
         return all_finishing
 
     def _add_up(self, own: ControlCounters) -> ControlCounters:
-        """Leaves the payloads' sum in the exchange; returns that of the tallies."""
+        """Sums the ranks' payloads in the exchange, and returns the sum of their control counters."""
         exchange = self._exchange
         assert exchange is not None
         with self._timed("communication_seconds"):
@@ -157,9 +162,9 @@ class HostWorker(Algorithm):
             return ControlCounters.sum_from(exchange.total[-ControlCounters.LENGTH :], 1)
 
     def _lead(
-        self, inner: Algorithm, told: ControlCounters, own_samples: int, *, all_finishing: bool
+        self, inner: Algorithm, counters: ControlCounters, own_samples: int, *, all_finishing: bool
     ) -> None:
-        if told.stop_wanted:
+        if counters.stop_wanted:
             inner.request_stop()
         if all_finishing:
             inner.finish()
@@ -167,15 +172,15 @@ class HostWorker(Algorithm):
         if self._exchange is not None:
             with self._timed("communication_seconds"):
                 self._gradients.read(own_samples, self._exchange.total[: -ControlCounters.LENGTH])
-        if told.samples > 0:
-            inner.step(told.samples)
+        if counters.samples > 0:
+            inner.step(counters.samples)
         else:
             inner.skip_step()
         if own_samples == 0 and self._exchange is not None:
             self._gradients.contributions.withdraw()
 
     def _follow(self) -> None:
-        """The leader's parameters and progress on all ranks of its host."""
+        """Copies the leader's parameters and progress to all ranks of its host."""
         if self._exchange is None:
             return
         progress = self.progress
@@ -192,7 +197,7 @@ class HostWorker(Algorithm):
             self._exchange.hand_on(self.parameters.buffers)
         with self._timed("blocked_seconds"):
             num_bytes = sum(buffer.nbytes for buffer in self.parameters.buffers)
-            self._host.barrier(num_bytes)  # from here on the leader's are its own again
+            self._host.barrier(num_bytes)  # After this barrier, the leader may change its parameters again.
 
     @property
     def awaited(self) -> int | None:
@@ -225,11 +230,12 @@ class HostWorker(Algorithm):
         try:
             yield
         finally:
-            for buffer, kept in zip(self.parameters.buffers, own, strict=True):
-                buffer.copy_(kept)
+            for buffer, saved in zip(self.parameters.buffers, own, strict=True):
+                buffer.copy_(saved)
 
     def _state(self) -> dict[str, Any]:
-        return self._inner.state_dict() if self._inner else {}  # the worker's, as of a process that is one
+        # The state is the same as that of a single-process worker.
+        return self._inner.state_dict() if self._inner else {}
 
     def _restore(self, state: dict[str, Any]) -> None:
         if self._inner is not None:

@@ -1,7 +1,7 @@
-"""Notices that this rank trains at another learning rate than the others, as one does that follows its own loss.
+"""Detects that a rank's learning rate differs from the others', for example because its scheduler follows a local loss.
 
-Every algorithm tells the others its rate with what it sends anyway. Owns only the judgement: asynchronous ranks are at
-different samples, and so, for a while, at different places of one schedule.
+Every algorithm sends its learning rate with its other messages, so this module only judges the values. It tolerates
+short-lived differences, because asynchronous ranks are temporarily at different points of the same schedule.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ _MIN_SEEN = 8
 
 
 class LearningRateCheck:
-    """Warns once, on the rank whose rate is not the others'.
+    """Warns once, on the rank whose learning rate differs from the mean.
 
     Args:
-        rank: this one.
-        tolerance: relative, of the mean of all.
-        patience_steps: over which the difference has to be seen, several times and with none between that is without.
-        rounds_per_step: in which rates are told.
+        rank: this rank.
+        tolerance: the allowed difference, relative to the mean over all ranks.
+        patience_steps: the number of steps over which the difference must be seen repeatedly and without interruption.
+        rounds_per_step: the number of rounds per step in which learning rates are exchanged.
     """
 
     def __init__(
@@ -33,7 +33,7 @@ class LearningRateCheck:
         self._last_round, self._has_warned = -1, False
 
     def look(self, own: float, mean: float, round_number: int) -> None:
-        """To be told this rank's rate and the mean of all when it was sent; more than once a round does no harm."""
+        """Compares the learning rate that this rank sent with the mean. Repeated calls for a round are ignored."""
         if round_number == self._last_round:
             return
         self._last_round = round_number
@@ -43,13 +43,13 @@ class LearningRateCheck:
         if self._num_seen == 0:
             self._first_seen_round = round_number
         self._num_seen += 1
-        # Rates may be told in fewer rounds than there are: where nobody waits for that.
+        # If no rank waits for the learning rates, they may be exchanged in only some of the rounds.
         has_lasted = round_number - self._first_seen_round + 1 >= self._patience_rounds
         if has_lasted and self._num_seen >= min(_MIN_SEEN, self._patience_rounds) and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "rank %d trains at a learning rate of %.6g, the mean of all ranks is %.6g: let what decides it, such "
-                "as a loss, be the mean over ranks",
+                "rank %d trains at a learning rate of %.6g, but the mean of all ranks is %.6g: average the "
+                "scheduler's input, such as a loss, over the ranks",
                 self._rank,
                 own,
                 mean,

@@ -1,9 +1,9 @@
-"""PushSum at one worker: the numerator x, its weight w, and the messages that carry parts of both.
+"""PushSum on one worker: the numerator x, its weight w, and the messages that carry shares of both.
 
-Owns what is sent, received and waited for, and the invariants: the sums of x and of w over workers and messages under
-way never change but by `adding_step`. A message is scaled only once its slot at the receiver is reserved, and what is
-not sent is kept. One more element at the end of x, the canary, is treated as a parameter is and has no gradient, so
-that it must always equal w. In which rounds one sends is the page's.
+Only `adding_step` changes the sums of x and w over all workers and messages in flight. To maintain this invariant, a
+message is scaled only once its slot at the receiver is reserved, and the sender keeps whatever it does not send. An
+extra element at the end of x, the canary, is treated like a parameter without a gradient, so it must always equal w.
+The algorithm decides in which rounds to send.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ _SMALLEST_WEIGHT = 1e-9
 
 
 class PushSum:
-    """x [num_elements + 1] and w of one of several workers; opens a mailbox, so the constructor is collective.
+    """One worker's x [num_elements + 1] and w. The constructor opens a mailbox, so it is collective.
 
     Args:
-        parameters: of the model, which z is written to.
-        communicator: this rank's.
-        topology: who sends to whom.
+        parameters: the model's parameters, which hold the de-biased estimate z.
+        communicator: this rank's communicator.
+        topology: the graph along which messages are sent.
         wire_dtype: see `Wire`.
-        biased: z is x, the weight being ignored (an ablation).
-        num_slot_rounds: of the mailbox.
-        tally: taken part in while waiting, since others may wait for it.
-        stats: where times and messages are counted.
-        on_apply: told of every message that has been added.
+        biased: whether to ignore the weight and use z = x (an ablation).
+        num_slot_rounds: the number of rounds for which the mailbox has slots.
+        counters: the control counters. A waiting rank keeps exchanging them, because others may wait for them.
+        stats: the statistics in which times and messages are counted.
+        on_apply: called with every message that has been added.
     """
 
     def __init__(
@@ -68,23 +68,24 @@ class PushSum:
             num_slot_rounds=num_slot_rounds,
         )
         self.sending_round = -1
-        """The last sending round that this worker has reached: messages of later ones wait in their slots."""
+        """The latest sending round that this worker has reached. Messages of later rounds wait in their slots."""
 
     def begin(self) -> None:
-        """x <- the parameters, w <- 1"""
+        """Sets x to the parameters and w to 1."""
         self._parameters.copy_to(self.x)
         self.x[-1] = self.weight = 1.0
 
     @contextmanager
     def adding_step(self) -> Iterator[None]:
-        """x <- x + (z_after - z_before) of the update inside, as (x - z_before) + z_after: exact where w is 1.
+        """Adds the update that runs inside this context to x: x <- x + (z_after - z_before).
 
-        z_before is computed from x and not read from the model, so that what the user has written into the parameters
-        since the last round becomes part of the step.
+        It is evaluated as (x - z_before) + z_after, which is exact when w is 1. z_before is computed from x instead of
+        being
+        read from the model, so that the user's writes to the parameters since the last round become part of the step.
         """
         with self._busy():
             if self._divisor == 1.0 and all(b.dtype == self.x.dtype for b in self._parameters.buffers):
-                self.x[:-1].mul_(0.0)  # not zero_(), which would hide a value that is not finite
+                self.x[:-1].mul_(0.0)  # zero_() would hide a non-finite value.
             else:
                 self._parameters.subtract_as_written(self.x, divisor=self._divisor)
         yield
@@ -92,7 +93,7 @@ class PushSum:
             self._parameters.add_to(self.x)
 
     def take_written(self) -> None:
-        """Adds to x what the user has written into the parameters, before rounds that have no step."""
+        """Adds the user's writes to the parameters to x. Call it before rounds that have no step."""
         with self._busy():
             self._parameters.add_changes_to(self.x, divisor=self._divisor)
 
@@ -101,7 +102,7 @@ class PushSum:
         return 1.0 if self._biased else self.weight
 
     def debias(self) -> None:
-        """z <- x / w"""
+        """Sets z <- x / w."""
         if self.weight < _SMALLEST_WEIGHT:
             raise FloatingPointError(
                 f"the weight of PushSum is {self.weight} in sending round {self.sending_round}"
@@ -110,7 +111,7 @@ class PushSum:
             self._parameters.copy_from(self.x, divisor=self._divisor)
 
     def subtract_model(self) -> None:
-        """z <- z - x / w, what receiving has taken from the parameters; `debias` is to follow."""
+        """Sets z <- z - x / w, the negated effect of the received messages on the parameters. `debias` must follow."""
         with self._busy():
             self._parameters.add_(self.x, alpha=-1.0 / self._divisor)
 
@@ -119,17 +120,19 @@ class PushSum:
     def push(
         self, *, patience_seconds: float | None, kept_share: float = 0.0
     ) -> Waits[tuple[list[int], float]]:
-        """Sends p x and p w to the out-neighbours of the sending round; the rest stays.
+        """Sends p x and p w to each out-neighbour of the sending round, and keeps the remainder.
 
         Args:
-            patience_seconds: how long a receiver's slot is waited for; None: for ever.
-            kept_share: what stays before the rest is shared out equally among this worker and its out-neighbours.
+            patience_seconds: how long to wait for a receiver's slot. If it is None, there is no limit.
+            kept_share: the share that is set aside before the remainder is split equally among this worker and its
+                out-neighbours.
 
         Returns:
-            The ranks that it was sent to, and p.
+            The ranks to which the message was sent, and p.
         """
         receivers, reserved = self._topology.out_neighbours(self._communicator.rank, self.sending_round), []
-        # Nothing is applied meanwhile: it would be scaled by this round's share, as if it had come a round earlier.
+        # No message is applied during the reservation. It would be scaled by this round's share, as if it had arrived a
+        # round earlier.
         for to in receivers:
             if (yield from self._reserve(to, patience_seconds)):
                 reserved.append(to)
@@ -139,7 +142,7 @@ class PushSum:
                 memory = self._mailbox.outgoing(self.sending_round, reserved)
             with self._busy():
                 sent = self._wire.encode(self.x, share, memory)
-                self.x.sub_(sent, alpha=len(reserved))  # of what was sent as rounded: the sum is conserved
+                self.x.sub_(sent, alpha=len(reserved))  # Subtracting the rounded values conserves the sum.
                 self._mailbox.send(self.sending_round, reserved, share * self.weight)
                 self.weight -= len(reserved) * (share * self.weight)
             self._stats.messages += len(reserved)
@@ -151,8 +154,10 @@ class PushSum:
         return reserved, share
 
     def _reserve(self, to: int, patience_seconds: float | None) -> Waits[bool]:
-        """Whether the message may be sent. A rank whose receivers are always late would gather all mass: so only one
-        that has no more than its share, w <= 1, may lose its patience."""
+        """Waits for a slot at rank `to`, and returns whether the message may be sent.
+
+        A rank whose receivers are always late would accumulate all the mass, so only a rank with w <= 1 may time out.
+        """
         if patience_seconds is None or self.weight > 1.0:
             patience_seconds = math.inf
         with self._blocked():
@@ -166,7 +171,7 @@ class PushSum:
     # -- receiving and waiting -------------------------------------------------------------------------------------
 
     def wait(self, condition: Callable[[], bool]) -> Waits[None]:
-        """Waits until `condition()`, answering tallies and receiving meanwhile: others may wait for either."""
+        """Waits for `condition()`, while exchanging counters and receiving, because others may wait for either."""
         counters, mailbox = self._counters, self._mailbox
         while True:
             counters.advance()
@@ -179,11 +184,11 @@ class PushSum:
                 return
 
     def wait_for_messages(self, num_sending_rounds: int) -> Waits[None]:
-        """Until all messages of the first `num_sending_rounds` have been applied."""
+        """Waits until all messages of the first `num_sending_rounds` have been applied."""
         yield from self.wait(lambda: self._mailbox.num_rounds_received >= num_sending_rounds)
 
     def _apply(self, message: Message) -> None:
-        """x <- x + what has arrived, straight from the mailbox's memory."""
+        """Adds a message to x and w, straight from the mailbox's memory."""
         with self._busy():
             rank = self._communicator.rank
             where = f"from rank {message.source} in sending round {message.round_number}, on rank {rank},"
@@ -191,20 +196,20 @@ class PushSum:
             self.weight += message.weight
         self._on_apply(message)
 
-    # -- the end ---------------------------------------------------------------------------------------------------
+    # -- finishing -------------------------------------------------------------------------------------------------
 
     def check_drained(self, name: str) -> Waits[None]:
-        """That no message was lost or applied twice, once nothing is under way. Collective.
+        """Checks that no message was lost or applied twice. It is collective, and no message may be in flight.
 
         Args:
-            name: of an average.
+            name: the name of the all-reduce.
 
         Raises:
-            RuntimeError: one was.
+            RuntimeError: if a message was lost or applied twice.
         """
         rank, size = self._communicator.rank, self._communicator.size
         self._wire.check_canary(float(self.x[-1]), self.weight, f"after the drain on rank {rank}")
-        self.x[-1] = self.weight  # so that rounding errors do not add up
+        self.x[-1] = self.weight  # This keeps rounding errors from accumulating.
         handle = self._communicator.average_async(torch.tensor([self.weight], dtype=torch.float64), name)
         yield Wait(handle.done)
         mean = handle.wait().item()
@@ -214,13 +219,13 @@ class PushSum:
             )
 
     def restore(self, x: torch.Tensor, weight: float, sending_round: int) -> None:
-        """Goes on after `sending_round`; the mailbox must not have been used."""
+        """Resumes after `sending_round`. The mailbox must not have been used yet."""
         self.x.copy_(x)
         self.weight, self.sending_round = weight, sending_round
         self._mailbox.begin_at(sending_round + 1)
 
     def free(self) -> None:
-        """Gives the mailbox back. Collective."""
+        """Frees the mailbox. It is collective."""
         self._mailbox.free()
 
     # -- time ------------------------------------------------------------------------------------------------------
@@ -230,7 +235,7 @@ class PushSum:
 
     @contextmanager
     def _blocked(self) -> Iterator[None]:
-        """Counts the time inside as blocked, less what was spent applying messages."""
+        """Counts the context's duration as blocked time, except for the time spent applying messages."""
         clock, stats = self._communicator.clock, self._stats
         start, busy = clock.now(), stats.communication_seconds
         with phase("blocked"):

@@ -1,7 +1,7 @@
-"""What ranks tell each other beside their pushes: samples, who finishes, who wants to stop, and the rounds begun.
+"""The control counters of gossip algorithms: samples, finishing ranks, stop requests and the rounds started.
 
-By small all-reduces, one after another. A rank begins the next when it has something to say: without that rule ranks
-that wait for messages would do nothing else, thousands of times a second.
+Ranks exchange them in a sequence of small all-reduces. A rank starts the next one only when it has something to report.
+Without that rule, ranks that wait for messages would run thousands of all-reduces per second.
 """
 
 from __future__ import annotations
@@ -16,40 +16,40 @@ from pushreduce.algorithms.base.waiting import Questions, Wait, Waits
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Communicator, Handle
 
-_SAMPLES, _FINISHING, _STOP_WANTED, _RATE, _ROUNDS_BEGUN = range(5)
+_SAMPLES, _FINISHING, _STOP_WANTED, _LEARNING_RATE, _ROUNDS_BEGUN = range(5)
 
 
 class RoundCounters:
-    """One rank's view of all. Every rank posts the k-th tally, and all read the same sums from it.
+    """One rank's view of all ranks' counters. Every rank takes part in each all-reduce and reads the same sums from it.
 
     Args:
-        communicator: this rank's.
-        progress: of the algorithm; kept up to date here.
-        name: of the averages.
+        communicator: this rank's communicator.
+        progress: the algorithm's progress, which this class keeps up to date.
+        name: the name of the all-reduces.
     """
 
     def __init__(self, communicator: Communicator, progress: Progress, name: str) -> None:
         self._communicator, self._progress, self._name = communicator, progress, name
         self._handle: Handle | None = None
         self._own_samples_sent, self._finishing_sent = 0, False
-        self._rate_sent, self._learning_rate_check = 0.0, LearningRateCheck(communicator.rank)
-        self._said: tuple[int, bool] | None = None
+        self._learning_rate_sent, self._learning_rate_check = 0.0, LearningRateCheck(communicator.rank)
+        self._last_report: tuple[int, bool] | None = None
         self.learning_rate = 0.0
-        """Of this rank's last step."""
+        """The learning rate of this rank's last step."""
         self.num_steps = 0
-        """That this rank has taken; unlike rounds they never begin anew."""
+        """The number of steps that this rank has taken. Unlike the number of rounds, it is never reset."""
         self.rounds_begun = 0
-        """Rounds that this rank has begun with a gradient, all those before included."""
+        """The number of rounds up to and including the last one that this rank started with a gradient."""
         self.max_rounds_begun = 0
-        """The largest of any rank, as far as is known."""
+        """The largest known `rounds_begun` of any rank."""
         self.min_rounds_begun = 0
-        """The smallest of any rank, as far as is known."""
+        """The smallest known `rounds_begun` of any rank."""
         self.finishing = False
         self.stop_wanted = False
         self.some_train = False
-        """This rank was finishing when it posted the last tally, and not all others were."""
+        """Whether this rank was finishing in the last all-reduce while another rank was still training."""
         self.all_finishing = False
-        """All ranks were finishing when they posted the last tally: `max_rounds_begun` is final."""
+        """Whether all ranks were finishing in the last all-reduce, which makes `max_rounds_begun` final."""
 
     def begin_step(self, rounds_begun: int, num_samples: int) -> None:
         """Notes the start of a step with a gradient. `rounds_begun` includes this step."""
@@ -62,23 +62,25 @@ class RoundCounters:
         self.advance()
 
     def has_news(self) -> bool:
-        """Whether `advance` would do anything."""
+        """Returns whether `advance` would do anything."""
         return self._has_to_post() if self._handle is None else self._handle.done()
 
     def _has_to_post(self, *, asks: bool = False) -> bool:
-        """Who finishes always has: it depends on what others say next.
+        """Returns whether to start an all-reduce. A finishing rank always does, as it depends on the others' next
+        reports.
 
-        Who is silent has told its last round in a tally that all can read. So those who finish take that round, too,
-        and the rank that is furthest behind can go on, and has something to say.
+        A silent rank has already reported its last round in an all-reduce that every rank can read. The finishing ranks
+        thus
+        take that round too, so the rank that is furthest behind can continue and then has something to report.
         """
-        has_something_to_say = self.finishing or self._said != (self.rounds_begun, self.stop_wanted)
-        return (has_something_to_say or asks) and not self.all_finishing
+        has_report = self.finishing or self._last_report != (self.rounds_begun, self.stop_wanted)
+        return (has_report or asks) and not self.all_finishing
 
     def advance(self, *, asks: bool = False) -> None:
-        """Reads the tally that has come back, if one has, and takes part in the next.
+        """Reads the all-reduce in flight if it has completed, and starts the next one if there is something to report.
 
         Args:
-            asks: take part also with nothing new to say, as what is waited for may come true by a further tally only.
+            asks: whether to start one even without news, because the awaited condition may need a further all-reduce.
         """
         if self._handle is not None and self._handle.done():
             self._read(self._handle.wait().tolist())
@@ -89,10 +91,10 @@ class RoundCounters:
     def wait(
         self, condition: Callable[[], bool], *, timeout_seconds: float = math.inf, asks: bool = True
     ) -> Waits[bool]:
-        """Waits until `condition()`, taking part in tallies meanwhile. Returns whether it is true; else time is up.
+        """Waits until `condition()` is true, and keeps exchanging counters meanwhile. Returns False on a timeout.
 
         Args:
-            asks: see `advance`; now and then (`Questions`).
+            asks: whether to poll the other ranks from time to time. See `advance` and `Questions`.
         """
         clock = self._communicator.clock
         begin = clock.now()
@@ -109,12 +111,12 @@ class RoundCounters:
                 return False
 
     def end_finish(self) -> None:
-        """All ranks are where all are: tallies go on with the next `advance`."""
+        """Resets the flags once all ranks have reached the same round. The next `advance` resumes the all-reduces."""
         assert self.all_finishing
         assert self._handle is None
         self.finishing = self._finishing_sent = self.some_train = self.all_finishing = False
-        self.min_rounds_begun = 0  # until it is known what ranks begin now
-        self._said = None  # the same number of rounds is news, then
+        self.min_rounds_begun = 0  # It stays 0 until the ranks report their next rounds.
+        self._last_report = None  # Even an unchanged number of rounds must be reported again.
 
     @property
     def in_flight(self) -> bool:
@@ -123,10 +125,11 @@ class RoundCounters:
     def _post(self) -> None:
         own = torch.zeros(_ROUNDS_BEGUN + self._communicator.size, dtype=torch.float64)
         own[_SAMPLES] = self._own_samples_sent = self._progress.own_samples
-        self._finishing_sent, self._said = self.finishing, (self.rounds_begun, self.stop_wanted)
+        self._finishing_sent, self._last_report = self.finishing, (self.rounds_begun, self.stop_wanted)
         own[_FINISHING], own[_STOP_WANTED] = self.finishing, self.stop_wanted
-        own[_RATE] = self._rate_sent = 0.0 if self.finishing else self.learning_rate
-        own[_ROUNDS_BEGUN + self._communicator.rank] = self.rounds_begun  # a maximum, from a mean
+        own[_LEARNING_RATE] = self._learning_rate_sent = 0.0 if self.finishing else self.learning_rate
+        # One slot per rank lets a mean yield the maximum.
+        own[_ROUNDS_BEGUN + self._communicator.rank] = self.rounds_begun
         self._handle = self._communicator.average_async(own, self._name)
 
     def _read(self, means: list[float]) -> None:
@@ -135,9 +138,9 @@ class RoundCounters:
         self._progress.own_samples -= self._own_samples_sent
         self._progress.stop_requested = self._progress.stop_requested or sums[_STOP_WANTED] > 0
         num_training = self._communicator.size - sums[_FINISHING]
-        if self._rate_sent > 0.0:
-            mean_rate = means[_RATE] * self._communicator.size / num_training
-            self._learning_rate_check.look(self._rate_sent, mean_rate, self.num_steps)
+        if self._learning_rate_sent > 0.0:
+            mean_rate = means[_LEARNING_RATE] * self._communicator.size / num_training
+            self._learning_rate_check.look(self._learning_rate_sent, mean_rate, self.num_steps)
         self.max_rounds_begun = max(self.max_rounds_begun, *sums[_ROUNDS_BEGUN:])
         self.min_rounds_begun = min(sums[_ROUNDS_BEGUN:])
         self.some_train = self._finishing_sent and num_training > 0

@@ -1,6 +1,7 @@
-"""A vector as long as the weights, in nearly equal shards, each in the memory of a rank and changed by all.
+"""A vector as long as the weights, split into nearly equal shards. Each shard lives on one rank, and any rank can
+change it.
 
-Owns where the shards lie. What a rank changes, and when, is the page's.
+This module places the shards. The algorithm decides what to change and when.
 """
 
 from __future__ import annotations
@@ -14,16 +15,16 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import Change
 
 ChangeShard = Callable[[torch.Tensor, slice], bool]
-"""(shard, its place among all elements) -> whether it has been changed; see `locked_vectors.Function`."""
+"""Takes a shard and its slice of the whole vector, and returns whether it changed it. See `locked_vectors.Function`."""
 
 
 class ShardedVector:
-    """See above. Opening is collective.
+    """A vector that is sharded over the first ranks. The constructor is collective.
 
     Args:
-        communicator: this rank's.
-        initial: the vector at the beginning, one-dimensional, equal on all ranks.
-        num_servers: the first so many ranks hold a shard each; all, where there are fewer.
+        communicator: this rank's communicator.
+        initial: the initial one-dimensional vector, which must be equal on all ranks.
+        num_servers: the number of ranks that hold a shard. It is capped at the number of ranks.
     """
 
     def __init__(self, communicator: Communicator, initial: torch.Tensor, num_servers: int) -> None:
@@ -34,36 +35,39 @@ class ShardedVector:
         own = initial[self._places[rank]] if rank < num_servers else initial[:0]
         self._communicator = communicator
         self._vectors = communicator.open_vectors(own)
-        # Ranks begin at different shards, so that they do not queue up at one after the other.
+        # Ranks start at different shards, so that they do not all queue at the same one.
         order = [(rank + offset) % num_servers for offset in range(num_servers)]
         self._owners = [owner for owner in order if self._vectors.num_elements[owner]]
-        self._changes: dict[int, Change] = {}  # of the last `change`, by owner
-        self._happened: list[int] = []  # owners, in the order of those changes
+        self._changes: dict[int, Change] = {}  # The changes of the last `change` call, by owner.
+        self._happened: list[int] = []  # Their owners, in the order in which the changes happened.
 
     def change(self, function: ChangeShard) -> list[Change]:
-        """Begins to change every shard, each by itself."""
+        """Starts applying `function` to every shard, each under its own lock."""
         happened: list[int] = []
 
-        def of(owner: int) -> Callable[[torch.Tensor], bool]:
+        def function_for(owner: int) -> Callable[[torch.Tensor], bool]:
             def change_shard(shard: torch.Tensor) -> bool:
                 happened.append(owner)
                 return function(shard, self._places[owner])
 
             return change_shard
 
-        self._changes = {owner: self._vectors.change(owner, of(owner)) for owner in self._owners}
+        self._changes = {owner: self._vectors.change(owner, function_for(owner)) for owner in self._owners}
         self._happened = happened
         return list(self._changes.values())
 
     def what_changed(self) -> Iterator[dict[str, int]]:
-        """For a trace: the elements `first` to `end` - 1 that the last `change`, which is done, has changed at a time,
-        and the `number` of each among all ranks' changes of them; in the order in which they happened to this rank."""
+        """Yields trace entries for the last `change` call, which must have completed, in the order of their execution.
+
+        Each entry covers the elements `first` to `end` - 1. Its `number` is its position among all ranks' changes of
+        that shard.
+        """
         for owner in self._happened:
             place = self._places[owner]
             yield {"first": place.start, "end": place.stop, "number": self._changes[owner].number}
 
     def read(self, into: torch.Tensor) -> list[Change]:
-        """Begins to copy the vector `into` a tensor [num_elements] of the processor's memory."""
+        """Starts copying the vector into a CPU tensor [num_elements]."""
 
         def copy(shard: torch.Tensor, place: slice) -> bool:
             into[place] = shard
@@ -72,7 +76,7 @@ class ShardedVector:
         return self.change(copy)
 
     def set(self, vector: torch.Tensor) -> None:
-        """Overwrites all with `vector` [num_elements], equal on all ranks. Collective: nobody changes it before."""
+        """Overwrites the vector with `vector` [num_elements], which must be equal on all ranks. It is collective."""
         rank = self._vectors.rank
 
         def copy(shard: torch.Tensor) -> bool:
@@ -84,5 +88,5 @@ class ShardedVector:
         self._communicator.barrier()
 
     def free(self) -> None:
-        """Collective; nothing may be under way."""
+        """Frees the shards. It is collective, and no change may be in flight."""
         self._vectors.free()

@@ -1,4 +1,4 @@
-"""D-PSGD: each worker averages its weights with its neighbours' in every step, both ways along an undirected graph."""
+"""D-PSGD: in every step, each worker averages its weights with those of its neighbours on an undirected graph."""
 
 from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
@@ -7,12 +7,12 @@ _NUM_NEIGHBOURS = {"ring": 2, "bipartite-exponential": 1}
 
 
 def _payload_model_sizes(settings: DPSGDSettings) -> float:
-    """Among many workers; a complete graph's are not known here, and are at least two."""
+    """Returns the number of neighbours among many workers. For a complete graph it is unknown here, so 2 is used."""
     return float(_NUM_NEIGHBOURS.get(settings.neighbours, 2))
 
 
 def _memory_model_sizes(settings: DPSGDSettings) -> float:
-    """The mixed weights, the correction, the slots of each neighbour and the buffers; see SGP's."""
+    """Returns the memory of the mixed weights, the correction, the neighbours' slots and the buffers, as for SGP."""
     return (
         1.0
         + (settings.correction == "d2")
@@ -23,7 +23,7 @@ def _memory_model_sizes(settings: DPSGDSettings) -> float:
 SPEC = AlgorithmSpec(
     name="dpsgd",
     title="D-PSGD",
-    summary="each worker averages with its neighbours on an undirected graph; D2 for unlike data",
+    summary="each worker averages with its neighbours on an undirected graph; D2 for non-IID data",
     implementation="pushreduce.algorithms.dpsgd.algorithm:DPSGD",
     settings=DPSGDSettings,
     oracle="pushreduce.algorithms.dpsgd.oracle:replay",
@@ -32,7 +32,7 @@ SPEC = AlgorithmSpec(
     traffic_model_sizes=2.0,
     payload_model_sizes=lambda settings, shapes: _payload_model_sizes(settings),
     memory_model_sizes=_memory_model_sizes,
-    exact="averaging leaves the mean of all weights as it is",
-    straggler="its neighbours at once, theirs a step later, and so on",
-    choose_when="workers are few; if their data are unlike, with `--mixing after --correction d2`",
+    exact="averaging conserves the mean of all workers' weights",
+    straggler="its neighbours wait at once, their neighbours one step later, and so on",
+    choose_when="there are few workers; with non-IID data, add `--mixing after --correction d2`",
 )

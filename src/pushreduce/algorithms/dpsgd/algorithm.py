@@ -1,19 +1,21 @@
 """D-PSGD, decentralised parallel SGD (Lian et al. 2017), and D2 (Tang et al. 2018), on undirected graphs.
 
-With W symmetric and doubly stochastic, W_ij > 0 between neighbours only, the workers take, in round k,
+The mixing matrix W is symmetric and doubly stochastic, with W_ij > 0 only between neighbours. In round k, each worker
+waits for its neighbours' messages of that round and applies one of two rules, which the setting `mixing` selects:
 
-    beside   x_i(k+1) = sum_j W_ij x_j(k) - gamma g(x_i(k))          sent as soon as x_i(k) is known, so that it travels
-    after    x_i(k+1) = sum_j W_ij (x_j(k) - gamma g(x_j(k)))        while g(x_i(k)) is computed; or the step is sent
+    beside   x_i(k+1) = sum_j W_ij x_j(k) - gamma g(x_i(k))          x_i(k) is in flight while g(x_i(k)) is computed
+    after    x_i(k+1) = sum_j W_ij (x_j(k) - gamma g(x_j(k)))        the weights are sent after the local step
 
-and wait for their neighbours' messages of the round. -gamma g stands for d, whatever the optimizer makes of g. D2 is
+Here -gamma g stands for the update d of any optimizer. D2 is
 
     x_i(k+1) = sum_j W~_ij (2 x_j(k) - x_j(k-1) + d_j(k) - d_j(k-1)),    W~ = (I + W) / 2
 
-which differs from `after` by c_j(k) = x_j(k) - x_j(k-1) - d_j(k-1), what averaging did to worker j in the round before:
-added again, it lets workers of unlike data agree on the optimum. W~ as in exact diffusion (Yuan et al. 2018), since D2
-needs eigenvalues above -1/3. sum_j c_j = 0, so all forms leave the workers' mean to gradients alone.
+It differs from `after` by the correction c_j(k) = x_j(k) - x_j(k-1) - d_j(k-1), which is the change that averaging made
+to worker j in the previous round. Adding it again lets workers with non-IID data agree on the optimum. D2 needs
+eigenvalues above -1/3, so it uses W~, as exact diffusion does (Yuan et al. 2018). Since sum_j c_j = 0, only gradients
+move the workers' mean in all three forms.
 
-The messages are `push_sum.py`'s, whose weights stay 1 here; the end is `gossip.py`'s, by rounds without a gradient
+`PushSum` carries the messages, and its weights stay 1 here. The base class finishes by taking rounds without a gradient
 (d = 0).
 """
 
@@ -43,16 +45,18 @@ GRAPH_OF_NEIGHBOURS = {
 
 
 class DPSGD(Gossip):
-    """D-PSGD; memory beside the model: x, the messages under way and the mailbox's slots, with D2 c.
+    """One worker of D-PSGD or D2. A single worker runs plain SGD and opens no mailbox.
 
-    One worker alone is plain SGD and opens no mailbox.
+    It needs extra memory for x, the messages in flight, the mailbox's slots and, with D2, the correction c.
 
-    Args: those of `Algorithm`, and
-        settings: graph, order and correction.
+    Args:
+        settings: the graph, the mixing order and the correction.
+
+    See `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: the MPI's windows cannot be used; on all ranks alike.
-        FloatingPointError: in `step` and `finish`, on one rank: weights that arrive are not finite.
+        ValueError: on all ranks, if the MPI library's windows cannot be used.
+        FloatingPointError: from `step` or `finish` on one rank, if it receives weights that are not finite.
     """
 
     def __init__(
@@ -67,7 +71,7 @@ class DPSGD(Gossip):
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
         self.settings = settings = settings or DPSGDSettings()
-        self._pushed_round = -1  # the last whose message has been sent
+        self._pushed_round = -1  # The last round whose message has been sent.
         self._c: torch.Tensor | None = None
         if communicator.size == 1:
             return
@@ -91,7 +95,7 @@ class DPSGD(Gossip):
         if push_sum is None:
             self._local_update()
         elif self.settings.mixing == "beside":
-            yield from self._push(push_sum)  # if that was not done at the end of the round before
+            yield from self._push(push_sum)  # This does nothing if the previous round has already sent it.
             self._local_step(push_sum, num_samples)
             yield from self._mix(push_sum)
             if num_samples > 0:
@@ -105,30 +109,30 @@ class DPSGD(Gossip):
             yield from self._mix(push_sum)
             if self._c is not None:
                 self._c.add_(push_sum.x)  # c(k+1) = x(k+1) - (x(k) + d(k))
-                self._c[-1] = 0.0  # of PushSum's weight
+                self._c[-1] = 0.0  # The canary gets no correction.
         self._record_round("round", num_samples)
 
     def _local_step(self, push_sum: PushSum, num_samples: int) -> None:
-        """x <- x + d"""
+        """Takes the local step x <- x + d."""
         if num_samples > 0:
             with push_sum.adding_step():
                 self._local_update()
 
     def _push(self, push_sum: PushSum, round_number: int | None = None) -> Waits[None]:
-        """x <- W_ii x, and W_ij x to each neighbour j, as the message of round k or another; once."""
+        """Sends W_ij x to each neighbour j and keeps x <- W_ii x, once per round. The default is round k."""
         round_number = self._round if round_number is None else round_number
         if round_number > self._pushed_round:
             self._pushed_round = push_sum.sending_round = round_number
-            kept_share = 0.5 if self._c is not None else 0.0  # of W~
+            kept_share = 0.5 if self._c is not None else 0.0  # W~ = (I + W) / 2
             yield from push_sum.push(patience_seconds=None, kept_share=kept_share)
 
     def _mix(self, push_sum: PushSum) -> Waits[None]:
-        """x <- x + sum_j W_ij x_j, once they have all come."""
+        """Waits for all neighbours' messages and sets x <- x + sum_j W_ij x_j."""
         yield from push_sum.wait_for_messages(self._round + 1)
         push_sum.debias()
 
     def _drain(self, push_sum: PushSum) -> Waits[None]:
-        """One more round, where messages of one are under way that has not been taken."""
+        """Takes one more round if its messages have already been sent."""
         if self.settings.mixing == "beside" and self._counters.max_rounds_begun == self._round + 1 > 0:
             yield from self._take_round(0)
 
@@ -139,7 +143,7 @@ class DPSGD(Gossip):
         rounds_begun, c = state["rounds_begun"], state["c"]
         super()._restore(state)
         self._pushed_round = self._round
-        # Not round + 1: the last round of `beside` had no gradient, and a finish() would take another after it.
+        # This is not round + 1, because the last round of `beside` had no gradient and finish() would take another one.
         self._counters.rounds_begun = self._counters.max_rounds_begun = rounds_begun
         if self._c is not None and c is not None:
             self._c.copy_(c)

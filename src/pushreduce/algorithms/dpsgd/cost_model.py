@@ -1,4 +1,4 @@
-"""What D-PSGD would take on a cluster; its time line is that of all gossip (`cluster/gossip.py`)."""
+"""The cost model of D-PSGD, based on the timeline of gossip algorithms in `cluster/gossip.py`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Program, Seconds, Timeline, Variant
 
 
-def _of(graph: str, *, is_ahead: bool) -> Program:
+def _program(graph: str, *, is_ahead: bool) -> Program:
     def program(model: ClusterModel, parameter_bytes: Sequence[int], compute: Seconds) -> Timeline:
         topology = build_topology(graph, compute.shape[1])
         return gossip(model, sum(parameter_bytes), compute, topology, 0, is_ahead=is_ahead)
@@ -20,12 +20,16 @@ def _of(graph: str, *, is_ahead: bool) -> Program:
 
 VARIANTS = (
     Variant(
-        "D-PSGD", "--algorithm dpsgd", _of("undirected-ring", is_ahead=True), demand=25.0, among_hosts=True
+        "D-PSGD",
+        "--algorithm dpsgd",
+        _program("undirected-ring", is_ahead=True),
+        demand=25.0,
+        among_hosts=True,
     ),
     Variant(
         "D2",
         "--algorithm dpsgd --mixing after --correction d2",
-        _of("undirected-ring", is_ahead=False),
+        _program("undirected-ring", is_ahead=False),
         demand=20.0,
         among_hosts=True,
     ),

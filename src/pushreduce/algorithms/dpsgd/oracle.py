@@ -1,11 +1,11 @@
-"""D-PSGD and D2 from the global view: all workers at once, one matrix W a round, in float64 NumPy, along a trace.
+"""The oracle of D-PSGD and D2, which replays a trace for all workers at once in float64 NumPy, with one W per round.
 
-Shares nothing with `algorithm.py`, and must not, but the graph. Events, one list a rank, one event a round k:
+It must share no code with `algorithm.py` except the graph. Each rank's trace has one event per round k:
 
     {"event": "round", "round": k, "step": s, "num_samples": b, "learning_rate": eta}
 
-with the rank's gradient s, counted from 0, at its x(k); b = 0 and step null: d(k) = 0. As matrices [n, d], with D the
-workers' displacements,
+The rank computes its gradient number s, counted from 0, at its x(k). If b = 0 and the step is null, then d(k) = 0. With
+the workers' weights X and updates D as matrices [n, d], the rules are:
 
     beside  X(k+1) = W X(k) + D(k)
     after   X(k+1) = W (X(k) + D(k))
@@ -33,17 +33,17 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """D-PSGD along a trace.
+    """Replays a trace of D-PSGD.
 
     Args:
-        x0, events, gradient, rule: see `global_view.py`; every worker gets a copy of the rule.
+        x0, events, gradient, rule: see `oracles/global_view.py`. Every worker gets a copy of the rule.
 
     Returns:
-        The workers' parameters at the end, float64 [n, d].
+        The workers' final parameters, float64 [n, d].
 
     Raises:
-        ValueError: the trace breaks a rule; names rank and event. Rounds and steps count up from 0 or where the first
-            rank's begin, and all ranks take the same rounds.
+        ValueError: if the trace is invalid. The message names the rank and the event. Steps must count up from 0 and
+            rounds from rank 0's first round, and all ranks must take the same rounds.
     """
     n = len(events)
     rules = [copy.deepcopy(rule) for _ in range(n)]
@@ -63,13 +63,13 @@ def replay(
                     if k != first + number:
                         reject(rank, event, f"round {first + number} is next")
                     if step != (num_steps[rank] if b > 0 else None):
-                        reject(rank, event, f"its step is {num_steps[rank]}, or it has no samples")
+                        reject(rank, event, f"its step is {num_steps[rank]}, or null without samples")
                     if b > 0:
                         g = gradient(rank, step, x[rank].copy())
                         displacements[rank] = rules[rank].update(x[rank], g, eta) - x[rank]
                         num_steps[rank] += 1
                 case _:
-                    reject(rank, event, "this is no event of D-PSGD")
+                    reject(rank, event, "this is not an event of D-PSGD")
         w = mixing_matrix(graph, n, first + number)
         if settings.correction == "d2":
             lazy = (np.eye(n) + w) / 2
@@ -81,10 +81,10 @@ def replay(
 
 
 def mixing_matrix(graph: str, num_workers: int, round_number: int) -> Vector:
-    """W of a round, float64 [n, n]: equal weights for a worker and its neighbours.
+    """Returns a round's W, float64 [n, n], which weights a worker and its neighbours equally.
 
     Args:
-        graph: as for `build_topology`.
+        graph: see `build_topology`.
     """
     topology = build_topology(graph, num_workers)
     w = np.zeros((num_workers, num_workers))

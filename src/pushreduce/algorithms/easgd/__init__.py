@@ -1,4 +1,4 @@
-"""EASGD: workers and a centre pull at each other; one by one, the centre in locked memory, or all together."""
+"""EASGD: an elastic force pulls the workers and a centre model towards each other, asynchronously or in lockstep."""
 
 from pushreduce.algorithms.base.spec import AlgorithmSpec, Quantity
 from pushreduce.algorithms.easgd.settings import EASGDSettings
@@ -6,17 +6,18 @@ from pushreduce.algorithms.easgd.settings import EASGDSettings
 SPEC = AlgorithmSpec(
     name="easgd",
     title="EASGD",
-    summary="workers and a centre pull at each other every few steps; with a momentum EAMSGD",
+    summary="workers and a centre model move towards each other every few steps; EAMSGD with momentum",
     implementation="pushreduce.algorithms.easgd.algorithm:easgd",
     settings=EASGDSettings,
     oracle="pushreduce.algorithms.easgd.oracle:replay",
     cost_model="pushreduce.algorithms.easgd.cost_model:VARIANTS",
     shows=(Quantity("centre_distance", "distance to the centre", "gauge", "L2"),),
-    payload_description="the centre to the worker and back, by one-sided get and put, every `--communication-period` steps",
+    payload_description="the centre model in both directions, by one-sided get and put, every "
+    "`--communication-period` steps",
     traffic_model_sizes=0.5,
     payload_model_sizes=lambda settings, shapes: 1.0,
     memory_model_sizes=lambda settings: 3.0,
-    exact="pulls leave the sum of workers and centre as it is",
-    straggler="nobody waits for it; synchronous, all do every `--communication-period` steps",
-    choose_when="workers are of unequal speed, and the centre's few ranks have the network for all",
+    exact="the elastic updates conserve the sum of the workers' weights and the centre",
+    straggler="no worker waits for it, except every `--communication-period` steps in the synchronous form",
+    choose_when="the workers' speeds differ, and the ranks that hold the centre have bandwidth for all",
 )

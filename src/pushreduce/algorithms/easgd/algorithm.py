@@ -1,20 +1,20 @@
-"""EASGD, Elastic Averaging SGD (Zhang, Choromanska, LeCun 2015), and EAMSGD where the optimizer has a momentum.
+"""EASGD, Elastic Averaging SGD (Zhang, Choromanska, LeCun 2015), which is EAMSGD if the optimizer has momentum.
 
-A centre x~ and the workers pull at each other. Of n workers, with alpha = beta / n (equations 3a and 3b of the LASGD
-paper), all at once every `communication_period` steps:
+The workers and a centre x~ pull each other closer. With n workers and alpha = beta / n, the synchronous form applies
+equations 3a and 3b of the LASGD paper to all workers every `communication_period` steps:
 
-    x_i <- x_i - gamma g(x_i) - alpha (x_i - x~)            a worker's step, in which it is pulled to the centre
-    x~  <- x~ + beta (mean_i x_i - x~)                      the centre is pulled to the workers' mean
+    x_i <- x_i - gamma g(x_i) - alpha (x_i - x~)            the worker steps, and is pulled towards the centre
+    x~  <- x~ + beta (mean_i x_i - x~)                      the centre is pulled towards the workers' mean
 
-Asynchronously, each worker by itself when it is its turn, whatever the others do:
+In the asynchronous form, each worker does this on its own schedule:
 
     e <- alpha (x_i - x~);   x~ <- x~ + e;   x_i <- x_i - gamma g(x_i) - e
 
-Both leave sum_i x_i + x~ to gradients alone. A pull begins as soon as x_i is known, and travels while g(x_i) is
-computed. The centre is the model that is evaluated.
+In both forms, only gradients change sum_i x_i + x~. A pull starts as soon as x_i is known, and is in flight while
+g(x_i) is computed. The centre is the model that is evaluated.
 
-Asynchronous (here) the centre lies in shards in the memory of ranks, and is changed under a lock; synchronous
-(`synchronous.py`) every worker keeps a copy, since all know the mean.
+This module has the asynchronous form, in which the centre is sharded over ranks and updated under a lock. In the
+synchronous form (`synchronous.py`), all workers know the mean, so each keeps its own copy of the centre.
 """
 
 from __future__ import annotations
@@ -47,20 +47,22 @@ def easgd(
     settings: EASGDSettings | None = None,
     **others: Any,
 ) -> Algorithm:
-    """The one that the settings ask for; see `AsynchronousEASGD`."""
+    """Creates the synchronous or asynchronous form, as the settings select. See `AsynchronousEASGD`."""
     settings = settings or EASGDSettings()
     form = SynchronousEASGD if settings.centre_update == "synchronous" else AsynchronousEASGD
     return form(model, optimizer, communicator, settings, **others)
 
 
 class AsynchronousEASGD(AsyncAlgorithm):
-    """EASGD at the workers' own pace; memory beside the model: two payloads and a shard of the centre.
+    """One worker of asynchronous EASGD. It needs extra memory for two payloads and a shard of the centre.
 
-    Args: those of `Algorithm`, and
-        settings: the period, beta, and where the centre lies.
+    Args:
+        settings: the communication period, beta, and the number of shards of the centre.
+
+    See `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: the MPI's windows cannot be used; on all ranks alike.
+        ValueError: on all ranks, if the MPI library's windows cannot be used.
     """
 
     def __init__(
@@ -77,8 +79,8 @@ class AsynchronousEASGD(AsyncAlgorithm):
         self._exchanges = self._new_exchange_loop(self._begin, self._apply)
         self.settings = settings
         self._alpha = settings.moving_rate / communicator.size
-        self._sent = self.parameters.new_host_payload()  # x_i where a pull began
-        self._received = self.parameters.new_host_payload()  # e; after `finish()` the centre
+        self._sent = self.parameters.new_host_payload()  # x_i at the start of a pull
+        self._received = self.parameters.new_host_payload()  # e, or the centre after `finish()`
         self.parameters.copy_to(self._received)
         num_shards = settings.centre_shards or communicator.size
         self._centre = ShardedVector(communicator, self._received, num_shards)
@@ -89,7 +91,7 @@ class AsynchronousEASGD(AsyncAlgorithm):
         yield from self._exchanges.after_step(period=period, staleness=period)
 
     def _begin(self) -> Sequence[Change]:
-        """x~ <- x~ + e with e = alpha (x_i - x~), shard by shard, while this worker goes on."""
+        """Starts x~ <- x~ + e with e = alpha (x_i - x~), shard by shard, while this worker keeps computing."""
         sent, received, alpha = self._sent, self._received, self._alpha
         with self._timed("communication_seconds"):
             self.parameters.copy_to(sent)
@@ -106,27 +108,27 @@ class AsynchronousEASGD(AsyncAlgorithm):
         return changes
 
     def _apply(self) -> None:
-        """x_i <- x_i - e"""
+        """Applies the pull: x_i <- x_i - e."""
         with self._timed("communication_seconds"), torch.no_grad():
             self.parameters.add_(self._received.to(self.parameters.device), alpha=-1.0)
             distance = float(torch.linalg.vector_norm(self._received, dtype=torch.float64)) / self._alpha
         if not math.isfinite(distance):
             raise FloatingPointError(
-                f"the centre is not finite, as rank {self.communicator.rank} finds in its step {self._step_number}: "
-                "look for a rank whose weights are not"
+                f"the centre is not finite in step {self._step_number} of rank {self.communicator.rank}: "
+                "look for a rank whose weights have diverged"
             )
         self.stats.gauges["centre_distance"] = distance
         for change in self._centre.what_changed():
             self._record("change", **change)
         self._record("take", pull=self._num_exchanges)
 
-    # -- the end ---------------------------------------------------------------------------------------------------
+    # -- finishing -------------------------------------------------------------------------------------------------
 
     def _drain(self) -> Waits[None]:
         yield from self._exchanges.drain()
 
     def _settle(self) -> Waits[None]:
-        """The centre as all know it, before anyone goes on."""
+        """Reads the final centre, before any rank resumes training."""
         yield from self._wait_for(self._centre.read(self._received))
 
     @contextmanager

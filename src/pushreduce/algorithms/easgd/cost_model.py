@@ -1,4 +1,4 @@
-"""What EASGD would take on a cluster, by the time lines of workers at their own pace and of weights averaged by all."""
+"""The cost model of EASGD, based on the timelines of asynchronous exchanges and of periodic weight averaging."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ _ELEMENT_BYTES = 4
 def easgd(
     model: ClusterModel, num_model_bytes: int, compute_seconds: Seconds, period: int, num_shards: int
 ) -> Timeline:
-    """Asynchronous: every worker changes all shards of the centre every `period` steps.
+    """Returns the timeline of asynchronous EASGD, in which each worker updates all shards every `period` steps.
 
     Args:
-        num_model_bytes: of the weights, in float32.
-        compute_seconds: [iterations, workers].
+        num_model_bytes: the size of the weights in float32.
+        compute_seconds: the compute times [iterations, workers].
     """
     num_shards = min(num_shards, compute_seconds.shape[1])
     targets = cache(lambda rank: shards(rank, num_shards, num_model_bytes // _ELEMENT_BYTES, _ELEMENT_BYTES))
@@ -31,11 +31,11 @@ def easgd(
 def synchronous_easgd(
     model: ClusterModel, num_model_bytes: int, compute_seconds: Seconds, period: int
 ) -> Timeline:
-    """All workers begin an average every `period` steps, and wait for it at the end of the next one."""
+    """Returns the timeline of workers that start an all-reduce every `period` steps and wait for it one step later."""
     return weight_averages(model, [num_model_bytes], compute_seconds, period, delay_steps=1)
 
 
-def _of(period: int, num_shards: int) -> Program:
+def _program(period: int, num_shards: int) -> Program:
     return lambda model, parameter_bytes, compute: easgd(
         model, sum(parameter_bytes), compute, period, num_shards
     )
@@ -52,6 +52,10 @@ VARIANTS = (
         "EASGD(4), synchronous", "--algorithm easgd --centre-update synchronous", _synchronous(4), demand=58.0
     ),
     Variant(
-        "EASGD(4), 4 shards", "--algorithm easgd --centre-shards 4", _of(4, 4), demand=60.0, among_hosts=True
+        "EASGD(4), 4 shards",
+        "--algorithm easgd --centre-shards 4",
+        _program(4, 4),
+        demand=60.0,
+        among_hosts=True,
     ),
 )

@@ -1,22 +1,22 @@
-"""EASGD from the global view: all workers and the centre at once, in float64 NumPy, along a trace.
+"""The oracle of EASGD, which replays a trace for all workers and the centre at once in float64 NumPy.
 
-Shares nothing with the pages, and must not. Events, one list a rank in that rank's order:
+It must share no code with the implementations. The trace has one list of events per rank, in that rank's order:
 
     {"event": "step", "step": k, "num_samples": b, "learning_rate": eta}    local step k, counted from 0
 
-and asynchronously
+The asynchronous form adds:
 
     {"event": "begin", "pull": p}                           s <- x
-    {"event": "change", "first": a, "end": b, "number": v}  of elements a to b - 1: e <- alpha (s - x~), x~ <- x~ + e
+    {"event": "change", "first": a, "end": b, "number": v}  on elements a to b - 1: e <- alpha (s - x~), x~ <- x~ + e
     {"event": "take", "pull": p}                            x <- x - e
 
-Changes of the same elements happened in the order of their numbers; each rank has them in the order in which they
-happened to it. Synchronously, with x~ of the round before,
+Changes to the same elements happened in the order of their numbers, and each rank lists its own changes in the order of
+their execution. The synchronous form adds these events, in which x~ is the centre of the previous round:
 
     {"event": "post", "round": t, ...}     s <- x
     {"event": "apply", "round": t}         x <- x - alpha (s - x~);  x~ <- x~ + beta (mean_i s_i - x~)
 
-but neither x nor x~ moves in a round for which no rank has taken a step since it posted the round before.
+Neither x nor x~ moves in a round if no rank has taken a step since it posted the previous round.
 """
 
 from __future__ import annotations
@@ -49,17 +49,18 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """EASGD along a trace.
+    """Replays a trace of EASGD.
 
     Args:
-        x0, events, gradient, rule: see `global_view.py`; every worker gets a copy of the rule.
+        x0, events, gradient, rule: see `oracles/global_view.py`. Every worker gets a copy of the rule.
 
     Returns:
-        The workers' parameters at the end, float64 [n, d].
+        The workers' final parameters, float64 [n, d].
 
     Raises:
-        ValueError: the trace breaks a rule; names rank and event. Steps, pulls and rounds count up from 0; a pull
-            changes every element once; a round is applied after every rank has posted it; a rank has one outstanding.
+        ValueError: if the trace is invalid. The message names the rank and the event. Steps, pulls and rounds must
+            count up from 0, and a rank may have only one outstanding. A pull must change every element once, and a
+            round may be applied only after every rank has posted it.
     """
     is_synchronous = settings.centre_update == "synchronous"
     for_steps = 1 if is_synchronous else settings.communication_period
@@ -68,18 +69,18 @@ def replay(
     centre = form(x0.astype(np.float64), workers, events, settings)
 
     def advance(rank: int, event: Event) -> bool:
-        """Lets `event` happen; False: it cannot yet."""
+        """Applies `event`, or returns False if it cannot happen yet."""
         if event["event"] == "step":
             workers[rank].step(event, gradient)
             return True
         return centre.advance(workers[rank], event)
 
-    follow(events, advance, lambda _rank, _event: "what it waits for is in no trace")
+    follow(events, advance, lambda _rank, _event: "it waits for an event that is missing from the trace")
     return np.stack([worker.x for worker in workers])
 
 
 class _Asynchronous:
-    """A centre that is changed by one worker at a time, elements by elements."""
+    """A centre that one worker at a time updates, shard by shard."""
 
     def __init__(
         self,
@@ -108,23 +109,23 @@ class _Asynchronous:
                 worker.sent_in(event, number)
                 worker.end(-worker.all_received(event))
             case _:
-                reject(worker.rank, event, "this is no event of asynchronous EASGD")
+                reject(worker.rank, event, "this is not an event of asynchronous EASGD")
         return True
 
 
 @dataclass
 class _Synchronous:
-    """A centre that all move together; by round, since workers may be rounds apart."""
+    """A centre that all workers update together. It is stored per round, because workers may be in different rounds."""
 
     centre: Vector
     workers: list[TracedWorker]
     events: Sequence[Sequence[Event]]
     settings: EASGDSettings
     posted: defaultdict[int, list[tuple[Vector, int]]] = field(default_factory=lambda: defaultdict(list))
-    """By round: s and the steps of every rank until then."""
+    """The snapshot s and the step count of each rank, by round."""
     steps_before: int = 0
     centres: dict[int, Vector | None] = field(default_factory=dict)
-    """x~ before each round that is complete; None: nothing moves."""
+    """x~ before each complete round, or None if nothing moves in that round."""
 
     def advance(self, worker: TracedWorker, event: Event) -> bool:
         match event:
@@ -140,7 +141,7 @@ class _Synchronous:
                 sent, centre = worker.sent_in(event, number), self.centres[number]
                 worker.end(0.0 if centre is None else -alpha * (sent - centre))
             case _:
-                reject(worker.rank, event, "this is no event of synchronous EASGD")
+                reject(worker.rank, event, "this is not an event of synchronous EASGD")
         return True
 
     def _complete(self, number: int) -> None:

@@ -1,6 +1,6 @@
-"""Synchronous EASGD: the equations of `algorithm.py` for all workers at once, by an all-reduce of the weights.
+"""Synchronous EASGD, which applies the equations of `algorithm.py` to all workers at once by all-reducing the weights.
 
-Every worker keeps the centre, and moves it alike. The all-reduce and the end are `weight_averaging.py`'s.
+Every worker keeps an identical copy of the centre. The base class runs the all-reduce and drains it in `finish()`.
 """
 
 from __future__ import annotations
@@ -23,10 +23,9 @@ if TYPE_CHECKING:
 
 
 class SynchronousEASGD(WeightAveraging):
-    """EASGD in which all pull together; memory beside the model: three payloads.
+    """One worker of synchronous EASGD. It needs extra memory for three payloads.
 
-    Args: those of `WeightAveraging`, and
-        settings: the period and beta.
+    The `settings` give the communication period and beta. See `Algorithm` for the other arguments.
     """
 
     def __init__(
@@ -45,10 +44,10 @@ class SynchronousEASGD(WeightAveraging):
             model, optimizer, communicator, rounds_per_step=1 / period, alone_is_mean=False, **shared
         )
         self._alpha = settings.moving_rate / communicator.size
-        self._steps_since = 0  # the last all-reduce began, or the beginning, where x_i is x~
+        self._steps_since = 0  # The steps since the last all-reduce, or since the start, where x_i = x~.
         self._centre = self.parameters.new_payload()  # x~
         self.parameters.copy_to(self._centre)
-        self._samples_before = 0  # agreed on until the last pull
+        self._samples_before = 0  # The agreed samples at the last pull.
 
     def _step(self, num_samples: int) -> None:
         self._local_update()
@@ -56,7 +55,7 @@ class SynchronousEASGD(WeightAveraging):
         self._after_local_step()
 
     def _after_local_step(self) -> None:
-        """After x_i <- x_i - gamma g(x_i)."""
+        """Applies the mean in flight, and starts the next all-reduce at the end of a period."""
         self._steps_since += 1
         if self._in_flight:
             self._synchronise()
@@ -68,9 +67,9 @@ class SynchronousEASGD(WeightAveraging):
         self._steps_since = 0
 
     def _apply_mean(self, fragment: Fragment) -> None:
-        """x_i <- x_i - alpha (s - x~), with s the x_i that was sent;  x~ <- x~ + beta (mean_i s_i - x~)
+        """Sets x_i <- x_i - alpha (s - x~) and x~ <- x~ + beta (mean_i s_i - x~), where s is the x_i that was sent.
 
-        Not in rounds of `finish()` before which nobody has taken a step: who finishes twice is where he was.
+        It does nothing if no rank has taken a step since the last pull, so that `finish()` is idempotent.
         """
         if self.progress.agreed_samples == self._samples_before:
             return
@@ -82,8 +81,8 @@ class SynchronousEASGD(WeightAveraging):
 
     @contextmanager
     def _parameters_averaged(self) -> Iterator[None]:
-        """The centre, which all workers hold alike."""
-        assert not self._in_flight  # the payload is free
+        """Temporarily replaces the parameters by the centre, which is identical on all workers."""
+        assert not self._in_flight  # The payload's memory must be free.
         own = self._fragments[0].sent
         self.parameters.copy_to(own)
         self.parameters.copy_from(self._centre)

@@ -1,7 +1,8 @@
-"""Algorithms in which no worker waits for another's n-th step: they change vectors alone (`LockedVectors`).
+"""The base class of asynchronous algorithms, whose workers update remote `LockedVectors` without waiting for peers'
+steps.
 
-Owns the steps and the common end, and where a worker has one exchange with others after another (`ExchangeLoop`), when
-one begins and when it is waited for. What is exchanged is the page's.
+It counts the steps and coordinates `finish()`. An algorithm that runs one exchange after another can let an
+`ExchangeLoop` schedule them. The algorithm decides what is exchanged.
 """
 
 from __future__ import annotations
@@ -26,12 +27,13 @@ if TYPE_CHECKING:
 
 
 class AsyncAlgorithm(Algorithm):
-    """See above. Args: those of `Algorithm`."""
+    """One worker of an asynchronous algorithm. The arguments are those of `Algorithm`."""
 
     _num_exchanges = 0
-    """With other workers, that are over."""
+    """The number of completed exchanges with other workers."""
     _steps_begun = 0
-    """Since the last `finish()`, before which ranks may have taken different numbers; those left out included."""
+    """The number of steps, including skipped ones, since the last `finish()`. Earlier counts may differ between ranks.
+    """
 
     def __init__(
         self,
@@ -45,27 +47,29 @@ class AsyncAlgorithm(Algorithm):
 
     @abstractmethod
     def _take_step(self, num_samples: int) -> Waits[None]:
-        """The local step, and what the algorithm does about it; waits for others by `_wait_for` only."""
+        """Takes the local step and runs the algorithm's exchanges. Use `_wait_for` to wait for them."""
 
     @abstractmethod
     def _drain(self) -> Waits[None]:
-        """Ends what this rank has begun; others may still be in their steps, and change what is this rank's."""
+        """Completes this rank's exchanges. Other ranks may still be training and changing this rank's vectors."""
 
     def _until_all_finish(self) -> Waits[None]:
-        """Until all ranks are in `finish()`, and know it."""
+        """Waits until this rank knows that all ranks are in `finish()`."""
         yield from self._counters.wait(lambda: self._counters.all_finishing)
 
     def _settle(self) -> Waits[None]:
-        """Afterwards, with nothing begun by any rank: takes what others have changed meanwhile."""
+        """Applies the changes that other ranks have made in the meantime. It runs once no rank has an exchange in
+        flight.
+        """
         yield from ()
 
     def _local_step(self, num_samples: int) -> None:
-        """x <- x - gamma g(x), or what the optimizer makes of it."""
+        """Applies x <- x - gamma g(x), or the update of any other optimizer, and records it."""
         self._local_update()
         self._record("step", step=self._num_steps, num_samples=num_samples, learning_rate=self._learning_rate)
 
     def _wait_for(self, changes: Sequence[Change]) -> Waits[None]:
-        """Until all are done, taking part in tallies meanwhile."""
+        """Waits until all `changes` are done, and keeps exchanging control counters meanwhile."""
         if not all(change.done() for change in changes):
             with self._timed("blocked_seconds"):
                 yield from self._counters.wait(lambda: all(change.done() for change in changes), asks=False)
@@ -89,7 +93,7 @@ class AsyncAlgorithm(Algorithm):
         self._counters.end_step(self._num_steps, self._stop_wanted, self._learning_rate)
 
     def _skip_step(self) -> None:
-        """Counts as a step begun, for which others may wait."""
+        """Counts the skipped step as started, because other ranks may wait for it."""
         self._steps_begun += 1
         self._counters.rounds_begun = self._steps_begun
         self._counters.advance()
@@ -110,7 +114,7 @@ class AsyncAlgorithm(Algorithm):
         counters.finishing, counters.stop_wanted = True, self._stop_wanted
         yield from self._until_all_finish()
         yield from self._settle()
-        # Nobody goes on, and changes what others are still to read, before all have settled.
+        # No rank may resume and change the vectors until all ranks have read them.
         handle = self.communicator.average_async(torch.zeros(1), self._name("settled"))
         yield Wait(handle.done)
         handle.wait()

@@ -1,8 +1,8 @@
-"""Algorithms in which all ranks take the same rounds, in which they pass parts of their weights to others on a graph.
+"""The base class of gossip algorithms, whose ranks send shares of their weights along a graph in numbered rounds.
 
-Owns how rounds end together, the consensus and the state: a rank that has no more gradients goes on taking rounds
-without one, since others wait for what it passes on. The messages are `push_sum.py`'s. What is sent in a round, and
-what is waited for, is the page's.
+It implements `finish()`, the consensus model and the state. A rank that has run out of data keeps taking rounds without
+a gradient, because other ranks wait for its messages. `PushSum` carries the messages, and the algorithm decides what to
+send and what to wait for in each round.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 
 
 class Gossip(Algorithm):
-    """See above. Args: those of `Algorithm`."""
+    """One worker of a gossip algorithm. The arguments are those of `Algorithm`."""
 
     _round = -1
-    """k, the last that was begun."""
+    """k, the last round that has been started."""
     _push_sum: PushSum | None = None
-    """Of several workers; the page makes it."""
+    """The subclass creates it if there are several workers."""
 
     def __init__(
         self,
@@ -45,14 +45,14 @@ class Gossip(Algorithm):
 
     @abstractmethod
     def _take_round(self, num_samples: int) -> Waits[None]:
-        """Round k; with 0 samples one without a gradient, which only passes on what others wait for."""
+        """Runs round k. With 0 samples there is no local step, and the worker only relays what others wait for."""
 
     @abstractmethod
     def _drain(self, push_sum: PushSum) -> Waits[None]:
-        """Applies what is still under way, all ranks having taken the last round that any has begun with a gradient."""
+        """Applies the messages in flight, once all ranks have taken the last round in which any had a gradient."""
 
     def _sending_round_of(self, round_number: int) -> int:
-        """Where messages are not sent in every round: the number of the last sending up to that one, -1 before any."""
+        """Returns the index of the last send at or before a round, or -1. Override it if some rounds send nothing."""
         return round_number
 
     def _record_round(self, event: str, num_samples: int) -> None:
@@ -71,7 +71,7 @@ class Gossip(Algorithm):
         self._counters.end_step(self._num_steps, self._stop_wanted, self._learning_rate)
 
     def _skip_step(self) -> None:
-        """Counts as a round: the others' needs what this rank passes on."""
+        """Takes a round without a gradient, because other ranks wait for this rank's messages."""
         if self._push_sum:
             self._push_sum.take_written()
             self._counters.rounds_begun = self._round + 2
@@ -89,7 +89,7 @@ class Gossip(Algorithm):
         self._counters.advance(asks=asks)
 
     def _finish(self) -> Waits[None]:
-        """Rounds without a gradient up to the last that any rank has begun with one; then all messages are applied."""
+        """Takes rounds without a gradient to catch up with the furthest rank, and then applies all messages."""
         counters, push_sum = self._counters, self._push_sum
         counters.finishing, counters.stop_wanted = True, self._stop_wanted
 
@@ -111,7 +111,7 @@ class Gossip(Algorithm):
 
     @contextmanager
     def _parameters_averaged(self) -> Iterator[None]:
-        """The sum of x over the sum of w, which is the number of ranks."""
+        """Temporarily replaces the parameters by the sum of x divided by the sum of w, which is the number of ranks."""
         if self._push_sum is None:
             yield
             return
@@ -130,17 +130,17 @@ class Gossip(Algorithm):
     def _restore(self, state: dict[str, Any]) -> None:
         assert not self._counters.in_flight
         if self._push_sum and self._round >= 0:
-            # The mailbox's rounds only go up.
-            raise RuntimeError("the algorithm has taken rounds: make another one to load a state into")
+            # The mailbox cannot return to an earlier round.
+            raise RuntimeError("the algorithm has taken rounds: load the state into a new instance")
         self._round, x, weight = state["round"], state["x"], state["weight"]
         self._counters.rounds_begun = self._counters.max_rounds_begun = self._round + 1
         if self._push_sum:
             self._push_sum.restore(x, weight, self._sending_round_of(self._round))
 
     def begin_at(self, samples: int) -> None:
-        """See `Algorithm.begin_at`; as where a run is resumed on another number of ranks.
+        """See `Algorithm.begin_at`. It is used when a run resumes on a different number of ranks.
 
-        Rounds are counted from 0, for those of before belong to another graph.
+        Rounds are counted from 0 again, because the earlier ones belong to a different graph.
         """
         super().begin_at(samples)
         if self._push_sum:

@@ -1,8 +1,8 @@
-"""Algorithms whose workers stay identical: all update by mean gradients, at mean rates, in rounds of all ranks.
+"""The base class of algorithms whose workers stay identical by applying mean gradients at the mean learning rate.
 
-Owns what is the same in all of these: the optimizer's step, what is noted of a round, and one worker alone. What is
-averaged, and when it is applied, is the page's (`pipesgd`, `powersgd`). SGD-AR sends while `backward()` still runs, and
-has its own ways.
+It implements the optimizer step, the bookkeeping of a round and the single-worker case. The algorithm (Pipe-SGD or
+PowerSGD) decides what is averaged and when it is applied. SGD-AR does not use this class, because it sends gradients
+during `backward()`.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
 
 class GradientAveraging(Algorithm):
-    """One rank of such an algorithm.
+    """One worker of a gradient-averaging algorithm. The arguments are those of `Algorithm`.
 
     Raises:
-        ValueError: more ranks than a `ControlCounters` counts.
+        ValueError: if there are more ranks than `ControlCounters` supports.
     """
 
     replicas_are_identical = True
@@ -41,50 +41,54 @@ class GradientAveraging(Algorithm):
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
         check_num_ranks(type(self).__name__, communicator.size)
-        self._round = 0  # the first that has not been applied
+        self._round = 0  # The first round that has not been applied.
         self._learning_rate_check = LearningRateCheck(communicator.rank)
 
     def _skip_step(self) -> None:
-        """The others' round needs this rank's part, without a gradient."""
+        """Takes part in the round without a gradient, because the other ranks wait for this one."""
         self._step(0)
 
     def _take_optimizer_step(self) -> None:
-        """Between several ranks the gradients were unscaled, and what is not finite left out, before they were sent."""
+        """Clips and applies the mean. With several ranks, gradients were unscaled and checked before they were sent."""
         if self.communicator.size == 1:
             super()._take_optimizer_step()
             return
         self.updater.clip()
         self.updater.step_optimizer()
 
-    def _take_alone(self, num_samples: int) -> None:
-        """The step of one worker, which waits for nobody: plain SGD."""
+    def _single_worker_step(self, num_samples: int) -> None:
+        """Takes a step of plain SGD, which is the whole algorithm for a single worker."""
         self._local_update()
         self._round += 1
         self._num_steps += 1
-        self._take_note(ControlCounters(num_samples, stop_wanted=int(self._stop_wanted)))
+        self._apply_counters(ControlCounters(num_samples, stop_wanted=int(self._stop_wanted)))
 
-    def _take_note(self, told: ControlCounters, own_rate: float = 0.0) -> None:
-        """What all ranks have told in a round.
+    def _apply_counters(self, totals: ControlCounters, own_learning_rate: float = 0.0) -> None:
+        """Updates `progress` from a round's summed counters, and checks this rank's learning rate.
 
         Args:
-            own_rate: that this one has told; 0: none.
+            own_learning_rate: the learning rate that this rank sent, or 0 if it sent none.
         """
-        if own_rate > 0.0:
-            num_training = self.communicator.size - told.finishing
-            self._learning_rate_check.look(own_rate, told.learning_rate / num_training, self._round)
-        self.progress.agreed_samples += told.samples
-        self.progress.stop_requested = self.progress.stop_requested or told.stop_wanted > 0
+        if own_learning_rate > 0.0:
+            num_training = self.communicator.size - totals.finishing
+            self._learning_rate_check.look(
+                own_learning_rate, totals.learning_rate / num_training, self._round
+            )
+        self.progress.agreed_samples += totals.samples
+        self.progress.stop_requested = self.progress.stop_requested or totals.stop_wanted > 0
 
     @contextmanager
     def _computing(self) -> Iterator[None]:
-        """On what travels: in its own precision, also in a loop that has autocast around its steps."""
+        """Returns a timed context for arithmetic on payloads. It disables any autocast that the loop has around its
+        steps.
+        """
         device = self.parameters.parameters[0].device.type
         with self._timed("communication_seconds"), torch.autocast(device, enabled=False):
             yield
 
     @contextmanager
     def _parameters_averaged(self) -> Iterator[None]:
-        yield  # all workers hold the same parameters
+        yield  # All workers already hold the same parameters.
 
     def _state(self) -> dict[str, Any]:
         return {"round": self._round}

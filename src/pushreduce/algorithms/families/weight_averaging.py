@@ -1,8 +1,8 @@
-"""Algorithms that average all weights, one all-reduce of all ranks after another, whether a step waits for it or not.
+"""The base class of algorithms that average their weights in a sequence of all-reduces, blocking or not.
 
-Owns the messages: the weights, whole or a fragment in each, and behind them what ranks tell each other (`ControlCounters`), so
-that all know how far they are, end together, stop together and notice unequal learning rates. A page owns when an
-average begins, when it is taken, and what it does to the weights.
+Each message holds the weights, or one fragment of them, followed by `ControlCounters`. The counters let all ranks track
+the run's progress, finish and stop together, and detect unequal learning rates. The algorithm decides when an
+all-reduce starts, when its result is applied, and how the result changes the weights.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ if TYPE_CHECKING:
 
 
 class Fragment:
-    """A part of the weights that travels by itself: elements `first` to `first + num_elements` of all."""
+    """A part of the weights that has its own all-reduce. It covers `num_elements` elements, starting at `first`."""
 
     def __init__(self, first: int, message: torch.Tensor, result: torch.Tensor) -> None:
         self.first, self.num_elements = first, message.numel() - ControlCounters.LENGTH
         self.rounded: RoundedWeights | None = None
         self.message, self.result = message, result
-        """What is sent, and its mean: the elements, then a tally; perhaps the same memory."""
+        """The message and its mean, which may share memory. Each holds the weights followed by the control counters."""
 
     @property
     def sent(self) -> torch.Tensor:
-        """[num_elements]; the mean where both are in the same memory."""
+        """The weights that were sent [num_elements]. If they share memory with the mean, the mean overwrites them."""
         return self.message[: self.num_elements]
 
     @property
     def mean(self) -> torch.Tensor:
-        """[num_elements]"""
+        """The mean of all workers' weights [num_elements]."""
         return self.result[: self.num_elements]
 
 
@@ -53,31 +53,36 @@ class Fragment:
 class _InFlight:
     handle: Handle
     own_samples: int
-    """That the message tells."""
+    """The number of samples that the message reports."""
     learning_rate: float
-    """Likewise; 0: in `finish()`."""
+    """The learning rate that the message reports, which is 0 in `finish()`."""
 
 
 class WeightAveraging(Algorithm):
-    """Round t averages fragment t mod `num_fragments`, from `_send` to `_synchronise`; several may be under way.
+    """One worker of a weight-averaging algorithm.
 
-    Memory beside the model: two payloads, or one; four with `wire_dtype`. In its trace `_send` is
+    Round t averages fragment t mod `num_fragments`. `_send` starts a round and `_synchronise` completes it, and several
+    rounds may be in flight. It needs extra memory for one payload, two with `keeps_sent`, or four with a 16-bit
+    `wire_dtype`. The two methods record these events, where the fragment is the elements a to b - 1 of the weights:
 
-        {"event": "post", "round": t, "first": a, "end": b, "learning_rate": eta, "rounded": r}    eta 0 in `finish()`
+        {"event": "post", "round": t, "first": a, "end": b, "learning_rate": eta, "rounded": r}    eta = 0 in `finish()`
+        {"event": "apply", "round": t}
 
-    with the elements a to b - 1 of all weights, and `_synchronise` {"event": "apply", "round": t}.
-
-    Args: those of `Algorithm`, and
+    Args:
         num_fragments: see `FlatParameters.fragment_ends`.
-        rounds_per_step: of this rank, at most; by it a learning rate is another than the others' for too many steps.
-        keeps_sent: what was sent is there when the mean is; else one takes the other's place.
-        wire_dtype: "full", or how messages are rounded (`rounded_averages.py`); then what was sent is there, too. While
-            ranks finish they are not, so that all end at the mean, nor are the first ones after it.
-        alone_is_mean: `_apply_mean` changes nothing where one worker alone is its own mean. Then its weights are not
-            copied, and it is not called.
+        rounds_per_step: the largest number of rounds per step. It converts the learning-rate check's patience to
+            rounds.
+        keeps_sent: whether the sent weights remain available beside the mean. Otherwise the mean overwrites them.
+        wire_dtype: "full", or a 16-bit format (see `compression/half_precision.py`), which implies `keeps_sent`.
+            Messages are not rounded while ranks finish, so that all end at the exact mean. Nor are the first ones
+            afterwards.
+        alone_is_mean: whether `_apply_mean` has no effect with a single worker. If so, a single worker neither copies
+            its weights nor calls that method.
+
+    See `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: more ranks than a `ControlCounters` counts, or fewer weights than fragments.
+        ValueError: if there are more ranks than `ControlCounters` supports, or fewer weights than fragments.
     """
 
     def __init__(
@@ -95,27 +100,27 @@ class WeightAveraging(Algorithm):
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
         check_num_ranks(type(self).__name__, communicator.size)
-        self._is_own_mean = communicator.size == 1 and alone_is_mean  # then only tallies are sent
-        self._rounds = wire_dtype != "full" and communicator.size > 1
-        self._keeps_sent = keeps_sent or self._rounds
+        self._is_own_mean = communicator.size == 1 and alone_is_mean  # If so, only counters are sent.
+        self._is_rounded = wire_dtype != "full" and communicator.size > 1
+        self._keeps_sent = keeps_sent or self._is_rounded
         ends = self.parameters.fragment_ends(num_fragments)
         num_extra = num_fragments * ControlCounters.LENGTH
         lengths = [end - first + ControlCounters.LENGTH for first, end in pairwise(ends)]
         messages = self.parameters.new_payload(num_extra).split(lengths)
         results = self.parameters.new_payload(num_extra).split(lengths) if self._keeps_sent else messages
         self._fragments = [Fragment(*each) for each in zip(ends, messages, results, strict=False)]
-        if self._rounds:
+        if self._is_rounded:
             common = self.parameters.new_payload().split([each.num_elements for each in self._fragments])
             for fragment, its_common in zip(self._fragments, common, strict=True):
                 fragment.rounded = RoundedWeights(communicator, wire_dtype, its_common)
         self._in_flight: deque[_InFlight] = deque()
-        self._round = 0  # the first that has not been applied
-        self._mean_learning_rate = 0.0  # of all that take steps, as last told
+        self._round = 0  # The first round that has not been applied.
+        self._mean_learning_rate = 0.0  # The latest mean over the ranks that are still training.
         self._learning_rate_check = LearningRateCheck(communicator.rank, rounds_per_step=rounds_per_step)
 
     @abstractmethod
     def _after_local_step(self) -> None:
-        """After a local step, or one left out: `_synchronise` for each mean that is due, `_send` for the next."""
+        """Calls `_synchronise` for each mean that is due and `_send` for the next. It runs after skipped steps too."""
 
     def _count_step(self, num_samples: int) -> None:
         """Records a local step in the trace and in `progress`."""
@@ -124,47 +129,49 @@ class WeightAveraging(Algorithm):
         self.progress.own_samples += num_samples
 
     def _skip_step(self) -> None:
-        """Counts as a step: the others' averages need this rank's part."""
+        """Counts as a step, because the other ranks' all-reduces need this rank's message."""
         self._after_local_step()
 
     @abstractmethod
     def _apply_mean(self, fragment: Fragment) -> None:
-        """The mean of what all ranks have sent comes to the weights, which may have gone on since.
+        """Applies the mean of all ranks' messages to the weights, which may have moved since they were sent.
 
-        `progress` and `_mean_learning_rate` are as they were told with it. The fragment's memory may be overwritten.
+        `progress` and `_mean_learning_rate` already include this round. The method may overwrite the fragment's memory.
         """
 
     def _take_snapshot(self, fragment: Fragment) -> None:
-        """s <- x: this worker's weights as they are sent."""
+        """Copies this worker's weights into the message: s <- x."""
         self.parameters.copy_to(fragment.sent, fragment.first)
 
     def _send(self, *, finishing: bool = False) -> None:
-        """The next fragment goes to its all-reduce, and with it what this rank has done since the last one."""
+        """Starts the all-reduce of the next fragment, with counters for this rank's progress since its last message."""
         number = self._round + len(self._in_flight)
         index = number % len(self._fragments)
         fragment = self._fragments[index]
-        assert len(self._in_flight) < len(self._fragments), "the fragment is still under way"
+        assert len(self._in_flight) < len(self._fragments), "the fragment is still in flight"
         with self._timed("communication_seconds"):
             first = fragment.num_elements if self._is_own_mean else 0
             if not self._is_own_mean:
                 self._take_snapshot(fragment)
-            rate = 0.0 if finishing else self._learning_rate
+            learning_rate = 0.0 if finishing else self._learning_rate
             samples = self.progress.own_samples - sum(each.own_samples for each in self._in_flight)
-            counters = ControlCounters(samples, int(finishing), int(self._stop_wanted), rate)
+            counters = ControlCounters(samples, int(finishing), int(self._stop_wanted), learning_rate)
             counters.write_to(fragment.message[fragment.num_elements :])
             message, result = fragment.message[first:], fragment.result[first:]
             sender = fragment.rounded or self.communicator
             num_bytes = fragment.rounded.num_bytes(message) if fragment.rounded else message.nbytes
             handle = sender.average_async(message, self._name(f"weights.{index}"), out=result)
-        self._in_flight.append(_InFlight(handle, samples, rate))
+        self._in_flight.append(_InFlight(handle, samples, learning_rate))
         end = fragment.first + fragment.num_elements
         rounded = fragment.rounded is not None and not fragment.rounded.in_full
-        self._record("post", round=number, first=fragment.first, end=end, learning_rate=rate, rounded=rounded)
+        self._record(
+            "post", round=number, first=fragment.first, end=end, learning_rate=learning_rate, rounded=rounded
+        )
         self.stats.messages += 1
         self.stats.bytes_sent += num_bytes
 
     def _synchronise(self) -> bool:
-        """Applies the oldest mean, waiting for it if need be. Returns whether all ranks have ended with it."""
+        """Waits for the oldest mean and applies it. Returns whether it was unrounded and all ranks were finishing."""
         self._wait_for_mean()
         return self._receive_mean()
 
@@ -178,37 +185,37 @@ class WeightAveraging(Algorithm):
         oldest, size = self._in_flight.popleft(), self.communicator.size
         fragment = self._fragments[self._round % len(self._fragments)]
         with self._timed("communication_seconds"), torch.no_grad():
-            told = ControlCounters.sum_from(fragment.result[fragment.num_elements :], size)
-            self._take_note(told, oldest.own_samples, oldest.learning_rate, self._round)
+            totals = ControlCounters.sum_from(fragment.result[fragment.num_elements :], size)
+            self._apply_counters(totals, oldest.own_samples, oldest.learning_rate, self._round)
             if not self._is_own_mean:
                 self._apply_mean(fragment)
         self._record("apply", round=self._round)
         self._round += 1
         was_in_full = True
         if fragment.rounded is not None:
-            was_in_full, fragment.rounded.in_full = fragment.rounded.in_full, told.finishing > 0
-        return was_in_full and told.finishing == size
+            was_in_full, fragment.rounded.in_full = fragment.rounded.in_full, totals.finishing > 0
+        return was_in_full and totals.finishing == size
 
-    def _take_note(
-        self, told: ControlCounters, own_samples: int, learning_rate: float, round_number: int
+    def _apply_counters(
+        self, totals: ControlCounters, own_samples: int, learning_rate: float, round_number: int
     ) -> None:
-        """What all have told in a round.
+        """Updates `progress` and the mean learning rate from a round's summed counters.
 
         Args:
-            own_samples, learning_rate: what this rank told in it.
+            own_samples, learning_rate: the values that this rank sent in that round.
         """
-        self.progress.agreed_samples += told.samples
+        self.progress.agreed_samples += totals.samples
         self.progress.own_samples -= own_samples
-        self.progress.stop_requested = self.progress.stop_requested or told.stop_wanted > 0
-        if told.finishing < self.communicator.size:
-            self._mean_learning_rate = told.learning_rate / (self.communicator.size - told.finishing)
+        self.progress.stop_requested = self.progress.stop_requested or totals.stop_wanted > 0
+        if totals.finishing < self.communicator.size:
+            self._mean_learning_rate = totals.learning_rate / (self.communicator.size - totals.finishing)
         if learning_rate > 0.0:
             self._learning_rate_check.look(learning_rate, self._mean_learning_rate, round_number)
 
     def _finish(self) -> Waits[None]:
-        """Rounds until all have finished before each of the last ones, in which all fragments were averaged.
+        """Takes rounds until every fragment has been averaged with all ranks finishing.
 
-        Those who still take steps need this rank's part in theirs.
+        Ranks that are still training need this rank's messages in their rounds.
         """
         num_all_finishing = 0
         while num_all_finishing < len(self._fragments):
@@ -220,7 +227,7 @@ class WeightAveraging(Algorithm):
 
     @contextmanager
     def _parameters_averaged(self) -> Iterator[None]:
-        assert not self._in_flight  # all payloads are free
+        assert not self._in_flight  # The payloads' memory must be free.
         for index, fragment in enumerate(self._fragments):
             self.parameters.copy_to(fragment.sent, fragment.first)
             out = fragment.mean if fragment.result is not fragment.message else None

@@ -1,10 +1,9 @@
-"""What LASGD would take on a cluster: its time line without gradients, by recursion over iterations.
+"""The cost model of LASGD, which predicts its timeline iteration by iteration without computing gradients.
 
-Owns when a worker waits and for whom, as `algorithm.py` does it; a test holds the page and this module against each other
-to 1e-9. Does not own what an average takes (`communication/simulated/cluster/model.py`) or how compute times are
-distributed: they are given, [iterations, workers].
+It models when each worker waits, and a test checks that it agrees with `algorithm.py` to 1e-9. The duration of an
+all-reduce comes from `communication/simulated/cluster/model.py`, and the caller supplies the compute times.
 
-Where whole hosts are the workers (`--worker host`), give `model.leaders()` and `host_compute_seconds`.
+If whole hosts are the workers (`--worker host`), pass `model.leaders()` and `host_compute_seconds`.
 """
 
 from __future__ import annotations
@@ -26,32 +25,33 @@ def lasgd(
     *,
     is_rounded: bool = False,
 ) -> Timeline:
-    """LASGD: local steps while an all-reduce of the weights is under way.
+    """Returns the timeline of LASGD, whose workers take local steps while an all-reduce of the weights is in flight.
 
-    The all-reduce begins when the last worker has posted it. A worker asks whether it is done at the end of each of its
-    local steps, and waits for it at the end of the tau_max-th (0: never).
+    The all-reduce starts when the last worker has posted it. A worker polls it after each local step, and waits for it
+    after step tau_max. With a tau_max of 0, it never waits.
 
     Args:
-        num_model_bytes: of the weights.
-        compute_seconds: [iterations, workers]. A worker that has taken all its steps goes on to take part, as in
-            `finish()`.
-        is_rounded: weights travel in bfloat16 or float16.
+        num_model_bytes: the size of the weights.
+        compute_seconds: the compute times [iterations, workers]. A worker that has taken all its steps still takes part
+            in the all-reduces, as it does in `finish()`.
+        is_rounded: whether the weights are sent in bfloat16 or float16.
     """
     num_iterations, num_workers = compute_seconds.shape
     num_bytes = num_model_bytes + CONTROL_COUNTER_BYTES
-    average_seconds = weights_seconds(model, num_bytes, num_workers, is_rounded=False)  # also of the first
+    # The first all-reduce is never rounded.
+    average_seconds = weights_seconds(model, num_bytes, num_workers, is_rounded=False)
     ends = np.empty_like(compute_seconds)
     steps_per_average: Counter[int] = Counter()
-    ends[0] = compute_seconds[0]  # the first step has nothing to wait for: all post
+    ends[0] = compute_seconds[0]  # The first step waits for nothing, and every worker posts after it.
     now = ends[0].copy()
     num_steps = np.ones(num_workers, np.int64)
     while num_steps.min() < num_iterations:
         done_seconds = now.max() + average_seconds
         has_steps = num_steps < num_iterations
-        now[~has_steps] = done_seconds  # in finish()
+        now[~has_steps] = done_seconds  # These workers are in finish().
         workers = np.flatnonzero(has_steps)
         tau = 0
-        while len(workers):  # those that have not synchronised yet
+        while len(workers):  # These workers have not synchronised yet.
             tau += 1
             steps = num_steps[workers]
             end = now[workers] + compute_seconds[steps, workers]
@@ -72,17 +72,20 @@ def lasgd(
     return Timeline(compute_seconds, ends, steps_per_average=+steps_per_average)
 
 
-def _of(tau_max: int, *, is_rounded: bool = False) -> Program:
+def _program(tau_max: int, *, is_rounded: bool = False) -> Program:
     return lambda model, parameter_bytes, compute: lasgd(
         model, sum(parameter_bytes), compute, tau_max, is_rounded=is_rounded
     )
 
 
 VARIANTS = (
-    Variant("LASGD(1)", "--algorithm lasgd", _of(1), demand=10.0, among_hosts=True),
+    Variant("LASGD(1)", "--algorithm lasgd", _program(1), demand=10.0, among_hosts=True),
     Variant(
-        "LASGD(1), bfloat16", "--algorithm lasgd --wire-dtype bfloat16", _of(1, is_rounded=True), demand=11.0
+        "LASGD(1), bfloat16",
+        "--algorithm lasgd --wire-dtype bfloat16",
+        _program(1, is_rounded=True),
+        demand=11.0,
     ),
-    Variant("LASGD(5)", "--algorithm lasgd --tau-max 5", _of(5), demand=50.0),
-    Variant("LASGD(inf)", "--algorithm lasgd --tau-max 0", _of(0), demand=60.0, never_waits=True),
+    Variant("LASGD(5)", "--algorithm lasgd --tau-max 5", _program(5), demand=50.0),
+    Variant("LASGD(inf)", "--algorithm lasgd --tau-max 0", _program(0), demand=60.0, never_waits=True),
 )

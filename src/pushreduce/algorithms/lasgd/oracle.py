@@ -1,9 +1,9 @@
-"""LASGD from the global view: Algorithm 1 for all workers at once, in float64 NumPy, along a trace.
+"""The oracle of LASGD, which replays Algorithm 1 along a trace for all workers at once in float64 NumPy.
 
-Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
+It must share no code with `algorithm.py`. The trace has one list of events per rank, in that rank's order:
 
     {"event": "step", "step": k, "num_samples": b, "learning_rate": eta}    local step k, counted from 0
-    {"event": "post", "round": t, "rounded": r}                             the snapshot s is sent, perhaps rounded
+    {"event": "post", "round": t, "rounded": r}                             the snapshot s is sent, rounded if r
     {"event": "apply", "round": t}                                          x += alpha (z_t - s)
 """
 
@@ -37,7 +37,7 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """A run's trace; see `replay_lasgd`, and `spec.AlgorithmSpec.oracle`."""
+    """Replays a run's trace. See `replay_lasgd` and `AlgorithmSpec.oracle`."""
     nesterov_momentum = rule.momentum if isinstance(rule, SGD) and rule.nesterov else 0.0
     return replay_lasgd(
         x0,
@@ -62,40 +62,40 @@ def replay_lasgd(
     gradient_point: float = 1.0,
     wire_dtype: str = "full",
 ) -> Vector:
-    """LASGD (Algorithm 1, elastic form of equations 3-6) along a trace.
+    """Replays a trace of LASGD (Algorithm 1, in the elastic form of equations 3-6).
 
-    A round is z_t = (1 - beta) z_(t-1) + beta mean_i(s_i) with z_(-1) = x0, and x_i += alpha (z_t - s_i).
+    A round computes z_t = (1 - beta) z_(t-1) + beta mean_i(s_i), with z_(-1) = x0, and then x_i += alpha (z_t - s_i).
 
-    Local steps are taken from y_i, and move x_i by as much. It is x_i to begin with, and after a round
-    y_i = z_t + gradient_point (x_i - z_t). One worker alone is the mean at any time: there y = x.
+    A local step starts from y_i and moves x_i and y_i equally. Initially y_i = x_i, and after a round
+    y_i = z_t + gradient_point (x_i - z_t). A single worker is always at the mean, so it has y = x.
 
-    If it is rounded, z_t = z_(t-1) + the `rounded_mean` of s_i - z_(t-1), and from s_i is taken what worker i keeps.
+    In a rounded round, z_t = z_(t-1) + the `rounded_mean` of s_i - z_(t-1), and worker i's residual is subtracted from
+    s_i.
 
     Args:
-        x0: where all workers begin, float64 [d].
-        events: one trace a rank.
+        x0: the initial parameters of all workers, float64 [d].
+        events: one trace per rank.
         gradient: see `Gradient`.
-        rule: the optimizer in its initial state; every worker gets a copy.
-        alpha, beta: of the elastic form.
-        gradient_point: as above.
-        wire_dtype: of rounds that are rounded.
+        rule: the optimizer in its initial state. Every worker gets a copy.
+        alpha, beta, gradient_point: the coefficients in the formulas above.
+        wire_dtype: the wire format of rounded rounds.
 
     Returns:
-        The workers' parameters at the end, float64 [n, d].
+        The workers' final parameters, float64 [n, d].
 
     Raises:
-        ValueError: the trace breaks a rule; names rank and event. Rounds and steps count up from 0; one
-            average is outstanding at a time; a round is applied after *every* rank has posted it.
+        ValueError: if the trace is invalid. The message names the rank and the event. Rounds and steps must count up
+            from 0, only one round may be outstanding, and a round may be applied only after every rank has posted it.
     """
     start = x0.astype(np.float64)
     workers = [_LASGDWorker(rank, start, start, copy.deepcopy(rule)) for rank in range(len(events))]
-    # A worker posts round t having applied t - 1, so when all have posted t nobody needs an older centre.
+    # A worker posts round t after applying round t - 1, so no older centre is needed once all have posted round t.
     centre, num_complete = start, 0  # z_(num_complete - 1)
-    snapshots: dict[int, Vector] = {}  # s by rank, of round num_complete
+    snapshots: dict[int, Vector] = {}  # s by rank, for round num_complete
     own_share = 1.0 if len(workers) == 1 else gradient_point
 
     def advance(rank: int, event: Event) -> bool:
-        """Lets `event` happen; False: it cannot yet."""
+        """Applies `event`, or returns False if it cannot happen yet."""
         nonlocal centre, num_complete, snapshots
         worker = workers[rank]
         match event:
@@ -116,9 +116,9 @@ def replay_lasgd(
                 if len(snapshots) == len(workers):
                     sent = np.stack([snapshots[rank] for rank in range(len(workers))])
                     if is_rounded:
-                        distance, rests = rounded_mean(sent - centre, wire_dtype)
-                        for each, rest in zip(workers, rests, strict=True):
-                            each.snapshot = each.snapshot - rest
+                        distance, residuals = rounded_mean(sent - centre, wire_dtype)
+                        for each, residual in zip(workers, residuals, strict=True):
+                            each.snapshot = each.snapshot - residual
                         centre = centre + distance
                     else:
                         centre = (1 - beta) * centre + beta * sent.mean(axis=0)
@@ -132,7 +132,7 @@ def replay_lasgd(
                 worker.y = own_share * worker.x + (1 - own_share) * centre
                 worker.snapshot = None
             case _:
-                reject(worker.rank, event, "this is no event of LASGD")
+                reject(worker.rank, event, "this is not an event of LASGD")
         return True
 
     def why_never(_rank: int, _event: Event) -> str:
@@ -147,9 +147,9 @@ class _LASGDWorker:
     rank: int
     x: Vector
     y: Vector
-    """Where its next gradient is taken."""
+    """The point at which the next gradient is computed."""
     rule: Rule
     num_steps: int = 0
     num_rounds: int = 0
     snapshot: Vector | None = None
-    """s of the outstanding round, num_rounds - 1."""
+    """The snapshot s of the outstanding round, which is round num_rounds - 1."""

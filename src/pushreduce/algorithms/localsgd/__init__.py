@@ -1,22 +1,23 @@
-"""Local SGD: some local steps, then the mean of all weights; SlowMo, DiLoCo and CO2 as settings of it."""
+"""Local SGD: workers average their weights after every few local steps. Its settings include SlowMo, DiLoCo and CO2."""
 
 from pushreduce.algorithms.base.spec import AlgorithmSpec, Quantity
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 
 
 def _memory_model_sizes(settings: LocalSGDSettings) -> float:
-    """The message, its mean where it is late, and for an outer step where the block began and the momentum.
+    """Returns the memory of the message, a delayed mean, and an outer optimizer's weights and momentum.
 
-    A rounded message has its mean and the last one beside it, and as much again while it is under way.
+    A 16-bit wire format also stores the mean, the previous mean and the message in flight.
     """
-    rounds = settings.wire_dtype != "full"
-    return 1.0 + (settings.delay_steps > 0 or rounds) + 2.0 * rounds + 2.0 * (settings.outer != "none")
+    is_rounded = settings.wire_dtype != "full"
+    has_separate_mean = settings.delay_steps > 0 or is_rounded
+    return 1.0 + has_separate_mean + 2.0 * is_rounded + 2.0 * (settings.outer != "none")
 
 
 SPEC = AlgorithmSpec(
     name="localsgd",
     title="Local SGD",
-    summary="some local steps, then the mean of all weights; with --outer SlowMo or DiLoCo",
+    summary="the weights are averaged after every few local steps; SlowMo or DiLoCo with --outer",
     implementation="pushreduce.algorithms.localsgd.algorithm:LocalSGD",
     settings=LocalSGDSettings,
     oracle="pushreduce.algorithms.localsgd.oracle:replay",
@@ -26,7 +27,7 @@ SPEC = AlgorithmSpec(
     traffic_model_sizes=0.25,
     payload_model_sizes=lambda settings, shapes: settings.wire_share / settings.num_fragments,
     memory_model_sizes=_memory_model_sizes,
-    exact="after every block all workers have the mean",
-    straggler="all wait for it every `--local-steps` steps, with `--delay-steps` as many later",
-    choose_when="an average takes many steps: slow links between sites",
+    exact="all workers hold the mean after every block of local steps",
+    straggler="all workers wait for it every `--local-steps` steps, or `--staleness` steps after that",
+    choose_when="an all-reduce takes many steps, as on slow links between sites",
 )

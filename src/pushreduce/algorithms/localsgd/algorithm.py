@@ -1,24 +1,25 @@
-"""Local SGD: every worker takes H local steps, then all go on from the mean of their weights; and what grew out of it.
+"""Local SGD and its extensions: every worker takes H local steps, and then all continue from the mean of their weights.
 
     for block r = 0, 1, ...:
         H times:  x_i <- x_i - gamma g_i(x_i)           (1)
-        z <- mean_i(x_i)                                (2)  an all-reduce that all wait for
+        z <- mean_i(x_i)                                (2)  a blocking all-reduce
         x_i <- z                                        (3)
 
-Local SGD (Stich 2019) is (1) to (3). SlowMo (Wang et al. 2020) and DiLoCo (Douillard et al. 2023) take z for a gradient
-step of an outer optimizer from y, where the block began, equal on all workers:
+Local SGD (Stich 2019) is (1) to (3). SlowMo (Wang et al. 2020) and DiLoCo (Douillard et al. 2023) treat the block's
+progress as the gradient of an outer optimizer. With y the weights that all workers share at the start of the block:
 
-        d <- y - z                                      (4)  DiLoCo's outer gradient; SlowMo's is d / gamma
+        d <- y - z                                      (4)  DiLoCo's outer gradient (SlowMo's is d / gamma)
         u <- beta u + d                                 (5)
-        y <- y - alpha u, or y - alpha (d + beta u)     (6)  SlowMo's, times gamma; DiLoCo's, Nesterov's form
+        y <- y - alpha u, or y - alpha (d + beta u)     (6)  SlowMo (times gamma), or DiLoCo (Nesterov momentum)
         x_i <- y                                        (3')
 
-With a delay the all-reduce is under way while D more local steps are taken (D = H: CO2, Sun et al. 2024), and what they
-have moved is kept: x_i <- y + (x_i - s_i), with s_i what was sent. Fragments of the model take turns within a block
-(Streaming DiLoCo, Douillard et al. 2025). Post-local SGD (Lin et al. 2020) averages gradients in its first steps.
+With staleness D, the all-reduce is in flight during D further local steps, whose progress is kept:
+x_i <- y + (x_i - s_i), where s_i is the snapshot that was sent. D = H gives CO2 (Sun et al. 2024). Fragments of the
+model can be averaged in turn within a block (Streaming DiLoCo, Douillard et al. 2025). Post-local SGD (Lin et al. 2020)
+starts with warm-up steps that average the gradients.
 
-The messages, and the end, where those who still take steps need the others' part, are `weight_averaging.py`'s. Every
-`finish()` ends a block where it is; the outer step is then of a shorter one.
+The base class provides the messages and drains them in `finish()`. Every `finish()` ends the current block, so its
+outer step may cover fewer than H local steps.
 """
 
 from __future__ import annotations
@@ -41,10 +42,12 @@ if TYPE_CHECKING:
 
 
 class LocalSGD(WeightAveraging):
-    """Local SGD and its relatives; memory beside the model: a payload, two with a delay, two more with an outer step.
+    """One worker of Local SGD or one of its extensions.
 
-    Args: those of `WeightAveraging`, and
-        settings: the block, the outer step, delay, fragments and averaged steps; the default is plain Local SGD.
+    It needs extra memory for one payload, or two with staleness, and for two more with an outer optimizer.
+
+    The `settings` give the block length, the outer optimizer, the staleness, the fragments and the warm-up steps. The
+    default is plain Local SGD. See `Algorithm` for the other arguments.
     """
 
     def __init__(
@@ -71,7 +74,7 @@ class LocalSGD(WeightAveraging):
         )
         self._gradients = AveragedGradients(self, self._name("averaged.gradients"))
         self._num_averaged_steps = 0
-        self._num_local_steps = 0  # since round `_first_round` was the next: since the last finish()
+        self._num_local_steps = 0  # Counted from the last finish(), after which `_first_round` was next.
         self._first_round = 0
         self._outer_weights = self._outer_momentum = torch.empty(0)  # y and u
         if settings.outer != "none":
@@ -97,48 +100,53 @@ class LocalSGD(WeightAveraging):
     def _after_local_step(self) -> None:
         self._num_local_steps += 1
         while True:
-            if self._in_flight and self._num_local_steps >= self._begins(0) + self.settings.delay_steps:
+            if (
+                self._in_flight
+                and self._num_local_steps >= self._start_of_round(0) + self.settings.delay_steps
+            ):
                 self._synchronise()
-            elif self._num_local_steps >= self._begins(len(self._in_flight)):
+            elif self._num_local_steps >= self._start_of_round(len(self._in_flight)):
                 self._send()
             else:
                 return
 
-    def _begins(self, ahead: int) -> int:
-        """After how many local steps the round begins that is `ahead` of the first that has not been applied."""
+    def _start_of_round(self, ahead: int) -> int:
+        """Returns the local step after which a round starts. `ahead` counts from the first round not yet applied."""
         block, turn = divmod(self._round + ahead - self._first_round, len(self._fragments))
         local_steps = self.settings.local_steps
         return block * local_steps + -(-(turn + 1) * local_steps // len(self._fragments))
 
-    # -- a mean ----------------------------------------------------------------------------------------------------
+    # -- applying a mean -------------------------------------------------------------------------------------------
 
     def _apply_mean(self, fragment: Fragment) -> None:
         first, mean = fragment.first, fragment.mean
-        if self._have_moved(fragment):  # else momentum alone would move the mean, at every finish()
+        if self._have_moved(fragment):  # Otherwise momentum alone would move the mean at every finish().
             if self._keeps_sent:
                 self.stats.gauges["drift"] = float(torch.dist(mean, fragment.sent))
             else:
                 self.stats.gauges["drift"] = self.parameters.squared_distance(mean, first) ** 0.5
             if self.settings.outer != "none":
                 self._outer_step(fragment)
-        elif self.settings.outer != "none" and self._rounds:  # all are at y, but for what rounding has left
+        # All workers are at y, apart from their rounding residuals.
+        elif self.settings.outer != "none" and self._is_rounded:
             self._outer_weights[first : first + fragment.num_elements] = mean
         if self.settings.outer != "none":
             mean = self._outer_weights[first : first + fragment.num_elements]  # y
             if fragment.rounded is not None:
-                fragment.rounded.common.copy_(mean)  # where the next block begins
+                fragment.rounded.common.copy_(mean)  # The next block starts here.
         if self._keeps_sent:
-            self.parameters.add_(torch.sub(mean, fragment.sent, out=fragment.sent), first)  # (3), late
+            # (3), with staleness
+            self.parameters.add_(torch.sub(mean, fragment.sent, out=fragment.sent), first)
         else:
             self.parameters.copy_from(mean, first)  # (3)
 
     def _outer_step(self, fragment: Fragment) -> None:
-        """Equations 4 to 6."""
+        """Runs the outer optimizer (equations 4 to 6)."""
         settings = self.settings
         own = slice(fragment.first, fragment.first + fragment.num_elements)
         weights, momentum = self._outer_weights[own], self._outer_momentum[own]
         gamma = self._mean_learning_rate if settings.outer == "slowmo" else 1.0
-        if gamma == 0.0:  # the end of a schedule
+        if gamma == 0.0:  # The learning-rate schedule has ended.
             return
         gradient = torch.sub(weights, fragment.mean, out=fragment.mean).div_(gamma)  # (4)
         momentum.mul_(settings.outer_momentum).add_(gradient)  # (5)
@@ -148,14 +156,14 @@ class LocalSGD(WeightAveraging):
         weights.sub_(step, alpha=settings.outer_lr * gamma)  # (6)
 
     def _have_moved(self, fragment: Fragment) -> bool:
-        """Whether any rank has taken a step since this fragment's last average."""
+        """Returns whether any rank has taken a step since this fragment was last averaged."""
         before = self._samples_before[fragment.first]
         self._samples_before[fragment.first] = self.progress.agreed_samples
         return self.progress.agreed_samples > before
 
     def _begin_blocks(self, agreed_samples: int) -> None:
-        """The first block begins at the present weights, equal on all ranks, after so many samples."""
-        # Agreed on when a fragment was averaged last, by its first element.
+        """Starts the first block at the current weights, which must be equal on all ranks."""
+        # The agreed samples when each fragment was last averaged, keyed by the fragment's first element.
         self._samples_before = {fragment.first: agreed_samples for fragment in self._fragments}
         if self.settings.outer != "none":
             self.parameters.copy_to(self._outer_weights)
@@ -163,11 +171,11 @@ class LocalSGD(WeightAveraging):
     # -- steps with averaged gradients -----------------------------------------------------------------------------
 
     def _averaged_step(self, num_samples: int, *, finishing: bool = False) -> Waits[bool]:
-        """SGD-AR's update; with 0 samples a part in the others'. Returns whether all ranks were finishing."""
+        """Takes a warm-up step of SGD-AR, with no gradient for 0 samples. Returns whether all ranks were finishing."""
         own = ControlCounters(self.progress.own_samples, int(finishing), int(self._stop_wanted))
         own.learning_rate = 0.0 if finishing else self._learning_rate
         with self._timed("communication_seconds"):
-            # One rank's gradient is the mean as it is, bit for bit.
+            # A single rank's gradient is already the exact mean.
             gradients = self._gradients.start(num_samples) if self.communicator.size > 1 else None
             payload = torch.empty(ControlCounters.LENGTH, dtype=torch.float64)
             own.write_to(payload)
@@ -177,10 +185,10 @@ class LocalSGD(WeightAveraging):
         with self._timed("communication_seconds"):
             if gradients is not None:
                 self._gradients.apply(num_samples, gradients)
-            told = ControlCounters.sum_from(counters.wait(), self.communicator.size)
+            totals = ControlCounters.sum_from(counters.wait(), self.communicator.size)
         rounds_to_come = self.settings.averaged_steps - self._num_averaged_steps
-        self._take_note(told, own.samples, own.learning_rate, -rounds_to_come)
-        if told.samples > 0:
+        self._apply_counters(totals, own.samples, own.learning_rate, -rounds_to_come)
+        if totals.samples > 0:
             self._local_update()
             step = self._num_steps if num_samples > 0 else None
             self._record("average", step=step, num_samples=num_samples, learning_rate=self._learning_rate)
@@ -190,9 +198,9 @@ class LocalSGD(WeightAveraging):
         self._num_steps += num_samples > 0
         if num_samples == 0:
             self._gradients.withdraw()
-        return told.finishing == self.communicator.size
+        return totals.finishing == self.communicator.size
 
-    # -- the end ---------------------------------------------------------------------------------------------------
+    # -- finishing -------------------------------------------------------------------------------------------------
 
     def _finish(self) -> Waits[None]:
         while self._num_averaged_steps < self.settings.averaged_steps:
@@ -209,7 +217,7 @@ class LocalSGD(WeightAveraging):
         super()._restore(state)
         self._first_round, self._num_averaged_steps = self._round, state["num_averaged_steps"]
         self._begin_blocks(state["agreed_samples"])
-        # It is empty of a run without until now.
+        # The momentum is empty if the state was saved without an outer optimizer.
         if self.settings.outer != "none" and state["outer_momentum"].numel() > 0:
             self._outer_momentum.copy_(state["outer_momentum"])
             self._outer_weights.copy_(state["outer_weights"])

@@ -1,4 +1,4 @@
-"""What Local SGD would take on a cluster, by the time line of weights averaged every few steps."""
+"""The cost model of Local SGD, based on the timeline of periodic weight averaging."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pushreduce.communication.simulated.cluster.timeline import Program, Seconds
 from pushreduce.communication.simulated.cluster.weight_averages import weight_averages
 
 
-def _of(local_steps: int, delay_steps: int, *, is_rounded: bool = False) -> Program:
+def _program(local_steps: int, delay_steps: int, *, is_rounded: bool = False) -> Program:
     def program(model: ClusterModel, parameter_bytes: Sequence[int], compute: Seconds) -> Timeline:
         return weight_averages(
             model, [sum(parameter_bytes)], compute, local_steps, delay_steps, is_rounded=is_rounded
@@ -19,13 +19,13 @@ def _of(local_steps: int, delay_steps: int, *, is_rounded: bool = False) -> Prog
 
 
 VARIANTS = (
-    Variant("Local SGD(4)", "--algorithm localsgd --local-steps 4", _of(4, 0), demand=51.0),
-    Variant("Local SGD(8)", "--algorithm localsgd", _of(8, 0), demand=52.0),
+    Variant("Local SGD(4)", "--algorithm localsgd --local-steps 4", _program(4, 0), demand=51.0),
+    Variant("Local SGD(8)", "--algorithm localsgd", _program(8, 0), demand=52.0),
     Variant(
         "Local SGD(8), bfloat16",
         "--algorithm localsgd --wire-dtype bfloat16",
-        _of(8, 0, is_rounded=True),
+        _program(8, 0, is_rounded=True),
         demand=53.0,
     ),
-    Variant("CO2(8)", "--algorithm localsgd --delay-steps 8", _of(8, 8), demand=55.0),
+    Variant("CO2(8)", "--algorithm localsgd --delay-steps 8", _program(8, 8), demand=55.0),
 )

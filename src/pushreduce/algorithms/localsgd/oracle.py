@@ -1,14 +1,14 @@
-"""Local SGD and its relatives from the global view: all workers at once, in float64 NumPy, along a trace.
+"""The oracle of Local SGD and its extensions, which replays a trace for all workers at once in float64 NumPy.
 
-Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
+It must share no code with `algorithm.py`. The trace has one list of events per rank, in that rank's order:
 
-    {"event": "average", "step": k, "num_samples": b, "learning_rate": eta}    averaged gradients; b = 0: none
+    {"event": "average", "step": k, "num_samples": b, "learning_rate": eta}    a warm-up step (no gradient if b = 0)
     {"event": "step", "step": k, "num_samples": b, "learning_rate": eta}       local step k, counted from 0
     {"event": "post", "round": t, "first": a, "end": b, "learning_rate": eta,
      "rounded": r}                                                             elements a to b - 1 are sent
-    {"event": "apply", "round": t}                                             their mean is taken
+    {"event": "apply", "round": t}                                             their mean is applied
 
-Steps with averaged gradients come before all others.
+The warm-up steps, which average the gradients, come before all other events.
 """
 
 from __future__ import annotations
@@ -40,22 +40,24 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """Local SGD along a trace, with the outer step that the settings say.
+    """Replays a trace of Local SGD with the outer optimizer that the settings select.
 
-    Round t has the elements a to b - 1, equal on all ranks, which P rounds one after another cut all elements into. In
-    it z = mean_i(s_i), then y <- outer(y, z) on these elements, once for all workers, and x_i <- y + (x_i - s_i).
-
-    If it is rounded, z = y + the `rounded_mean` of s_i - y, and from s_i is taken what worker i keeps.
+    Round t covers the elements a to b - 1 on all ranks, and with P fragments, P consecutive rounds cover all elements.
+    On
+    these elements, a round computes z = mean_i(s_i), then y <- outer(y, z) once for all workers, and then
+    x_i <- y + (x_i - s_i). In a rounded round, z = y + the `rounded_mean` of s_i - y, and worker i's residual is
+    subtracted from s_i.
 
     Args:
-        x0, events, gradient, rule: see `global_view.py`; every worker gets a copy of the rule.
+        x0, events, gradient, rule: see `oracles/global_view.py`. Every worker gets a copy of the rule.
 
     Returns:
-        The workers' parameters at the end, float64 [n, d].
+        The workers' final parameters, float64 [n, d].
 
     Raises:
-        ValueError: the trace breaks a rule; names rank and event. Steps and rounds count up from 0, a round is applied
-            after every rank has posted it, and a worker has at most one of each fragment outstanding.
+        ValueError: if the trace is invalid. The message names the rank and the event. Steps and rounds must count up
+            from 0, a round may be applied only after every rank has posted it, and a worker may have only one round per
+            fragment outstanding.
     """
     workers = [_Worker(rank, x0.astype(np.float64), copy.deepcopy(rule)) for rank in range(len(events))]
     num_averaged = _averaged_steps(workers, events, gradient)
@@ -64,7 +66,7 @@ def replay(
     num_complete = 0
 
     def advance(rank: int, event: Event) -> bool:
-        """Lets `event` happen; False: it cannot yet."""
+        """Applies `event`, or returns False if it cannot happen yet."""
         nonlocal num_complete
         worker = workers[rank]
         match event:
@@ -84,8 +86,8 @@ def replay(
                 worker.num_posted += 1
                 posted.setdefault(t, []).append((worker.num_samples, event))
                 while len(posted.get(num_complete, ())) == len(workers):
-                    told = posted.pop(num_complete)
-                    outer.round(num_complete, [w.sent[num_complete] for w in workers], told)
+                    posts = posted.pop(num_complete)
+                    outer.round(num_complete, [w.sent[num_complete] for w in workers], posts)
                     num_complete += 1
             case {"event": "apply", "round": t}:
                 if t != worker.num_applied or t not in worker.sent:
@@ -96,7 +98,7 @@ def replay(
                 worker.x[sent.first : sent.end] += outer.results[t] - sent.values
                 worker.num_applied += 1
             case _:
-                reject(worker.rank, event, "this is no event of Local SGD here")
+                reject(worker.rank, event, "this is not an event of Local SGD at this point")
         return True
 
     follow(events, advance, lambda _rank, _event: "not all ranks post that round", first=num_averaged)
@@ -104,7 +106,7 @@ def replay(
 
 
 def _averaged_steps(workers: list[_Worker], events: Sequence[Sequence[Event]], gradient: Gradient) -> int:
-    """Takes the steps with averaged gradients: x_i <- rule_i(x_i, sum_j b_j g_j / sum_j b_j). Returns how many."""
+    """Takes the warm-up steps x_i <- rule_i(x_i, sum_j b_j g_j / sum_j b_j), and returns their number."""
     number = 0
     while any(number < len(trace) and trace[number]["event"] == "average" for trace in events):
         samples, weighted = 0, np.zeros_like(workers[0].x)
@@ -122,8 +124,8 @@ def _averaged_steps(workers: list[_Worker], events: Sequence[Sequence[Event]], g
                 case other:
                     reject(worker.rank, other, f"others average gradients in round {number}")
         for worker, trace in zip(workers, events, strict=True):
-            rate = trace[number]["learning_rate"]
-            worker.x = worker.rule.update(worker.x, weighted / samples, rate)
+            learning_rate = trace[number]["learning_rate"]
+            worker.x = worker.rule.update(worker.x, weighted / samples, learning_rate)
         number += 1
     return number
 
@@ -145,46 +147,46 @@ class _Worker:
     num_posted: int = 0
     num_applied: int = 0
     sent: dict[int, _Sent] = field(default_factory=dict)
-    """By round: what is outstanding."""
+    """The snapshots of the outstanding rounds, by round."""
 
 
 class _Outer:
-    """y and u, which all workers would compute alike."""
+    """The outer optimizer's weights y and momentum u, which are the same on all workers."""
 
     def __init__(self, settings: LocalSGDSettings, y: Vector, num_samples: int) -> None:
         self._settings, self._y, self._u = settings, y, np.zeros_like(y)
         self._samples_before = np.full(len(y), num_samples)
         self.results: dict[int, Vector] = {}
 
-    def round(self, number: int, sent: Sequence[_Sent], told: Sequence[tuple[int, Event]]) -> None:
-        """One round; `told`: of each rank its samples until it posted, and the event."""
+    def round(self, number: int, sent: Sequence[_Sent], posts: Sequence[tuple[int, Event]]) -> None:
+        """Computes one round. `posts` holds each rank's "post" event and the number of its samples up to that event."""
         a, b = sent[0].first, sent[0].end
-        for each, (_, event) in zip(sent, told, strict=True):
+        for each, (_, event) in zip(sent, posts, strict=True):
             if (each.first, each.end) != (a, b):
                 reject(0, event, f"other ranks post elements {each.first} to {each.end} in this round")
         y, u = self._y[a:b], self._u[a:b]
-        if told[0][1]["rounded"]:
+        if posts[0][1]["rounded"]:
             distances = np.stack([each.values - y for each in sent])
-            distance, rests = rounded_mean(distances, self._settings.wire_dtype)
+            distance, residuals = rounded_mean(distances, self._settings.wire_dtype)
             z = y + distance
-            for each, rest in zip(sent, rests, strict=True):
-                each.values -= rest
+            for each, residual in zip(sent, residuals, strict=True):
+                each.values -= residual
         else:
             z = np.mean([each.values for each in sent], axis=0)
         if self._settings.outer == "none":
             y[:] = self.results[number] = z
             return
-        samples = sum(num_samples for num_samples, _ in told)
-        rates = [event["learning_rate"] for _, event in told if event["learning_rate"] > 0]
-        if rates:
-            self._rate = float(np.mean(rates))
-        gamma = self._rate if self._settings.outer == "slowmo" else 1.0
-        if samples > self._samples_before[a] and gamma > 0:  # somebody has taken a step since
+        samples = sum(num_samples for num_samples, _ in posts)
+        learning_rates = [event["learning_rate"] for _, event in posts if event["learning_rate"] > 0]
+        if learning_rates:
+            self._learning_rate = float(np.mean(learning_rates))
+        gamma = self._learning_rate if self._settings.outer == "slowmo" else 1.0
+        if samples > self._samples_before[a] and gamma > 0:  # A rank has taken a step since the last round.
             d = (y - z) / gamma
             u[:] = self._settings.outer_momentum * u + d
             step = u if self._settings.outer == "slowmo" else d + self._settings.outer_momentum * u
             y -= self._settings.outer_lr * gamma * step
-        elif self._settings.wire_dtype != "full":  # rounding has left something
+        elif self._settings.wire_dtype != "full":  # Only rounding residuals remain.
             y[:] = z
         self._samples_before[a:b] = samples
         self.results[number] = y.copy()

@@ -1,16 +1,16 @@
-"""What all oracles share: a run's workers from outside, in float64 NumPy, from the papers' formulas.
+"""The optimizers, wire formats and trace handling that all oracles share, in float64 NumPy.
 
-Owns the optimizers' formulas and the form of a trace. Shares no code with the pages or `communication`, and must not:
-agreement between the two is evidence only while they have nothing in common but the papers. Each algorithm's oracle is
-in its room (`oracle.py`); traces of real runs are read by `simulation/replay.py`.
+This module must share no code with the implementations or with `communication`. Their agreement is evidence only as
+long as they have nothing in common but the papers' formulas. Each algorithm's oracle is the `oracle.py` in its package,
+and `simulation/replay.py` reads the traces of real runs.
 
-A trace is one list of events a rank, in that rank's order; events are dictionaries as `--trace` writes them, and each
-oracle says which there are. Every gradient that was taken is in exactly one event, with `num_samples` > 0, in the order
-of the rank's steps; `worker` is no name for anything else in an event (`--worker host`).
+A trace has one list of events per rank, in that rank's order. Events are the dictionaries that `--trace` writes, and
+each oracle documents its own. Every gradient appears in exactly one event with `num_samples` > 0, in the order of the
+rank's steps. The name `worker` is reserved for `--worker host`.
 
-An oracle gets x0, where all workers begin, float64 [d]; `events`, one trace a rank; `gradient`, see `Gradient`; and
-`rule`, the optimizer in its initial state. It returns the workers' parameters at the end, float64 [n, d], and raises
-ValueError, with rank and event, where a trace breaks a rule (`reject`).
+An oracle takes `x0`, the initial parameters of all workers (float64 [d]), the `events` of each rank, a `gradient`
+function (see `Gradient`), and `rule`, the optimizer in its initial state. It returns the workers' final parameters,
+float64 [n, d]. If the trace is invalid, it raises a ValueError that names the rank and the event (see `reject`).
 """
 
 from __future__ import annotations
@@ -26,8 +26,7 @@ from numpy.typing import NDArray
 Vector = NDArray[np.float64]
 Event = dict[str, Any]
 Gradient = Callable[[int, int, Vector], Vector]
-"""(rank, step, x float64 [d]) -> float64 [d]: the gradient of rank's mini-batch `step` (counted from 0) at
-x."""
+"""Maps (rank, step, x) to the gradient at x of that rank's mini-batch `step`, counted from 0. Both are float64 [d]."""
 
 
 # -- optimizers
@@ -37,11 +36,11 @@ class Rule(Protocol):
     """One worker's optimizer with its state."""
 
     def update(self, x: Vector, gradient: Vector, learning_rate: float) -> Vector:
-        """The parameters after one step from `x`; all float64 [d]."""
+        """Returns the parameters after one step from `x`. All vectors are float64 [d]."""
 
 
 def _clip(gradient: Vector, max_norm: float | None) -> Vector:
-    """torch.nn.utils.clip_grad_norm_ with the L2 norm, its 1e-6 included."""
+    """Clips like torch.nn.utils.clip_grad_norm_ with the L2 norm, including its 1e-6."""
     if max_norm is None:
         return gradient
     return gradient * min(1.0, max_norm / (float(np.linalg.norm(gradient)) + 1e-6))
@@ -49,13 +48,12 @@ def _clip(gradient: Vector, max_norm: float | None) -> Vector:
 
 @dataclass
 class SGD:
-    """torch.optim.SGD with dampening 0: v <- mu v + g; the step is along v, or g + mu v for Nesterov's
-    form."""
+    """torch.optim.SGD without dampening: v <- mu v + g. It steps along v, or along g + mu v with Nesterov momentum."""
 
     momentum: float = 0.0
     nesterov: bool = False
     weight_decay: Vector | float = 0.0
-    """Of every parameter [d], or one for all."""
+    """One value per parameter [d], or a single value for all."""
     max_grad_norm: float | None = None
     _velocity: Vector | float = field(default=0.0, init=False)
 
@@ -65,7 +63,7 @@ class SGD:
         return x - learning_rate * (g + self.momentum * self._velocity if self.nesterov else self._velocity)
 
     def correct(self, change: Vector) -> None:
-        """v <- v + change, between two steps."""
+        """Sets v <- v + change between two steps."""
         self._velocity = self._velocity + change
 
 
@@ -77,7 +75,7 @@ class Adam:
     beta2: float = 0.999
     epsilon: float = 1e-8
     weight_decay: Vector | float = 0.0
-    """Of every parameter [d], or one for all."""
+    """One value per parameter [d], or a single value for all."""
     decoupled: bool = False
     max_grad_norm: float | None = None
     _mean: Vector | float = field(default=0.0, init=False)
@@ -102,7 +100,7 @@ class Adam:
 
 
 def rounded(x: Vector, wire_dtype: str) -> Vector:
-    """The nearest "bfloat16" or "float16", halves to even; by way of float32, as in PyTorch."""
+    """Rounds to the nearest "bfloat16" or "float16", with ties to even. Like PyTorch, it converts to float32 first."""
     single = x.astype(np.float32)
     if wire_dtype == "float16":
         return single.astype(np.float16).astype(np.float64)
@@ -112,37 +110,38 @@ def rounded(x: Vector, wire_dtype: str) -> Vector:
 
 
 def rounded_mean(x: Vector, wire_dtype: str) -> tuple[Vector, Vector]:
-    """The mean of rounded messages, rounded, and what each worker keeps: sum_i x_i = n mean + sum_i rest_i.
+    """Returns the rounded mean of rounded messages and the residuals, so that sum_i x_i = n mean + sum_i residual_i.
 
-    Elements are dealt to workers in n equal parts (the last may be shorter), and each keeps what rounding takes of the
-    sum of its part.
+    The elements are split among the workers in n equal parts, of which the last may be shorter. Each worker's residual
+    also
+    includes the rounding error of its part's sum.
 
     Args:
-        x: float64 [n, d].
+        x: the messages, float64 [n, d].
 
     Returns:
-        Mean [d] and rests [n, d].
+        The mean [d] and the residuals [n, d].
     """
     sent = rounded(x, wire_dtype)
     total = sent.sum(axis=0)
     mean = rounded(total / len(x), wire_dtype)
-    rest, part = x - sent, -(-x.shape[1] // len(x))
+    residual, part = x - sent, -(-x.shape[1] // len(x))
     for worker in range(len(x)):
         own = slice(worker * part, (worker + 1) * part)
-        rest[worker, own] += total[own] - len(x) * mean[own]
-    return mean, rest
+        residual[worker, own] += total[own] - len(x) * mean[own]
+    return mean, residual
 
 
-# -- matrices of low rank
+# -- low-rank compression
 
 
 def orthonormal(columns: Vector) -> Vector:
-    """Gram and Schmidt's; zeros where less than 1e-3 of a column [m, r] is left."""
+    """Orthonormalises `columns` [m, r] by Gram-Schmidt. A column of which less than 1e-3 remains becomes zero."""
     basis = np.zeros_like(columns)
     for j, column in enumerate(columns.T):
-        rest = column - basis @ (basis.T @ column)
-        if np.linalg.norm(rest) > 1e-3 * np.linalg.norm(column):
-            basis[:, j] = rest / np.linalg.norm(rest)
+        residual = column - basis @ (basis.T @ column)
+        if np.linalg.norm(residual) > 1e-3 * np.linalg.norm(column):
+            basis[:, j] = residual / np.linalg.norm(residual)
     return basis
 
 
@@ -150,7 +149,7 @@ def orthonormal(columns: Vector) -> Vector:
 
 
 def reject(rank: int, event: Event, reason: str) -> NoReturn:
-    """Refuses a trace for what `event` of `rank` does."""
+    """Raises the ValueError that rejects a trace because of one rank's event."""
     raise ValueError(f"rank {rank}, event {event}: {reason}")
 
 
@@ -161,16 +160,16 @@ def follow(
     *,
     first: int = 0,
 ) -> None:
-    """Lets all events happen, each rank's in its order and between ranks in any that is possible.
+    """Applies all events, in each rank's own order and in any feasible order between ranks.
 
     Args:
-        events: one trace a rank.
-        advance: (rank, event) lets it happen; False: it cannot yet.
-        why_never: of an event that never can.
-        first: number of the event that each trace begins at.
+        events: one trace per rank.
+        advance: applies a rank's event, or returns False if it cannot happen yet.
+        why_never: returns the reason why a rank's event can never happen.
+        first: the index of the event at which each trace starts.
 
     Raises:
-        ValueError: an event never can happen.
+        ValueError: if an event can never happen.
     """
     next_event = [first] * len(events)
     progressing = True
@@ -187,11 +186,11 @@ def follow(
 
 
 class NumberedChanges:
-    """Changes of what several ranks change, each by itself: they happen in the order of their numbers.
+    """Orders the changes that ranks make independently to shared data, by their sequence numbers.
 
     Args:
-        events: one trace a rank.
-        place_of: what an event changes; None: nothing. Such an event has a "number".
+        events: one trace per rank.
+        place_of: returns the location that an event changes, or None. An event with a location must have a "number".
     """
 
     def __init__(
@@ -202,11 +201,11 @@ class NumberedChanges:
             for event in trace:
                 if (place := place_of(event)) is not None:
                     numbers[place].append(event["number"])
-        self._to_come = {place: sorted(found, reverse=True) for place, found in numbers.items()}
+        self._pending = {place: sorted(found, reverse=True) for place, found in numbers.items()}
 
     def is_next(self, place: Hashable, number: int) -> bool:
-        """Whether the change of that number is the next of the place; then it has happened."""
-        if self._to_come[place][-1] != number:
+        """Returns whether `number` is the next change at `place`, and if so marks it as done."""
+        if self._pending[place][-1] != number:
             return False
-        self._to_come[place].pop()
+        self._pending[place].pop()
         return True

@@ -1,7 +1,7 @@
-"""A worker as oracles see it that exchanges weights with others while it goes on: one exchange after another.
+"""An oracle's model of a worker that runs one exchange after another while it keeps taking steps.
 
-Owns the rules that all such traces keep. What is exchanged, and with whom, is the oracle's. As `global_view.py`, it
-shares no code with the pages, and must not.
+It checks the rules that all such traces obey, and each oracle decides what is exchanged and with which ranks. Like
+`global_view.py`, it must share no code with the implementations.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vec
 class TracedWorker:
     rank: int
     x: Vector
-    """Its parameters, float64 [d]; never changed in place."""
+    """The worker's parameters, float64 [d]. They are never changed in place."""
     rule: Rule
     for_steps: int
-    """That an exchange may be under way; then it is waited for."""
+    """The number of steps for which an exchange may be in flight before the worker waits for it."""
     num_steps: int = 0
     num_exchanges: int = 0
-    """That are over."""
+    """The number of completed exchanges."""
     steps_since: int = 0
-    """The exchange under way, or the last one, began."""
+    """The number of steps since the latest exchange started."""
     sent: Vector | None = None
-    """x where the exchange under way began."""
+    """The value of x when the exchange in flight started."""
     received: Vector = field(default_factory=lambda: np.empty(0))
-    """What it has brought, by elements: NaN where it has not come to them."""
+    """The result of the exchange so far. Elements that it has not reached yet are NaN."""
 
     def step(self, event: Event, gradient: Gradient) -> None:
-        """The next local step: the optimizer's, with the gradient at x."""
+        """Takes the next local step, with the gradient at x."""
         if event["step"] != self.num_steps:
             reject(self.rank, event, f"this is the rank's step {self.num_steps}")
         g = gradient(self.rank, self.num_steps, self.x.copy())
@@ -42,40 +42,40 @@ class TracedWorker:
         self.steps_since += 1
 
     def begin(self, event: Event, number: int) -> None:
-        """The exchange of that number: s <- x"""
+        """Starts the exchange with this number: s <- x."""
         if self.sent is not None or number != self.num_exchanges:
-            reject(self.rank, event, f"the rank's {self.num_exchanges} is next, or under way")
+            reject(self.rank, event, f"the rank's exchange {self.num_exchanges} is next, or in flight")
         self.sent, self.received = self.x.copy(), np.full_like(self.x, np.nan)
         self.steps_since = 0
 
     def sent_for(self, event: Event, first: int, end: int) -> Vector:
-        """s of elements `first` to `end` - 1, which the exchange under way is to change by `event`."""
+        """Returns the elements `first` to `end` - 1 of s, which `event` of the current exchange is about to change."""
         if self.sent is None or not np.isnan(self.received[first:end]).all():
-            reject(self.rank, event, "no exchange is under way, or it has changed these elements already")
+            reject(self.rank, event, "no exchange is in flight, or it has changed these elements already")
         return self.sent[first:end]
 
     def all_received(self, event: Event) -> Vector:
-        """What the exchange has brought, which `event` needs whole."""
+        """Returns the result of the exchange, which must be complete at `event`."""
         if np.isnan(self.received).any():
-            reject(self.rank, event, "it has not changed all elements")
+            reject(self.rank, event, "the exchange has not changed all elements")
         return self.received
 
     def sent_in(self, event: Event, number: int) -> Vector:
-        """s of the exchange of that number, which `event` ends."""
+        """Returns s of the exchange with this number, which `event` completes."""
         if self.sent is None or number != self.num_exchanges:
-            reject(self.rank, event, "the rank has no such exchange under way")
+            reject(self.rank, event, "the rank has no such exchange in flight")
         if self.steps_since > self.for_steps:
-            reject(self.rank, event, f"after {self.for_steps} steps it is waited for")
+            reject(self.rank, event, f"the exchange must be waited for after {self.for_steps} steps")
         return self.sent
 
     def end(self, moved: Vector | float) -> None:
-        """x <- x + `moved`: what the exchange has brought, whatever x has become since."""
+        """Ends the exchange by adding its result to the current x: x <- x + `moved`."""
         self.x = self.x + moved
         self.sent = None
         self.num_exchanges += 1
 
 
 def workers_at(x0: Vector, num_ranks: int, rule: Rule, *, for_steps: int) -> list[TracedWorker]:
-    """One a rank, all at `x0`, each with a copy of the rule; `for_steps` as above."""
+    """Returns one `TracedWorker` per rank, each at `x0` and with its own copy of the rule."""
     x0 = x0.astype(np.float64)
     return [TracedWorker(rank, x0, copy.deepcopy(rule), for_steps) for rank in range(num_ranks)]

@@ -1,17 +1,18 @@
-"""Asynchronous SGD with a parameter server (Dean et al. 2012), stale-synchronous with a bound (Ho et al. 2013).
+"""Asynchronous SGD with a parameter server (Dean et al. 2012), optionally stale-synchronous (Ho et al. 2013).
 
-The servers' y is the model. At its own pace worker i of n takes, with d_i what its optimizer makes of a gradient,
+The servers hold the model y. With d_i the optimizer's update for a gradient, each of the n workers repeats
 
     x_i <- x_i + d_i
-    y <- y + d_i / n;   x_i <- y                            a push and a pull in one
+    y <- y + d_i / n;   x_i <- y                            a combined push and pull
 
-so that n pushes do to y what one step with the mean gradient would, and rates are those of other algorithms. y lies in
-shards on the servers, which are ranks that also train: their memory is changed under a lock without them. A push and
-pull begins with s <- x_i and pushes what s has moved by since the last, and travels while the next step is taken; then
+So n pushes move y as far as one step with the mean gradient would, and the learning rates of other algorithms apply.
+y is sharded over the servers, which are ranks that also train. Workers update a shard under a lock, without the
+server's participation. An exchange takes a snapshot s <- x_i, pushes the difference between s and the y that was pulled
+last, and is in flight during the next step. The worker then applies
 
     x_i <- x_i + y - s
 
-Stale-synchronous, a worker does not begin a step that is more than `staleness_bound` ahead of the slowest one's.
+In the stale-synchronous form, a worker does not start a step more than `staleness_bound` ahead of the slowest worker.
 """
 
 from __future__ import annotations
@@ -35,20 +36,22 @@ from pushreduce.communication.interface.locked_vectors import Change
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-_MORE_THAN_ANY = 1 << 40
+_UNREACHABLE_STEP = 1 << 40
 
 
 class ParameterServer(AsyncAlgorithm):
-    """A worker, on some ranks beside a server; memory beside the model: s, y as pulled last and now, and a shard.
+    """One worker, which on some ranks also holds a server's shard. A single worker runs plain SGD.
 
-    One worker alone is plain SGD.
+    It needs extra memory for s, the two latest pulls of y, and the shard.
 
-    Args: those of `Algorithm`, and
-        settings: how many servers, how late a push may be, and the bound.
+    Args:
+        settings: the number of servers, the staleness of a push, and the staleness bound between workers.
+
+    See `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: the MPI's windows cannot be used; on all ranks alike.
-        FloatingPointError: in `step` and `finish`, on one rank: the servers' parameters are not finite.
+        ValueError: on all ranks, if the MPI library's windows cannot be used.
+        FloatingPointError: from `step` or `finish` on one rank, if the servers' parameters are not finite.
     """
 
     def __init__(
@@ -68,8 +71,8 @@ class ParameterServer(AsyncAlgorithm):
         if communicator.size == 1:
             return
         self._sent = self.parameters.new_host_payload()  # s
-        self._pulled = self.parameters.new_host_payload()  # y as the push under way has left it
-        self._last_pulled = self.parameters.new_host_payload()  # y as x_i has last taken it
+        self._pulled = self.parameters.new_host_payload()  # y after the push in flight
+        self._last_pulled = self.parameters.new_host_payload()  # y at the last completed pull
         self.parameters.copy_to(self._last_pulled)
         self._servers = ShardedVector(communicator, self._last_pulled, settings.servers or communicator.size)
 
@@ -79,7 +82,7 @@ class ParameterServer(AsyncAlgorithm):
             return
         yield from self._exchanges.after_step(staleness=self.settings.push_steps)
         if (bound := self.settings.staleness_bound) is not None:
-            # Of the steps begun, the slowest worker's are to be no more than the bound fewer than this one's.
+            # The slowest worker may have started at most `bound` fewer steps than this one.
             needed, counters = self._counters.rounds_begun - bound, self._counters
             with self._timed("blocked_seconds"):
                 yield from counters.wait(lambda: counters.min_rounds_begun >= needed)
@@ -96,7 +99,7 @@ class ParameterServer(AsyncAlgorithm):
         self._counters.advance(asks=True)
 
     def _begin(self) -> Sequence[Change]:
-        """y <- y + (s - the last y) / n, shard by shard, while this worker goes on."""
+        """Starts y <- y + (s - last pulled y) / n, shard by shard, while this worker keeps computing."""
         sent, pulled, last_pulled = self._sent, self._pulled, self._last_pulled
         with self._timed("communication_seconds"):
             self.parameters.copy_to(sent)
@@ -117,13 +120,13 @@ class ParameterServer(AsyncAlgorithm):
         return changes
 
     def _apply(self) -> None:
-        """x <- x + y - s"""
+        """Applies the pull: x <- x + y - s."""
         assert self._servers is not None
         with self._timed("communication_seconds"), torch.no_grad():
             if not math.isfinite(float(self._pulled.sum())):
                 raise FloatingPointError(
-                    f"the parameters that rank {self.communicator.rank} has pulled in its step {self._step_number} are "
-                    "not finite: look for another rank's first error"
+                    f"the parameters that rank {self.communicator.rank} pulled in step {self._step_number} are "
+                    "not finite: look for the first error on another rank"
                 )
             moved = torch.sub(self._pulled, self._sent, out=self._sent)
             self.parameters.add_(moved.to(self.parameters.device))
@@ -133,24 +136,24 @@ class ParameterServer(AsyncAlgorithm):
         self._record("take", push=self._num_exchanges)
         self.stats.distributions["push_steps"][self._exchanges.steps_since_start] += 1
 
-    # -- the end ---------------------------------------------------------------------------------------------------
+    # -- finishing -------------------------------------------------------------------------------------------------
 
     def _drain(self) -> Waits[None]:
-        """Nobody is to wait for the steps of a worker that takes none; its last ones come to the servers."""
-        self._counters.rounds_begun = _MORE_THAN_ANY
+        """Pushes this worker's last steps, and stops other workers from waiting for further ones."""
+        self._counters.rounds_begun = _UNREACHABLE_STEP
         yield from self._exchanges.drain()
         if self._servers is not None and self._has_unpushed_change():
             self._exchanges.start()
             yield from self._exchanges.complete()
 
     def _has_unpushed_change(self) -> bool:
-        """Whether the user has written parameters after the last push. Without that, x is y up to rounding."""
+        """Returns whether the user has changed the parameters since the last push. If not, x is y up to rounding."""
         pulled = self._last_pulled.to(self.parameters.device)
         precision = max(torch.finfo(buffer.dtype).eps for buffer in self.parameters.buffers)
         return self.parameters.squared_distance(pulled) > (4 * precision * float(pulled.norm())) ** 2
 
     def _settle(self) -> Waits[None]:
-        """x <- y: all hold the same, without a rounding error."""
+        """Sets x <- y, so that all workers hold exactly the same parameters."""
         if self._servers:
             yield from self._wait_for(self._servers.read(self._last_pulled))
             self.parameters.copy_from(self._last_pulled.to(self.parameters.device))
@@ -158,7 +161,7 @@ class ParameterServer(AsyncAlgorithm):
 
     @contextmanager
     def _parameters_averaged(self) -> Iterator[None]:
-        yield  # after `finish()` all hold the servers' parameters
+        yield  # After `finish()`, all workers hold the servers' parameters.
 
     def _restore(self, state: dict[str, Any]) -> None:
         super()._restore(state)
@@ -169,7 +172,7 @@ class ParameterServer(AsyncAlgorithm):
         self._set_servers()
 
     def _set_servers(self) -> None:
-        """y <- x, which all hold alike; before anyone pushes."""
+        """Sets y <- x before any rank pushes. x must be equal on all ranks."""
         if self._servers:
             self.parameters.copy_to(self._last_pulled)
             self._servers.set(self._last_pulled)

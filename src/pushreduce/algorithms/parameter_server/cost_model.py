@@ -1,4 +1,4 @@
-"""What an asynchronous parameter server would take on a cluster, by the time line of workers at their own pace."""
+"""The cost model of an asynchronous parameter server, based on the timeline of asynchronous exchanges."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ _ELEMENT_BYTES = 4
 def parameter_server(
     model: ClusterModel, num_model_bytes: int, compute_seconds: Seconds, push_steps: int, num_servers: int
 ) -> Timeline:
-    """Every worker changes all shards, whenever the last push is over; no staleness is too large.
+    """Returns the timeline of workers that update all shards whenever their last push is done, with no staleness bound.
 
     Args:
-        num_model_bytes: of the weights, in float32.
-        compute_seconds: [iterations, workers].
+        num_model_bytes: the size of the weights in float32.
+        compute_seconds: the compute times [iterations, workers].
     """
     num_servers = min(num_servers, compute_seconds.shape[1])
     targets = cache(lambda rank: shards(rank, num_servers, num_model_bytes // _ELEMENT_BYTES, _ELEMENT_BYTES))
@@ -27,7 +27,7 @@ def parameter_server(
     )
 
 
-def _of(push_steps: int, num_servers: int) -> Program:
+def _program(push_steps: int, num_servers: int) -> Program:
     return lambda model, parameter_bytes, compute: parameter_server(
         model, sum(parameter_bytes), compute, push_steps, num_servers
     )
@@ -37,7 +37,7 @@ VARIANTS = (
     Variant(
         "Parameter server, 4 ranks",
         "--algorithm parameter-server --servers 4",
-        _of(1, 4),
+        _program(1, 4),
         demand=35.0,
         among_hosts=True,
     ),

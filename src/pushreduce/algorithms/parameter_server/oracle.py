@@ -1,16 +1,16 @@
-"""The parameter server from the global view: workers and servers at once, in float64 NumPy, along a trace.
+"""The oracle of the parameter server, which replays a trace for all workers and servers at once in float64 NumPy.
 
-Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
+It must share no code with `algorithm.py`. The trace has one list of events per rank, in that rank's order:
 
     {"event": "step", "step": k, "num_samples": b, "learning_rate": eta}    local step k, counted from 0
     {"event": "begin", "push": p}                           s <- x
-    {"event": "change", "first": a, "end": b, "number": v}  of elements a to b - 1: y <- y + (s - y') / n, where y' is
-                                                            y as the rank has last taken it
-    {"event": "take", "push": p}                            x <- x + y - s, with y as the change has left it
-    {"event": "settle"}                                     x <- y, once all ranks have come to it
+    {"event": "change", "first": a, "end": b, "number": v}  on elements a to b - 1: y <- y + (s - y') / n, where y' is
+                                                            the y that the rank pulled last
+    {"event": "take", "push": p}                            x <- x + y - s, with y as it was right after the change
+    {"event": "settle"}                                     x <- y, once all ranks have reached this event
 
-Changes of the same elements happened in the order of their numbers; each rank has them in the order in which they
-happened to it.
+Changes to the same elements happened in the order of their numbers, and each rank lists its own changes in the order of
+their execution.
 """
 
 from __future__ import annotations
@@ -41,17 +41,18 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """Asynchronous SGD along a trace.
+    """Replays a trace of asynchronous SGD with a parameter server.
 
     Args:
-        x0, events, gradient, rule: see `global_view.py`; every worker gets a copy of the rule.
+        x0, events, gradient, rule: see `oracles/global_view.py`. Every worker gets a copy of the rule.
 
     Returns:
-        The workers' parameters at the end, float64 [n, d].
+        The workers' final parameters, float64 [n, d].
 
     Raises:
-        ValueError: the trace breaks a rule; names rank and event. Steps and pushes count up; one push is under way at
-            most, for `push_steps` steps at most, and changes every element once.
+        ValueError: if the trace is invalid. The message names the rank and the event. Steps and pushes must be numbered
+            consecutively. A rank may have only one push in flight, for at most `push_steps` steps, and a push must
+            change every element once.
     """
     n, y = len(events), x0.astype(np.float64)
     workers = workers_at(x0, n, rule, for_steps=settings.push_steps)
@@ -59,7 +60,7 @@ def replay(
     changes = NumberedChanges(
         events, lambda event: (event["first"], event["end"]) if event["event"] == "change" else None
     )
-    settled: list[Vector] = []  # y whenever all ranks came to it
+    settled: list[Vector] = []  # y at each "settle" that all ranks have reached.
     num_settled, settling = [0] * n, set[int]()
 
     def settle(rank: int) -> bool:
@@ -74,7 +75,7 @@ def replay(
         return True
 
     def advance(rank: int, event: Event) -> bool:
-        """Lets `event` happen; False: it cannot yet."""
+        """Applies `event`, or returns False if it cannot happen yet."""
         worker = workers[rank]
         match event:
             case {"event": "step"}:
@@ -94,8 +95,8 @@ def replay(
             case {"event": "settle"}:
                 return settle(rank)
             case _:
-                reject(rank, event, "this is no event of a parameter server")
+                reject(rank, event, "this is not an event of a parameter server")
         return True
 
-    follow(events, advance, lambda _rank, _event: "an earlier change, or another rank's end, is in no trace")
+    follow(events, advance, lambda _rank, _event: "an earlier change or another rank's settle is missing")
     return np.stack([worker.x for worker in workers])

@@ -1,4 +1,4 @@
-"""Pipe-SGD: averaged gradients, each applied some steps late, so that their all-reduce hides behind whole steps."""
+"""Pipe-SGD: mean gradients are applied with a delay, so that their all-reduce overlaps whole steps."""
 
 from collections.abc import Sequence
 from math import prod
@@ -14,25 +14,26 @@ def _payload_model_sizes(settings: PipeSGDSettings, shapes: Sequence[Sequence[in
 
 
 def _memory_model_sizes(settings: PipeSGDSettings) -> float:
-    """The pipeline; or what is kept, and the gradients that are made of factors. And weights before an update."""
+    """Returns the memory of the pipeline, or of the residuals and decompressed gradients, plus a copy for damping."""
     return (2.0 if settings.sent_rank else settings.pipeline_steps + 1.0) + (settings.damped_rank > 0)
 
 
 SPEC = AlgorithmSpec(
     name="pipesgd",
     title="Pipe-SGD",
-    summary="gradients averaged while the next steps compute, applied so much later, and damped",
+    summary="gradients are averaged while the next steps compute, then applied with a delay and damped",
     implementation="pushreduce.algorithms.pipesgd.algorithm:PipeSGD",
     settings=PipeSGDSettings,
     oracle="pushreduce.algorithms.pipesgd.oracle:replay",
     cost_model="pushreduce.algorithms.pipesgd.cost_model:VARIANTS",
     among_hosts=False,
-    payload_description="the gradients, or with `--sent-rank` a part of low rank, by an all-reduce that has a step to end",
+    payload_description="the gradients, or their low-rank factors with `--compression-rank`, by an "
+    "all-reduce that overlaps the next step",
     traffic_model_sizes=2.0,
     payload_model_sizes=_payload_model_sizes,
     memory_model_sizes=_memory_model_sizes,
-    exact="workers of one processor type stay identical, and give every mean gradient to the optimizer once",
-    straggler="all wait for it, `--pipeline-steps` steps later",
-    choose_when="SGD-AR's accuracy is wanted without its waiting, also of many workers or unlike data; "
-    "`--sent-rank 8`: averaging takes several steps",
+    exact="workers with the same hardware stay identical and apply every mean gradient exactly once",
+    straggler="all workers wait for it, `--staleness` steps later",
+    choose_when="a comparison with SGD-AR on your own model shows no loss of accuracy; it is not a general "
+    "recommendation, because it fell well behind in a short fine-tuning run",
 )

@@ -1,18 +1,19 @@
-"""Pipe-SGD (Li et al. 2018): the all-reduce of a step's gradients is under way while the next steps compute.
+"""Pipe-SGD (Li et al. 2018): the all-reduce of one step's gradients is in flight while the next steps compute.
 
-With K the length of the pipeline, all workers, which stay identical, take
+With staleness K (the length of the pipeline), all workers stay identical and apply
 
     x_(k+1) <- x_k - gamma sum_i b_i g_i(x_(k-K)) / sum_i b_i      (1)
 
-so that each gradient is K steps old, and its all-reduce has K steps to end. The first K steps move nothing, and
-`finish()` applies what is under way. b_i are rank i's samples, 0 where it has none left, and gamma is the mean of the
-ranks' rates when they took the gradients: replicas that updated at rates of their own would drift apart.
+Each gradient is thus K steps stale, and its all-reduce has K steps to complete. The first K steps change nothing, and
+`finish()` applies the gradients that are still in flight. b_i is the number of samples of rank i, or 0 if its data has
+run out. gamma is the mean of the ranks' learning rates when they computed the gradients, because replicas with their
+own learning rates would drift apart.
 
-Two things are added to the paper. At SGD-AR's rate late gradients overshoot in the steepest directions, so updates are
-shortened there (`damping.py`, equations 2 to 4). And where an all-reduce would take longer than a step, two factors of
-low rank may travel in place of each gradient (`factors.py`, 5 to 9).
+There are two additions to the paper. At SGD-AR's learning rate, stale gradients overshoot in the steepest directions,
+so the updates are damped in those directions (`damping.py`, equations 2 to 4). If an all-reduce would take longer than
+a step, the gradients can be sent with low-rank compression and error feedback (`low_rank.py`, equations 5 to 9).
 
-One worker alone waits for nobody, and is plain SGD.
+A single worker runs plain SGD.
 """
 
 from __future__ import annotations
@@ -44,19 +45,23 @@ if TYPE_CHECKING:
 class _InFlight:
     handle: Handle
     num_samples: int
-    """b of this rank."""
+    """This rank's b."""
     learning_rate: float
-    """0: in `finish()`."""
+    """The learning rate that this rank sent, which is 0 in `finish()`."""
 
 
 class PipeSGD(GradientAveraging):
-    """Pipe-SGD; memory beside the model and its gradients: K + 1 sets of gradients, and one for damping.
+    """One worker of Pipe-SGD.
 
-    With `sent_rank` two sets in place of the K + 1: what is kept, and what is applied.
+    It needs extra memory for K + 1 sets of gradients, and one more for damping. With low-rank compression, two sets
+    replace
+    the K + 1: the residuals and the decompressed gradients.
 
-    Args: those of `GradientAveraging`, and
-        settings: the length of the pipeline, what is damped, and what is sent.
-        seed: of where power iterations begin.
+    Args:
+        settings: the staleness, the damping and the compression rank.
+        seed: the seed of the power iterations' starting vectors.
+
+    See `Algorithm` for the other arguments.
     """
 
     def __init__(
@@ -75,13 +80,13 @@ class PipeSGD(GradientAveraging):
         self._length = 0 if is_alone else settings.pipeline_steps
         damped_rank = 0 if is_alone else settings.damped_rank
         self._damping = Damping(self.parameters, damped_rank, settings.damped_share, seed)
-        self._kept: ErrorFeedback | None = None
-        self._gradients: Sequence[GradientPayload | LowRankPayload]  # by slot, as the payloads
+        self._error_feedback: ErrorFeedback | None = None
+        self._gradients: Sequence[GradientPayload | LowRankPayload]  # One per slot, like the payloads.
         if settings.sent_rank is None or is_alone:
             self._gradients = [GradientPayload(self)] * (self._length + 1)
         else:
-            self._kept = ErrorFeedback(self, settings.sent_rank, self._length + 1, seed)
-            self._gradients = self._kept.slots
+            self._error_feedback = ErrorFeedback(self, settings.sent_rank, self._length + 1, seed)
+            self._gradients = self._error_feedback.slots
         num_elements = self._gradients[0].num_elements + ControlCounters.LENGTH
         self._payloads = [
             torch.empty(num_elements, dtype=self.parameters.payload_dtype, device=self.parameters.device)
@@ -94,16 +99,16 @@ class PipeSGD(GradientAveraging):
             if num_samples > 0:
                 self._record("post", round=self._round, step=self._num_steps, num_samples=num_samples)
                 self._record("apply", round=self._round, learning_rate=self._learning_rate)
-                self._take_alone(num_samples)
+                self._single_worker_step(num_samples)
             return
         self._send(num_samples if num_samples > 0 and self.updater.unscale_and_check() else 0)
         if len(self._in_flight) > self._length:
             self._update()
 
     def _finish(self) -> Waits[None]:
-        """What is under way, then rounds without a gradient until all say that they finish."""
+        """Applies the gradients in flight, and then takes rounds without a gradient until all ranks are finishing."""
         if self.communicator.size == 1:
-            self._take_note(ControlCounters(stop_wanted=int(self._stop_wanted)))
+            self._apply_counters(ControlCounters(stop_wanted=int(self._stop_wanted)))
             return
         all_finishing = False
         while not all_finishing:
@@ -114,18 +119,18 @@ class PipeSGD(GradientAveraging):
             all_finishing = self._update()
 
     def _send(self, num_samples: int, *, finishing: bool = False) -> None:
-        """Round k: b g at x_k, b, the rates, and behind them what ranks tell each other."""
+        """Starts the all-reduce of round k, which holds b g(x_k), b, the learning rates and the control counters."""
         number = self._round + len(self._in_flight)
         slot = number % len(self._payloads)
         payload, size = self._payloads[slot], self._gradients[slot].num_elements
         with self._computing():
             self._gradients[slot].write(num_samples, payload[:size])
-            rate = 0.0 if finishing else self._learning_rate
-            ControlCounters(num_samples, int(finishing), int(self._stop_wanted), rate).write_to(
+            learning_rate = 0.0 if finishing else self._learning_rate
+            ControlCounters(num_samples, int(finishing), int(self._stop_wanted), learning_rate).write_to(
                 payload[size:]
             )
             handle = self.communicator.average_async(payload, self._name(f"gradients.{slot}"), out=payload)
-        self._in_flight.append(_InFlight(handle, num_samples, rate))
+        self._in_flight.append(_InFlight(handle, num_samples, learning_rate))
         self.progress.own_samples += num_samples
         step = self._num_steps if num_samples > 0 else None
         self._record("post", round=number, step=step, num_samples=num_samples, **self._places(number))
@@ -134,15 +139,15 @@ class PipeSGD(GradientAveraging):
         self.stats.bytes_sent += payload.nbytes
 
     def _update(self) -> bool:
-        """The oldest mean gradient, waiting for it if need be. Returns whether all ranks were finishing."""
+        """Waits for the oldest mean gradient and applies it. Returns whether all ranks were finishing."""
         oldest, slot = self._in_flight[0], self._round % len(self._payloads)
         payload, gradients = self._payloads[slot], self._gradients[slot]
         size, contributions = gradients.num_elements, gradients.contributions
         with self._timed("blocked_seconds"):
             self._wait(oldest.handle)
         self._in_flight.popleft()
-        told = ControlCounters.sum_from(payload[size:], self.communicator.size)
-        if told.samples > 0:
+        totals = ControlCounters.sum_from(payload[size:], self.communicator.size)
+        if totals.samples > 0:
             own_gradients = [parameter.grad for parameter in self.parameters.parameters]
             with contributions.at_mean_rates(payload[size - contributions.num_elements : size]):
                 with self._computing():
@@ -151,10 +156,10 @@ class PipeSGD(GradientAveraging):
                 self._record("apply", round=self._round, learning_rate=self._learning_rate)
             for parameter, gradient in zip(self.parameters.parameters, own_gradients, strict=True):
                 parameter.grad = gradient
-        self._take_note(told, oldest.learning_rate)
+        self._apply_counters(totals, oldest.learning_rate)
         self.progress.own_samples -= oldest.num_samples
         self._round += 1
-        return told.finishing == self.communicator.size
+        return totals.finishing == self.communicator.size
 
     def _take_optimizer_step(self) -> None:
         self._damping.before_update()
@@ -163,31 +168,31 @@ class PipeSGD(GradientAveraging):
             self._damping.after_update()  # (2) to (4)
 
     def _places(self, number: int) -> dict[str, Any]:
-        """What a trace says with round 0: where the matrices lie that are damped, and that travel as factors."""
+        """Returns the positions of the damped and the compressed matrices, which the trace records in round 0."""
         if number > 0:
             return {}
-        of_kind = {"damped": self._damping.indices, "factored": list(self._rests)}
+        of_kind = {"damped": self._damping.indices, "factored": list(self._residuals)}
         return {kind: places_of(indices, self.parameters.parameters) for kind, indices in of_kind.items()}
 
     @property
-    def _rests(self) -> dict[int, torch.Tensor]:
-        return self._kept.rests if self._kept else {}
+    def _residuals(self) -> dict[int, torch.Tensor]:
+        return self._error_feedback.rests if self._error_feedback else {}
 
     def _state(self) -> dict[str, Any]:
-        bases = [slot.bases for slot in self._kept.slots] if self._kept else []
-        return {**super()._state(), "rights": self._damping.rights, "rests": self._rests, "bases": bases}
+        bases = [slot.bases for slot in self._error_feedback.slots] if self._error_feedback else []
+        return {**super()._state(), "rights": self._damping.rights, "rests": self._residuals, "bases": bases}
 
     def _restore(self, state: dict[str, Any]) -> None:
-        state = {"rights": [], "rests": {}, "bases": []} | state  # none: all begin anew
-        if state["rests"].keys() - self._rests.keys():
+        state = {"rights": [], "rests": {}, "bases": []} | state  # Missing entries are reset.
+        if state["rests"].keys() - self._residuals.keys():
             raise ValueError(
-                "workers keep a rest of gradients that would travel in full now: go on with the run's own "
-                "--sent-rank or a lower one, or start a new run"
+                "the workers hold residuals of gradients that would now be sent uncompressed: resume with the "
+                "run's own --compression-rank or a lower one, or start a new run"
             )
         super()._restore(state)
         self._damping.restore(state["rights"])
-        if self._kept:
-            self._kept.restore(state["rests"], state["bases"])
+        if self._error_feedback:
+            self._error_feedback.restore(state["rests"], state["bases"])
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)

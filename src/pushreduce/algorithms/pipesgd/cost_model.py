@@ -1,8 +1,7 @@
-"""What Pipe-SGD would take on a cluster: its time line without gradients, one round like another.
+"""The cost model of Pipe-SGD, which predicts its timeline without computing gradients.
 
-Owns when a worker waits and for whom, as `algorithm.py` does it; a test holds the page and this module against each other
-to 1e-9. Does not own what an average takes (`communication/simulated/cluster/model.py`) or how compute times are
-distributed: they are given, [iterations, workers].
+It models when each worker waits, and a test checks that it agrees with `algorithm.py` to 1e-9. The duration of an
+all-reduce comes from `communication/simulated/cluster/model.py`, and the caller supplies the compute times.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from pushreduce.communication.simulated.cluster.timeline import (
 from pushreduce.communication.simulated.cluster.weight_averages import CONTROL_COUNTER_BYTES
 
 _CONTRIBUTION_BYTES = 4
-"""Behind the gradients, a parameter, a learning rate and one more (`algorithms/components/averaged_gradients.py`)."""
+"""The size of an entry of `Contributions`, which has one per parameter, one learning rate and the number of samples."""
 
 
 def pipesgd(
@@ -33,12 +32,14 @@ def pipesgd(
     pipeline_steps: int,
     sent_rank: int | None = None,
 ) -> Timeline:
-    """Pipe-SGD: round k begins when the last worker has posted it, and is waited for `pipeline_steps` steps later.
+    """Returns the timeline of Pipe-SGD.
+
+    Round k starts when the last worker has posted it, and the workers wait for it `pipeline_steps` steps later.
 
     Args:
-        parameter_bytes: of the gradient of each parameter; an optimizer with one learning rate is assumed.
-        compute_seconds: [iterations, workers].
-        sent_rank: of the two factors that travel of each gradient, which is taken for a square matrix.
+        parameter_bytes: the size of each parameter's gradient. The optimizer is assumed to have one learning rate.
+        compute_seconds: the compute times [iterations, workers].
+        sent_rank: the compression rank, or None for no compression. Each gradient is treated as a square matrix.
     """
     if sent_rank is not None:
         parameter_bytes = [min(each, 2 * factor_bytes(each, sent_rank)) for each in parameter_bytes]
@@ -57,12 +58,12 @@ def pipesgd(
     return Timeline(compute_seconds, ends)
 
 
-def _of(sent_rank: int | None) -> Program:
+def _program(sent_rank: int | None) -> Program:
     return lambda model, parameter_bytes, compute: pipesgd(model, parameter_bytes, compute, 1, sent_rank)
 
 
 VARIANTS = (
-    Variant("Pipe-SGD(1), damped", "--algorithm pipesgd", _of(None), demand=2.5),
-    Variant("Pipe-SGD(1), damped, rank 8", "--algorithm pipesgd --sent-rank 8", _of(8), demand=4.0),
-    Variant("Pipe-SGD(1)", "--algorithm pipesgd --damped-rank 0", _of(None), demand=35.0),
+    Variant("Pipe-SGD(1), damped", "--algorithm pipesgd", _program(None), demand=2.5),
+    Variant("Pipe-SGD(1), damped, rank 8", "--algorithm pipesgd --sent-rank 8", _program(8), demand=4.0),
+    Variant("Pipe-SGD(1)", "--algorithm pipesgd --damped-rank 0", _program(None), demand=35.0),
 )

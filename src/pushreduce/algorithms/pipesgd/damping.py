@@ -1,16 +1,17 @@
-"""Updates that are shorter in their largest directions, so that late gradients do not overshoot. Not in the paper.
+"""Damps updates in their largest directions, so that stale gradients do not overshoot. This is not in the paper.
 
-Along a direction of curvature h, SGD with Nesterov momentum 0.9 converges up to a rate of 1.36 / h, and with gradients
-that are a step old up to 0.25 / h (`tests/unit/algorithms/test_pipesgd_stability.py`). Few directions of a network are that steep,
-and one that begins to swing is soon among the largest of the update. So of each matrix's update U [rows, columns],
-whatever the optimizer, one power iteration that begins where the last one ended finds the largest part of rank r:
+Along a direction of curvature h, SGD with Nesterov momentum 0.9 converges up to a learning rate of 1.36 / h, but with
+gradients that are one step stale only up to 0.25 / h (`tests/unit/algorithms/test_pipesgd_stability.py`). Few
+directions of a network are that steep, and one that starts to oscillate soon dominates the update. For each matrix's
+update U [rows, columns], from any optimizer, one warm-started power iteration finds the dominant rank-r component:
 
     P <- orthonormal columns that span U Q      (2)
     Q <- U^T P                                  (3)
     x <- x + U - (1 - share) P Q^T              (4)
 
-With a share of a tenth these directions bear more than in SGD-AR, and all others keep the whole rate. Nothing is sent:
-workers have the same U, and so compute the same, up to how their processors round.
+With a share of 0.1, these directions tolerate a larger learning rate than in SGD-AR, and all other directions keep the
+full learning rate. Nothing is sent, because all workers have the same U and so compute the same result, up to rounding
+differences between their hardware.
 """
 
 from __future__ import annotations
@@ -24,17 +25,17 @@ from pushreduce.compression.matrices import matrix_shapes, orthonormalise_stacks
 from pushreduce.compression.stacks import stacks_of, times, where_they_fit
 
 _DIRECTIONS_PER_DAMPED = 4
-"""A small matrix, as a classifier's last, would else have few left in which it learns at the whole rate."""
+"""Without this limit, a small matrix such as a classifier's head would have few undamped directions left."""
 
 
 class Damping:
-    """Of all matrices of a model; memory: one copy of them.
+    """Damps the updates of all matrices of a model. It needs memory for one copy of them.
 
     Args:
-        rank: r, but at most a quarter of a matrix's shorter side. So neither vectors are damped nor the head
-            of a classifier of two or three classes. 0: nothing is.
-        share: what is left of an update in those directions.
-        seed: of the first Q.
+        rank: r, which is capped at a quarter of a matrix's shorter side. Vectors, and the head of a classifier with two
+            or three classes, are therefore not damped. With 0, nothing is damped.
+        share: the share of an update that remains in the damped directions.
+        seed: the seed of the initial Q.
     """
 
     def __init__(self, parameters: FlatParameters, rank: int, share: float, seed: int) -> None:
@@ -44,20 +45,20 @@ class Damping:
             if (own := min(rank, min(shape) // _DIRECTIONS_PER_DAMPED)) > 0
         }
         self.indices = list(ranks)
-        """Of the parameters that are damped."""
+        """The indices of the damped parameters."""
         self._stacks, self._share = stacks_of(parameters, ranks, seed), share
         self.rights = [stack.first_right for stack in self._stacks]
-        """Q, by stack."""
+        """The Q of each stack."""
 
     @torch.no_grad()
     def before_update(self) -> None:
-        """Notes where the parameters are."""
+        """Saves the current parameters."""
         for stack in self._stacks:
             torch._foreach_copy_(stack.views, list(stack.parameters))
 
     @torch.no_grad()
     def after_update(self) -> None:
-        """Takes back most of the largest part of what they have moved since."""
+        """Undoes most of the dominant component of the update since `before_update`."""
         products = []
         for stack, right in zip(self._stacks, self.rights, strict=True):
             torch._foreach_sub_(stack.views, list(stack.parameters))  # -U, in `memory`
@@ -69,5 +70,5 @@ class Damping:
             torch._foreach_add_(list(stack.parameters), stack.views, alpha=1.0 - self._share)  # (4)
 
     def restore(self, rights: Sequence[torch.Tensor]) -> None:
-        """Where r was another until now, the power iteration begins anew."""
+        """Restores the saved Q. If r has changed, the power iteration restarts instead."""
         self.rights = where_they_fit(rights, [stack.first_right for stack in self._stacks])

@@ -1,12 +1,12 @@
-"""Pipe-SGD from the global view: one model, mean gradients applied late, in float64 NumPy, along a trace.
+"""The oracle of Pipe-SGD, which replays a trace with one model and stale mean gradients in float64 NumPy.
 
-Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
+It must share no code with `algorithm.py`. The trace has one list of events per rank, in that rank's order:
 
-    {"event": "post", "round": k, "step": s, "num_samples": b}     the gradient is taken where the model is; b = 0: none
+    {"event": "post", "round": k, "step": s, "num_samples": b}     a gradient at the current model (none if b = 0)
     {"event": "apply", "round": k, "learning_rate": eta}           x <- rule(x, sum_i b_i g_i / sum_i b_i)
 
-The first "post" may have "damped" and "factored": [[i, a, m, n], ...], of parameter i, which is a matrix [m, n] in the
-elements from a on. What is in none is not damped, and averaged in full.
+The first "post" may have the lists "damped" and "factored". An entry [i, a, m, n] says that parameter i is a matrix
+[m, n] that starts at element a. Parameters in neither list are not damped and not compressed.
 """
 
 from __future__ import annotations
@@ -29,20 +29,21 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """Pipe-SGD along a trace. All workers apply the same rounds, so one model, by the number of rounds, is enough.
+    """Replays a trace of Pipe-SGD. All workers apply the same rounds, so a single sequence of models suffices.
 
-    A round to which nobody contributes is not applied, and recorded by nobody.
+    A round to which no rank contributes is neither applied nor recorded.
 
     Args:
-        x0, events, gradient, rule: see `global_view.py`.
-        seed: of the first Q of parameter i, which is `default_rng([seed, i])`'s.
+        x0, events, gradient, rule: see `oracles/global_view.py`.
+        seed: the initial Q of parameter i is drawn from `default_rng([seed, i])`.
 
     Returns:
-        The workers' parameters at the end, float64 [n, d]; all rows are equal.
+        The workers' final parameters, float64 [n, d]. All rows are equal.
 
     Raises:
-        ValueError: the trace breaks a rule; names rank and event. Rounds and steps count up from 0; a gradient is at
-            most `pipeline_steps` rounds old; all ranks apply the same rounds at the same learning rate.
+        ValueError: if the trace is invalid. The message names the rank and the event. Rounds and steps must count up
+            from 0, a gradient may be at most `pipeline_steps` rounds stale, and all ranks must apply the same rounds at
+            the same learning rate.
     """
     posted, applied = zip(*(_read(rank, trace, settings) for rank, trace in enumerate(events)), strict=True)
     for rank, rounds in enumerate(applied):
@@ -51,15 +52,15 @@ def replay(
     rule, first = copy.deepcopy(rule), events[0][0] if events[0] else {}
     damped = [_Damped(place, settings, seed) for place in first.get("damped", ())]
     factored = [_Factored(place, settings, seed, len(events)) for place in first.get("factored", ())]
-    models = [x0.astype(np.float64)]  # by how many rounds have been applied
+    models = [x0.astype(np.float64)]  # Indexed by the number of rounds applied.
     for number, event in enumerate(applied[0]):
         gradients, samples = np.zeros((len(events), len(x0))), np.zeros(len(events))
         for rank, rounds in enumerate(posted):
             num_applied, step, b = rounds.get(event["round"], (0, None, 0))
             if b > 0:
                 gradients[rank], samples[rank] = gradient(rank, step, models[num_applied].copy()), b
-            rate = applied[rank][number]["learning_rate"]
-            if not np.isclose(rate, event["learning_rate"], rtol=1e-12, atol=0.0):
+            learning_rate = applied[rank][number]["learning_rate"]
+            if not np.isclose(learning_rate, event["learning_rate"], rtol=1e-12, atol=0.0):
                 reject(
                     rank, applied[rank][number], f"rank 0 updates at learning rate {event['learning_rate']}"
                 )
@@ -73,7 +74,7 @@ def replay(
 
 
 class _Damped:
-    """The updates of one matrix; `place` as in a trace."""
+    """Damps the updates of one matrix. `place` is its entry in the trace."""
 
     def __init__(self, place: Sequence[int], settings: PipeSGDSettings, seed: int) -> None:
         index, first, rows, columns = place
@@ -85,7 +86,7 @@ class _Damped:
         self._share = settings.damped_share
 
     def excess(self, update: Vector) -> Vector:
-        """What is taken off it, [rows x columns]."""
+        """Returns the part that damping subtracts from a flattened update [rows x columns]."""
         update = update.reshape(self._shape)
         basis = orthonormal(update @ np.where(self._right.any(axis=0), self._right, self._first_right))
         self._right = update.T @ basis
@@ -93,37 +94,37 @@ class _Damped:
 
 
 class _Factored:
-    """What each worker sends and keeps of one matrix, by projections; `place` as in a trace."""
+    """Compresses one matrix for all workers, with explicit projections. `place` is its entry in the trace."""
 
     def __init__(self, place: Sequence[int], settings: PipeSGDSettings, seed: int, num_workers: int) -> None:
         index, first, rows, columns = place
         self.own = slice(first, first + rows * columns)
-        self._kept: Vector = np.zeros((num_workers, rows, columns))
+        self._residuals: Vector = np.zeros((num_workers, rows, columns))
         assert settings.sent_rank is not None
         right = np.random.default_rng([seed, index]).standard_normal((columns, settings.sent_rank))
         self._first = [np.zeros((rows, settings.sent_rank)), right]
         self._spans = [self._first] * (settings.pipeline_steps + 1)
 
     def send(self, round_number: int, gradients: Vector, samples: Vector) -> Vector:
-        """Of the workers' gradients [n, rows x columns] and what they kept, by the samples of each [n]; likewise."""
+        """Compresses `gradients` [n, rows x columns] with error feedback. `samples` [n] weights their mean."""
         slot = round_number % len(self._spans)
         left, right = (
             orthonormal(np.where(span.any(axis=0), span, first))
             for span, first in zip(self._spans[slot], self._first, strict=True)
         )
-        matrices = gradients.reshape(self._kept.shape) + self._kept
+        matrices = gradients.reshape(self._residuals.shape) + self._residuals
         mean = np.tensordot(samples / samples.sum(), matrices, axes=1)
         self._spans[slot] = [mean @ right, mean.T @ left]
-        rests = matrices - left @ (left.T @ matrices)
-        rests -= rests @ right @ right.T
-        self._kept = np.where(samples[:, None, None] > 0, rests, self._kept)
-        return (matrices - rests).reshape(gradients.shape)
+        residuals = matrices - left @ (left.T @ matrices)
+        residuals -= residuals @ right @ right.T
+        self._residuals = np.where(samples[:, None, None] > 0, residuals, self._residuals)
+        return (matrices - residuals).reshape(gradients.shape)
 
 
 def _read(
     rank: int, trace: Sequence[Event], settings: PipeSGDSettings
 ) -> tuple[dict[int, tuple[int, int, int]], list[Event]]:
-    """Of one rank by round: rounds applied before it took its gradient, its step and samples. And what it applied."""
+    """Returns a rank's posts and its "apply" events. A post maps a round to (rounds applied before, step, samples)."""
     posted: dict[int, tuple[int, int, int]] = {}
     applied: list[Event] = []
     num_steps = 0
@@ -143,5 +144,5 @@ def _read(
                     reject(rank, event, f"a gradient may be {settings.pipeline_steps} updates old at most")
                 applied.append(event)
             case _:
-                reject(rank, event, "this is no event of Pipe-SGD")
+                reject(rank, event, "this is not an event of Pipe-SGD")
     return posted, applied

@@ -1,25 +1,27 @@
-"""PowerSGD (Vogels, Karimireddy, Jaggi 2019): of the mean gradient a part of low rank at once, the rest afterwards.
+"""PowerSGD (Vogels, Karimireddy, Jaggi 2019), which all-reduces a low-rank approximation of each gradient.
 
-The gradient of a parameter is a matrix M [rows, columns]. One power iteration, which begins where the last one ended,
-finds of the mean over workers a part of rank r that has most of it (Algorithm 1, by its lines):
+A parameter's gradient is a matrix M [rows, columns]. One warm-started power iteration finds a rank-r approximation of
+its mean over the workers. The numbers are the lines of the paper's Algorithm 1:
 
-    P <- mean_i(M_i Q)                          (3, 4)  `left` below; a small all-reduce
-    P <- orthonormal columns that span P's      (5)     zeros for those that others span
-    Q <- mean_i(M_i^T P)                        (6, 7)  `right`; another
-    P Q^T, the same on all workers, is applied  (11)
+    P <- mean_i(M_i Q)                          (3, 4)  a small all-reduce, `left` in the code
+    P <- orthonormal columns that span P        (5)     linearly dependent columns become zero
+    Q <- mean_i(M_i^T P)                        (6, 7)  a second small all-reduce, `right` in the code
+    all workers apply the same P Q^T            (11)
 
-Of M_i is left R_i = M_i - P (M_i^T P)^T, and what becomes of it is a setting:
+The residual of worker i is R_i = M_i - P (M_i^T P)^T. The flag `--residual` selects how it is used:
 
-    late:      applied is P Q^T + mean_i(R_i) of the step before, which has been averaged in full while the gradient was
-               computed: all of every mean gradient, a part of it one step late. `finish()` waits for that average, and
-               keeps it for the next step, so that it changes nothing
-    feedback:  M_i <- g_i + R_i in the next step, and nothing else travels (Algorithm 2, lines 7 and 9)
+    late:      The residuals are all-reduced uncompressed while the next gradient is computed, and the next step applies
+               P Q^T + mean_i(R_i). Every mean gradient is thus applied completely, though partly one step late.
+               `finish()` waits for that all-reduce but keeps its result for the next step, so it changes nothing.
+    feedback:  The next step uses M_i <- g_i + R_i, and nothing else is sent (error feedback: Algorithm 2, lines 7
+               and 9).
 
-What is no matrix, or no larger than its P and Q, is averaged in full with P. Means are over samples: b_i weighs what
-rank i sends, R_i included, and is 0 where it has no gradient; what it keeps then waits for its next one.
+Vectors, and matrices that are no larger than their P and Q, are averaged uncompressed together with P. Means are taken
+over samples, so rank i weights everything that it sends, including R_i, by its batch size b_i. A rank without a
+gradient has b_i = 0 and keeps its residual for its next gradient.
 
-Workers stay identical as far as they compute the same from the same P and Q. Processors of several types, or with
-several numbers of threads, round otherwise: by some 1e-5 of most updates. One worker alone is plain SGD.
+Workers stay identical as long as they compute the same result from the same P and Q. Different hardware or thread
+counts round differently, by about 1e-5 of most updates. A single worker runs plain SGD.
 """
 
 from __future__ import annotations
@@ -53,19 +55,21 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class _InFlight:
-    """The average of all R_i."""
+    """The all-reduce of the residuals R_i."""
 
     handle: Handle
-    norm_at_once: float
-    """Of P Q^T, over all matrices."""
+    low_rank_norm: float
+    """The norm of P Q^T over all matrices."""
 
 
 class PowerSGD(GradientAveraging):
-    """PowerSGD; memory beside the model and its gradients: one more set of gradients.
+    """One worker of PowerSGD. It needs extra memory for one set of gradients.
 
-    Args: those of `GradientAveraging`, and
-        settings: the rank, and what becomes of the rest.
-        seed: of the first Q.
+    Args:
+        settings: the compression rank, and how the residual is used.
+        seed: the seed of the initial Q.
+
+    See `Algorithm` for the other arguments.
     """
 
     def __init__(
@@ -83,12 +87,12 @@ class PowerSGD(GradientAveraging):
         self._is_late = self.settings.gradient_rest == "late"
         self._matrices: list[Matrix] = []
         if communicator.size > 1:
-            self._matrices, self._rests = find_matrices(
+            self._matrices, self._residuals = find_matrices(
                 self.parameters.parameters, self.settings.matrix_rank, seed, self.parameters.payload_dtype
             )
         indices = {matrix.index for matrix in self._matrices}
-        self._in_full = [each for i, each in enumerate(self.parameters.parameters) if i not in indices]
-        self._in_order = [*self._in_full, *(matrix.parameter for matrix in self._matrices)]
+        self._uncompressed = [each for i, each in enumerate(self.parameters.parameters) if i not in indices]
+        self._in_order = [*self._uncompressed, *(matrix.parameter for matrix in self._matrices)]
         self._contributions = Contributions(self._in_order, optimizer)
         self._finite_to_send = self.new_finite_check()
         self._in_flight: _InFlight | None = None
@@ -100,55 +104,59 @@ class PowerSGD(GradientAveraging):
             )
         elif num_samples > 0:
             self._record_round(num_samples)
-            self._take_alone(num_samples)
+            self._single_worker_step(num_samples)
 
     def _finish(self) -> Waits[None]:
-        """Rounds without a gradient until all say that they finish; what is late then waits for the next step."""
+        """Takes rounds without a gradient until all ranks are finishing. A late residual is kept for the next step."""
         if self.communicator.size == 1:
-            self._take_note(ControlCounters(stop_wanted=int(self._stop_wanted)))
+            self._apply_counters(ControlCounters(stop_wanted=int(self._stop_wanted)))
             return
         while not (yield from self._take_round(0, finishing=True)):
             pass
-        yield from self._end_average()
+        yield from self._wait_for_residuals()
 
     # -- a round of all ranks --------------------------------------------------------------------------------------
 
     def _take_round(self, num_samples: int, *, finishing: bool = False) -> Waits[bool]:
-        """The step of all; with 0 samples a part in the others'. Returns whether all ranks were finishing."""
-        rate = 0.0 if finishing else self._learning_rate
+        """Takes one step, with no gradient if there are 0 samples. Returns whether all ranks were finishing."""
+        learning_rate = 0.0 if finishing else self._learning_rate
         with self._computing():
             own = [self._own_matrix(matrix, num_samples) for matrix in self._matrices]  # M_i
             lefts = [m @ matrix.begin() for m, matrix in zip(own, self._matrices, strict=True)]  # (3)
-            parts = [*(self._own_gradient(each, num_samples) for each in self._in_full), *lefts]
+            parts = [*(self._own_gradient(each, num_samples) for each in self._uncompressed), *lefts]
             if not self.updater.tolerates_non_finite:
                 self.check_finite(self._finite_to_send, parts)
             counters = parts[0].new_empty(ControlCounters.LENGTH)
-            ControlCounters(num_samples, int(finishing), int(self._stop_wanted), rate).write_to(counters)
+            ControlCounters(num_samples, int(finishing), int(self._stop_wanted), learning_rate).write_to(
+                counters
+            )
             contributions = parts[0].new_tensor(self._contributions.own(num_samples))
             message = [*(num_samples * part for part in parts), contributions, counters]
         *means, contributions, counters = yield from self._average("left", message)  # (4)
-        told = ControlCounters.sum_from(counters, self.communicator.size)
-        if told.samples > 0:
+        totals = ControlCounters.sum_from(counters, self.communicator.size)
+        if totals.samples > 0:
             torch._foreach_div_(means, contributions[-1])
-            in_full, lefts = means[: len(self._in_full)], means[len(self._in_full) :]
-            yield from self._end_average()
+            uncompressed, lefts = means[: len(self._uncompressed)], means[len(self._uncompressed) :]
+            yield from self._wait_for_residuals()
             if self._is_late:
-                self._add_late_to(contributions)
-            low_rank = yield from self._split(own, lefts, num_samples * self.communicator.size / told.samples)
-            self._update([*in_full, *low_rank], num_samples, contributions)
-        self._take_note(told, rate)
+                self._mark_late_gradients(contributions)
+            low_rank = yield from self._split(
+                own, lefts, num_samples * self.communicator.size / totals.samples
+            )
+            self._update([*uncompressed, *low_rank], num_samples, contributions)
+        self._apply_counters(totals, learning_rate)
         self._num_steps += num_samples > 0
-        return told.finishing == self.communicator.size
+        return totals.finishing == self.communicator.size
 
     def _split(
         self, own: list[torch.Tensor], lefts: list[torch.Tensor], weight: float
     ) -> Waits[list[torch.Tensor]]:
-        """Returns what is to be applied of every matrix; what it leaves is kept, or on its way.
+        """Returns the gradient to apply for each matrix, and keeps or sends the residuals.
 
         Args:
-            own: M_i; emptied.
-            lefts: the mean of M_i Q.
-            weight: of this rank: b_i over the ranks' mean.
+            own: this rank's M_i. The list is emptied.
+            lefts: the means of M_i Q.
+            weight: this rank's b_i divided by the mean over the ranks.
         """
         if not self._matrices:
             return []
@@ -162,54 +170,55 @@ class PowerSGD(GradientAveraging):
             for matrix, left, own_right, right in zip(self._matrices, lefts, own_rights, rights, strict=True):
                 m, matrix.right = own.pop(0), right
                 if self._is_late:
-                    applied.append(torch.addmm(matrix.rest, left, right.T))  # (11), and what is late
+                    # (11), plus the previous mean residual
+                    applied.append(torch.addmm(matrix.rest, left, right.T))
                     torch.addmm(
                         m, left, own_right.T, beta=weight, alpha=-weight, out=matrix.rest
                     )  # R_i, weighted
                 else:
                     applied.append(left @ right.T)  # (11)
                     matrix.rest.addmm_(left, own_right.T, alpha=-1)  # Algorithm 2, (9)
-                matrix.parameter.grad = None  # the next matrix may take its memory
+                matrix.parameter.grad = None  # The next matrix can reuse this memory.
             if self._is_late:
-                self._in_flight = _InFlight(self._post(self._rests, "rests"), _norm(rights))
+                self._in_flight = _InFlight(self._post(self._residuals, "rests"), _norm(rights))
             elif weight > 0:
-                self._note_share(_norm(own_rights))
+                self._report_low_rank_share(_norm(own_rights))
         return applied
 
     def _own_gradient(self, parameter: nn.Parameter, num_samples: int) -> torch.Tensor:
-        """In the type that travels; zeros where this rank has none."""
+        """Returns a gradient in the payload's dtype, or zeros if this rank has none."""
         dtype = self.parameters.payload_dtype
         if num_samples == 0 or parameter.grad is None:
             return torch.zeros_like(parameter, dtype=dtype)
         return dense_gradient(parameter).to(dtype)
 
     def _own_matrix(self, matrix: Matrix, num_samples: int) -> torch.Tensor:
-        """M_i; zeros where this rank has no gradient, and what it keeps waits."""
+        """Returns M_i. If this rank has no gradient, it returns zeros and leaves the residual for later."""
         gradient = self._own_gradient(matrix.parameter, num_samples).reshape(matrix.rest.shape)
         if self._is_late or num_samples == 0 or matrix.parameter.grad is None:
             return gradient
         return matrix.rest.add_(gradient)  # Algorithm 2, (7)
 
-    def _add_late_to(self, told: torch.Tensor) -> None:
-        """A matrix has a gradient, too, where nobody has one now and something is late."""
-        first, end = len(self._in_full), len(self._in_order)
-        for i, has_gradient in enumerate(told[first:end].tolist(), first):
+    def _mark_late_gradients(self, reduced: torch.Tensor) -> None:
+        """Marks a matrix as having a gradient if no rank has a new one but a late residual remains."""
+        first, end = len(self._uncompressed), len(self._in_order)
+        for i, has_gradient in enumerate(reduced[first:end].tolist(), first):
             if not has_gradient and self._matrices[i - first].rest.any():
-                told[i] = 1.0
+                reduced[i] = 1.0
 
-    def _update(self, gradients: Sequence[torch.Tensor], num_samples: int, told: torch.Tensor) -> None:
-        """The same on all ranks, and at the mean of their rates.
+    def _update(self, gradients: Sequence[torch.Tensor], num_samples: int, reduced: torch.Tensor) -> None:
+        """Applies the same update on all ranks, at the mean of their learning rates.
 
         Args:
-            gradients: in the order of `_in_order`.
-            told: the mean `Contributions`.
+            gradients: the gradients, in the order of `_in_order`.
+            reduced: the mean of the ranks' `Contributions`.
         """
         means = [
             as_gradient_of(parameter, gradient)
             for parameter, gradient in zip(self._in_order, gradients, strict=True)
         ]
-        with self._contributions.at_mean_rates(told):
-            self._contributions.place(means, told, 0)
+        with self._contributions.at_mean_rates(reduced):
+            self._contributions.place(means, reduced, 0)
             self._local_update()
             self._record_round(num_samples)
         self._round += 1
@@ -222,7 +231,7 @@ class PowerSGD(GradientAveraging):
             facts["matrices"] = places_of([each.index for each in self._matrices], self.parameters.parameters)
         self._record("round", round=self._round, **facts)
 
-    # -- what travels ----------------------------------------------------------------------------------------------
+    # -- communication ---------------------------------------------------------------------------------------------
 
     def _post(self, message: torch.Tensor, what: str) -> Handle:
         self.stats.messages += 1
@@ -230,7 +239,7 @@ class PowerSGD(GradientAveraging):
         return self.communicator.average_async(message, self._name(what), out=message)
 
     def _average(self, what: str, parts: Sequence[torch.Tensor]) -> Waits[list[torch.Tensor]]:
-        """The mean of each part over all ranks, in one message."""
+        """Returns the mean of each part over all ranks, using a single all-reduce."""
         with self._timed("communication_seconds"):
             handle = self._post(torch.cat([part.flatten() for part in parts]), what)
         with self._timed("blocked_seconds"):
@@ -238,8 +247,8 @@ class PowerSGD(GradientAveraging):
         means = handle.wait().split([part.numel() for part in parts])
         return [mean.view(part.shape) for mean, part in zip(means, parts, strict=True)]
 
-    def _end_average(self) -> Waits[None]:
-        """Leaves in every `rest` the mean of the last round's R_i, if that is still under way."""
+    def _wait_for_residuals(self) -> Waits[None]:
+        """Waits for the all-reduce of the residuals, if one is in flight. Each residual then holds the mean."""
         if self._in_flight is None:
             return
         in_flight, self._in_flight = self._in_flight, None
@@ -247,13 +256,13 @@ class PowerSGD(GradientAveraging):
             yield Wait(in_flight.handle.done)
         in_flight.handle.wait()
         with self._timed("communication_seconds"):
-            self._note_share(in_flight.norm_at_once)
+            self._report_low_rank_share(in_flight.low_rank_norm)
 
-    def _note_share(self, norm_at_once: float) -> None:
-        """Of the matrices' norm; P Q^T and what it leaves are orthogonal."""
-        norm = math.hypot(norm_at_once, _norm([self._rests]))
+    def _report_low_rank_share(self, low_rank_norm: float) -> None:
+        """Reports the share of the matrices' norm that P Q^T captures, which is orthogonal to the residual."""
+        norm = math.hypot(low_rank_norm, _norm([self._residuals]))
         if norm > 0.0:
-            self.stats.gauges["low_rank_share"] = norm_at_once / norm
+            self.stats.gauges["low_rank_share"] = low_rank_norm / norm
 
     # -- the state -------------------------------------------------------------------------------------------------
 
@@ -266,32 +275,34 @@ class PowerSGD(GradientAveraging):
         }
 
     def _restore(self, state: dict[str, Any]) -> None:
-        """What was late may be kept from now on: all ranks have the same. What each has kept can't be late."""
-        rests = state["rests"]
-        if rests and self._is_late and state["gradient_rest"] == "feedback":
+        """Restores the state. A late residual is equal on all ranks and can be used for error feedback, but not vice
+        versa.
+        """
+        residuals = state["rests"]
+        if residuals and self._is_late and state["gradient_rest"] == "feedback":
             raise ValueError(
-                "every worker keeps a rest of its own gradients: go on with --gradient-rest feedback, or start a new "
-                "run"
+                "every worker holds its own error-feedback residual: resume with --residual feedback, or start a "
+                "new run"
             )
-        if rests.keys() - {matrix.index for matrix in self._matrices}:
+        if residuals.keys() - {matrix.index for matrix in self._matrices}:
             raise ValueError(
-                "a rest is kept of gradients that travel in full at --matrix-rank "
-                f"{self.settings.matrix_rank}: go on with a lower one, or start a new run"
+                "the state holds residuals of gradients that are sent uncompressed at --compression-rank "
+                f"{self.settings.matrix_rank}: resume with a lower rank, or start a new run"
             )
         super()._restore(state)
         for matrix in self._matrices:
             right = state["rights"].get(matrix.index, matrix.right)
-            if right.shape == matrix.right.shape:  # else r was another until now
+            if right.shape == matrix.right.shape:  # Otherwise r has changed.
                 matrix.right = right.to(matrix.rest)
-            if matrix.index in rests:  # else it travelled in full until now
-                matrix.rest.copy_(rests[matrix.index])
+            if matrix.index in residuals:  # Otherwise it was uncompressed until now.
+                matrix.rest.copy_(residuals[matrix.index])
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)
         if self._matrices:
-            self._rests.zero_()
+            self._residuals.zero_()
 
 
 def _norm(tensors: Sequence[torch.Tensor]) -> float:
-    """Of all elements together."""
+    """Returns the L2 norm of all tensors together."""
     return float(torch.linalg.vector_norm(torch.stack(torch._foreach_norm(list(tensors)))))

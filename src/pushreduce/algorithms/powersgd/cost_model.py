@@ -1,8 +1,7 @@
-"""What PowerSGD would take on a cluster: its time line without gradients, one round like another.
+"""The cost model of PowerSGD, which predicts its timeline without computing gradients.
 
-Owns when a worker waits and for whom, as `algorithm.py` does it; a test holds the page and this module against each other
-to 1e-9. Does not own what an average takes (`communication/simulated/cluster/model.py`) or how compute times are
-distributed: they are given, [iterations, workers].
+It models when each worker waits, and a test checks that it agrees with `algorithm.py` to 1e-9. The duration of an
+all-reduce comes from `communication/simulated/cluster/model.py`, and the caller supplies the compute times.
 """
 
 from __future__ import annotations
@@ -33,57 +32,58 @@ def powersgd(
     *,
     is_late: bool,
 ) -> Timeline:
-    """PowerSGD: two small averages that all wait for, and the rest's beside the next computation.
+    """Returns the timeline of PowerSGD: two small blocking all-reduces, and one of the residual during the next step.
 
     Args:
-        parameter_bytes: of the gradient of each parameter, all of which are taken for square matrices; an optimizer
-            with one learning rate is assumed.
-        compute_seconds: [iterations, workers].
-        is_late: the rest is averaged, too; else workers keep it.
+        parameter_bytes: the size of each parameter's gradient, which is treated as a square matrix. The optimizer is
+            assumed to have one learning rate.
+        compute_seconds: the compute times [iterations, workers].
+        is_late: whether the residual is all-reduced too. Otherwise the workers keep it for error feedback.
     """
-    left_bytes, right_bytes, rest_bytes = _message_bytes(parameter_bytes, matrix_rank)
+    left_bytes, right_bytes, residual_bytes = _message_bytes(parameter_bytes, matrix_rank)
     averages = AverageQueue(lambda num_bytes: model.average_seconds(num_bytes, compute_seconds.shape[1]))
     ends = np.empty_like(compute_seconds)
     now = 0.0
     for step, seconds in enumerate(compute_seconds):
-        now += float(seconds.max())  # all have begun together
+        now += float(seconds.max())  # All workers have started together.
         for num_bytes in (left_bytes, right_bytes):
             averages.post(now, num_bytes)
-            now = averages.done_seconds(len(averages) - 1)  # behind the last rest, if that takes longer
+            # It queues behind the previous residual, if that is still in flight.
+            now = averages.done_seconds(len(averages) - 1)
         if is_late:
-            averages.post(now, rest_bytes)
+            averages.post(now, residual_bytes)
         ends[step] = now
     return Timeline(compute_seconds, ends)
 
 
 def _message_bytes(parameter_bytes: Sequence[int], matrix_rank: int) -> tuple[int, int, int]:
-    """Of P and all that goes with it, of Q, and of the rest."""
-    num_contributions = len(parameter_bytes) + 2  # whether each has a gradient, a rate, and the samples
-    told = CONTROL_COUNTER_BYTES + _BYTES_PER_ELEMENT * num_contributions
-    left_bytes, right_bytes, rest_bytes = told, 0, 0
+    """Returns the sizes of the three messages: P with all that accompanies it, Q, and the residual."""
+    num_contributions = len(parameter_bytes) + 2  # A flag per parameter, the learning rate and the samples.
+    metadata_bytes = CONTROL_COUNTER_BYTES + _BYTES_PER_ELEMENT * num_contributions
+    left_bytes, right_bytes, residual_bytes = metadata_bytes, 0, 0
     for num_bytes in parameter_bytes:
-        of_factor = factor_bytes(num_bytes, matrix_rank)
-        if 2 * of_factor < num_bytes:
-            left_bytes += of_factor
-            right_bytes += of_factor
-            rest_bytes += num_bytes
+        num_factor_bytes = factor_bytes(num_bytes, matrix_rank)
+        if 2 * num_factor_bytes < num_bytes:
+            left_bytes += num_factor_bytes
+            right_bytes += num_factor_bytes
+            residual_bytes += num_bytes
         else:
             left_bytes += num_bytes
-    return left_bytes, right_bytes, rest_bytes
+    return left_bytes, right_bytes, residual_bytes
 
 
-def _of(matrix_rank: int, *, is_late: bool) -> Program:
+def _program(matrix_rank: int, *, is_late: bool) -> Program:
     return lambda model, parameter_bytes, compute: powersgd(
         model, parameter_bytes, compute, matrix_rank, is_late=is_late
     )
 
 
 VARIANTS = (
-    Variant("PowerSGD(4)", "--algorithm powersgd", _of(4, is_late=True), demand=2.0),
+    Variant("PowerSGD(4)", "--algorithm powersgd", _program(4, is_late=True), demand=2.0),
     Variant(
         "PowerSGD(4), feedback",
         "--algorithm powersgd --gradient-rest feedback",
-        _of(4, is_late=False),
+        _program(4, is_late=False),
         demand=3.0,
     ),
 )

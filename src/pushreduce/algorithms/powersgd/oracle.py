@@ -1,11 +1,11 @@
-"""PowerSGD from the global view: one model and the workers' mean gradient, in float64 NumPy, along a trace.
+"""The oracle of PowerSGD, which replays a trace with one model and the workers' mean gradient in float64 NumPy.
 
-Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
+It must share no code with `algorithm.py`. The trace has one list of events per rank, in that rank's order:
 
-    {"event": "round", "round": k, "num_samples": b, "learning_rate": eta}      b = 0: contributes nothing
+    {"event": "round", "round": k, "num_samples": b, "learning_rate": eta}      b = 0 means that it contributes nothing
 
-The first one's have "matrices": [[i, a, m, n], ...], of parameter i, whose gradient is a matrix [m, n] in the elements
-from a on. What is in none is averaged in full.
+The first event has the list "matrices". An entry [i, a, m, n] says that the gradient of parameter i is a matrix [m, n]
+that starts at element a. All other elements are averaged uncompressed.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """PowerSGD along a trace, as all workers take it: x <- rule(x, what is applied of sum_i b_i g_i / sum_i b_i).
+    """Replays a trace of PowerSGD, in which all workers apply x <- rule(x, compressed sum_i b_i g_i / sum_i b_i).
 
     Args:
-        x0, events, gradient, rule: see `global_view.py`.
-        seed: of the first Q: that of parameter i is `default_rng([seed, i])`'s.
+        x0, events, gradient, rule: see `oracles/global_view.py`.
+        seed: the initial Q of parameter i is drawn from `default_rng([seed, i])`.
 
     Returns:
-        The workers' parameters at the end, float64 [n, d]; all rows are equal.
+        The workers' final parameters, float64 [n, d]. All rows are equal.
 
     Raises:
-        ValueError: the trace breaks a rule; names rank and event. All ranks take the same rounds, counted from 0, at
-            the same learning rate, and in each somebody has samples.
+        ValueError: if the trace is invalid. The message names the rank and the event. All ranks must take the same
+            rounds, counted from 0, at the same learning rate, and some rank must have samples in each round.
     """
     x, rule = x0.astype(np.float64), copy.deepcopy(rule)
     first = events[0][0]["matrices"] if events[0] else []
@@ -49,7 +49,9 @@ def replay(
         gradients, samples = np.zeros((len(events), len(x))), np.zeros(len(events))
         for rank, trace in enumerate(events):
             if k == len(trace):
-                reject(rank, trace[-1] if trace else {}, f"the trace ends; others go on to round {k}")
+                reject(
+                    rank, trace[-1] if trace else {}, f"the trace ends, but other ranks continue to round {k}"
+                )
             match trace[k]:
                 case {"event": "round", "round": number, "num_samples": b, "learning_rate": rate}:
                     if number != k:
@@ -60,9 +62,9 @@ def replay(
                         gradients[rank], samples[rank] = gradient(rank, num_steps[rank], x.copy()), b
                         num_steps[rank] += 1
                 case _:
-                    reject(rank, trace[k], "this is no event of PowerSGD")
+                    reject(rank, trace[k], "this is not an event of PowerSGD")
         if not samples.any():
-            reject(0, events[0][k], "nobody has samples")
+            reject(0, events[0][k], "no rank has samples")
         mean = samples @ gradients / samples.sum()
         for matrix in matrices:
             mean[matrix.own] = matrix.apply(gradients[:, matrix.own], samples)
@@ -71,10 +73,10 @@ def replay(
 
 
 class _Matrix:
-    """What is applied of one matrix, and what is left.
+    """The low-rank approximation and the residuals of one matrix.
 
     Args:
-        place: index of the parameter, first element, rows and columns.
+        place: the parameter's index, its first element, and its numbers of rows and columns.
     """
 
     def __init__(self, place: Sequence[int], settings: PowerSGDSettings, seed: int, num_workers: int) -> None:
@@ -86,11 +88,11 @@ class _Matrix:
         )
         self._right = self._first_right
         self._late: Vector = np.zeros(self._shape)
-        self._kept: Vector = np.zeros((num_workers, *self._shape))
+        self._residuals: Vector = np.zeros((num_workers, *self._shape))
 
     def apply(self, gradients: Vector, samples: Vector) -> Vector:
-        """Of the workers' gradients [n, rows x columns] in a round, by the samples of each [n]."""
-        matrices = gradients.reshape(-1, *self._shape) + self._kept
+        """Returns the gradient to apply, given the workers' `gradients` [n, rows x columns] and `samples` [n]."""
+        matrices = gradients.reshape(-1, *self._shape) + self._residuals
         mean = np.tensordot(samples / samples.sum(), matrices, axes=1)
         begin = np.where(self._right.any(axis=0), self._right, self._first_right)
         basis = orthonormal(mean @ begin)
@@ -99,6 +101,6 @@ class _Matrix:
         if self._is_late:
             late, self._late = self._late, mean - now
             return (now + late).ravel()
-        left_over = matrices - basis @ (basis.T @ matrices)
-        self._kept = np.where(samples[:, None, None] > 0, left_over, self._kept)
+        residuals = matrices - basis @ (basis.T @ matrices)
+        self._residuals = np.where(samples[:, None, None] > 0, residuals, self._residuals)
         return now.ravel()

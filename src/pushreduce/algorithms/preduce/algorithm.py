@@ -1,19 +1,19 @@
-"""Partial all-reduce (P-Reduce, Miao et al. 2021; the LASGD paper's section 6 asks for it): who is ready averages.
+"""Partial all-reduce (P-Reduce, Miao et al. 2021), which section 6 of the LASGD paper suggests.
 
-At its own pace worker i takes
+Each worker i asynchronously repeats
 
     x_i <- x_i - gamma g(x_i)
     x_i <- mean of x_j over a group                         the first P workers that are ready, without a fixed graph
 
-of which the sum over the group is conserved. A worker that is ready puts a snapshot s_i into its locked vector and
-joins the group that is forming, a list in the memory of rank 0 (`forming.py`). The P-th to join is the group's leader:
-it gets the others' snapshots and puts the mean in their place, while all of them take further steps. Then
+Averaging conserves the group's sum. A worker that is ready writes a snapshot s_i into its locked vector and joins the
+forming group, which is a list in the memory of rank 0 (`group_formation.py`). The P-th worker to join becomes the
+leader. It reads the others' snapshots and replaces them by the mean, while all members keep taking steps. Each applies
 
     x_i <- x_i + mean - s_i
 
-and the worker is ready again. Who would meet only those of its last group stays out, and is ready after its next step
-(`forming.py`). Nobody waits for a worker that is in another group. In `finish()`, workers go on joining
-as long as others may need them to fill a group; when none trains any more, who is in one that cannot fill leaves it.
+and is then ready again. A worker that would meet only members of its previous group stays out, and tries again after
+its next step. No worker waits for a member of another group. In `finish()`, workers keep joining groups as long as
+others may need them. Once no worker is training, the members of a group that cannot fill leave it.
 """
 
 from __future__ import annotations
@@ -39,34 +39,36 @@ if TYPE_CHECKING:
 
 @dataclass
 class _Membership:
-    """Of the group that this worker has joined, or is about to."""
+    """The state of the group that this worker has joined or is about to join."""
 
     num_changed: int
-    """Changes of this rank's vector after which the mean is in it, where another is the leader."""
+    """The number of changes after which this rank's vector holds the mean, if another rank is the leader."""
     joined: Change | None = None
     group: int = -1
-    """Once it has joined; then -1: it stays out."""
+    """The group's number once `joined` is done. It stays -1 if the worker stays out."""
     others: list[int] | None = None
-    """Where this rank is the leader: the other members."""
+    """The other members, if this rank is the leader."""
     read: list[Change] = field(default_factory=list)
     num_read: int = 0
     written: list[Change] = field(default_factory=list)
     steps: int = 0
-    """That this worker has taken since."""
+    """The number of steps that this worker has taken since it joined."""
 
 
 class PReduce(AsyncAlgorithm):
-    """Partial all-reduce; memory beside the model: s, the mean, and the vector that a leader reads.
+    """One worker of P-Reduce. A single worker runs plain SGD.
 
-    One worker alone is plain SGD.
+    It needs extra memory for s, the mean, and the vector that a leader reads.
 
-    Args: those of `Algorithm`, and
-        settings: P, and how late a mean may be.
+    Args:
+        settings: the group size P, and the staleness of a mean.
+
+    See `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: fewer workers than a group has; or the MPI's windows cannot be used; on all ranks alike. In `step`:
-            another algorithm of the process has steps that are not finished.
-        FloatingPointError: in `step` and `finish`, on one rank: the mean of its group is not finite.
+        ValueError: on all ranks, if there are fewer than P workers or the MPI library's windows cannot be used. `step`
+            raises it if another algorithm of the process has unfinished steps.
+        FloatingPointError: from `step` or `finish` on one rank, if its group's mean is not finite.
     """
 
     def __init__(
@@ -82,18 +84,20 @@ class PReduce(AsyncAlgorithm):
         super().__init__(model, optimizer, communicator, **shared)
         self.settings = settings = settings or PReduceSettings()
         self._membership: _Membership | None = None
-        self._has_taken = False  # since the last snapshot; then `_mean` holds mean - s
+        # Whether a mean has been applied since the last snapshot. If so, `_mean` holds mean - s.
+        self._has_applied = False
         self._forming: FormingGroup | None = None
         if communicator.size == 1:
             return
         if settings.group_size > communicator.size:
             raise ValueError(
-                f"--group-size is {settings.group_size}, and there are {communicator.size} workers: take at most these"
+                f"--group-size is {settings.group_size}, but there are only {communicator.size} workers: reduce it"
             )
         self._sent = self.parameters.new_host_payload()  # s
         self._mean = self.parameters.new_host_payload()
         self._forming = FormingGroup(communicator, settings.group_size)
-        self.trains_alone = True  # whoever could fill this rank's group may wait for it in another algorithm
+        # The ranks that could fill this rank's group may be waiting for it in another algorithm.
+        self.trains_alone = True
         self._vectors: LockedVectors = communicator.open_vectors(self._sent.zero_())
 
     def _take_step(self, num_samples: int) -> Waits[None]:
@@ -103,11 +107,11 @@ class PReduce(AsyncAlgorithm):
         if self._membership is not None:
             self._membership.steps += 1
             if self._membership.steps >= self.settings.group_steps or self._has_averaged():
-                yield from self._take()
+                yield from self._apply_mean()
         if self._membership is None:
             yield from self._join(self._forming)
             if self.settings.group_steps == 0:
-                yield from self._take()
+                yield from self._apply_mean()
 
     @property
     def awaited(self) -> int | None:
@@ -120,20 +124,20 @@ class PReduce(AsyncAlgorithm):
     def assist(self) -> None:
         """Joins the group that is forming, without a local step since the last one."""
         assert self._forming is not None
-        last_seen = self._sent + self._mean if self._has_taken else self._sent.clone()
+        last_seen = self._sent + self._mean if self._has_applied else self._sent.clone()
         with self._deferred.collecting(self.parameters, last_seen.to(self.parameters.device)):
             if self._membership is not None:
-                self._run(self._take())
+                self._run(self._apply_mean())
             self._run(self._join(self._forming))
 
     # -- a group ---------------------------------------------------------------------------------------------------
 
     def _join(self, forming: FormingGroup) -> Waits[None]:
-        """s <- x, for the leader to read; and this rank becomes a member of the group that is forming."""
+        """Publishes s <- x for the leader to read, and joins the forming group."""
         sent, rank = self._sent, self.communicator.rank
         with self._timed("communication_seconds"):
             self.parameters.copy_to(sent)
-        self._has_taken = False
+        self._has_applied = False
 
         def offer(vector: torch.Tensor) -> bool:
             vector.copy_(sent)
@@ -141,8 +145,9 @@ class PReduce(AsyncAlgorithm):
 
         self._record("begin", exchange=self._num_exchanges)
         offered = self._vectors.change(rank, offer)
-        yield from self._wait_for([offered])  # in memory of its own
-        membership = _Membership(num_changed=offered.number + 3)  # this, the leader's get, and its put
+        yield from self._wait_for([offered])  # The vector is in this rank's own memory.
+        # The offer, the leader's get and the leader's put.
+        membership = _Membership(num_changed=offered.number + 3)
 
         def has_joined(group: int, members: list[int]) -> None:
             membership.group = group
@@ -153,7 +158,7 @@ class PReduce(AsyncAlgorithm):
         self._membership = membership
 
     def _lead(self, membership: _Membership, others: list[int]) -> None:
-        """mean <- (s + the others' s_j) / P, which is put where they offered them. It is called under a lock."""
+        """Computes the mean of the members' snapshots, and writes it to the other members. It runs under a lock."""
         mean, vectors = self._mean, self._vectors
         mean.copy_(self._sent)
         membership.others = others
@@ -185,8 +190,8 @@ class PReduce(AsyncAlgorithm):
         has_read = all(change.done() for change in membership.read) and len(membership.written) > 0
         return has_read and all(change.done() for change in membership.written)
 
-    def _take(self) -> Waits[None]:
-        """x <- x + mean - s"""
+    def _apply_mean(self) -> Waits[None]:
+        """Waits for the group's mean and applies it: x <- x + mean - s."""
         membership = self._membership
         assert membership is not None
         if not self._has_averaged():
@@ -209,24 +214,24 @@ class PReduce(AsyncAlgorithm):
         with self._timed("communication_seconds"), torch.no_grad():
             if not math.isfinite(float(mean.sum())):
                 raise FloatingPointError(
-                    f"the mean of rank {self.communicator.rank}'s group in its step {self._step_number} is not finite: "
-                    "look for another rank's first error"
+                    f"the mean of rank {self.communicator.rank}'s group in step {self._step_number} is not finite: "
+                    "look for the first error on another rank"
                 )
             self.parameters.add_(mean.sub_(self._sent).to(self.parameters.device))
-        self._has_taken = True
+        self._has_applied = True
         self._record("take", exchange=self._num_exchanges, group=membership.group)
         self.stats.distributions["group_steps"][membership.steps] += 1
         self._num_exchanges += 1
         self._membership = None
 
-    # -- the end ---------------------------------------------------------------------------------------------------
+    # -- finishing -------------------------------------------------------------------------------------------------
 
     def _drain(self) -> Waits[None]:
-        """Not here: a group may need further members to fill."""
+        """Does nothing, because a group may need further members. `_until_all_finish` completes it."""
         yield from ()
 
     def _until_all_finish(self) -> Waits[None]:
-        """Joins groups that those who still train may wait in; at last leaves the one that cannot fill."""
+        """Keeps joining groups while other ranks still train, and finally leaves a group that cannot fill."""
         counters, forming = self._counters, self._forming
         while forming is not None and not (counters.all_finishing and self._membership is None):
             if self._membership is None:
@@ -235,12 +240,12 @@ class PReduce(AsyncAlgorithm):
                     yield from self._join(forming)
             else:
                 yield from counters.wait(lambda: counters.all_finishing or self._has_averaged())
-                if self._has_averaged() or not (yield from self._has_left(forming)):
-                    yield from self._take()
+                if self._has_averaged() or not (yield from self._try_to_leave(forming)):
+                    yield from self._apply_mean()
         yield from super()._until_all_finish()
 
-    def _has_left(self, forming: FormingGroup) -> Waits[bool]:
-        """Leaves the group, if it is still forming."""
+    def _try_to_leave(self, forming: FormingGroup) -> Waits[bool]:
+        """Leaves the group if it is still forming, and returns whether it did."""
         leaving = forming.leave()
         yield from self._wait_for([leaving.change])
         if leaving.was_member:

@@ -1,8 +1,8 @@
-"""What a partial all-reduce would take on a cluster: its time line without gradients, by events on a shared network.
+"""The cost model of P-Reduce, which predicts its timeline by a discrete-event simulation of a shared network.
 
-Owns when a worker is ready, with whom it averages and when it waits, as `algorithm.py` does it; a test holds both against
-each other to 1e-9. Does not own what changing a vector takes (`cluster/locked_vectors.py`) or how compute times are
-distributed: they are given, [iterations, workers].
+It models when a worker is ready, which group it joins and when it waits, and a test checks that it agrees with
+`algorithm.py` to 1e-9. The duration of a change to a vector comes from `cluster/locked_vectors.py`, and the caller
+supplies the compute times.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from pushreduce.communication.simulated.cluster.timeline import Program, Seconds
 def preduce(
     model: ClusterModel, num_model_bytes: int, compute_seconds: Seconds, group_size: int, group_steps: int
 ) -> Timeline:
-    """The first `group_size` workers that are ready average, and wait for it `group_steps` later at the latest.
+    """Returns the timeline of P-Reduce, whose workers wait for their group's mean after at most `group_steps` steps.
 
-    Who has taken all its steps goes on until all have, so that groups fill as in a longer run. The page's workers only
-    join groups then, from when they are told that others still train.
+    A worker that has taken all its steps keeps computing until all have, so that groups fill as in a longer run. In the
+    implementation, such a worker only joins groups, from the moment it learns that others are still training.
 
     Args:
-        num_model_bytes: of the weights.
-        compute_seconds: [iterations, workers].
+        num_model_bytes: the size of the weights.
+        compute_seconds: the compute times [iterations, workers].
     """
     groups = _Groups(model, num_model_bytes, compute_seconds, group_size, group_steps)
     groups.run()
@@ -38,18 +38,19 @@ def preduce(
 
 @dataclass(slots=True)
 class _Membership:
-    num_to_come: int = 2
-    """Until the mean can be taken: that it has joined, and the mean; in the leader's place those that it writes."""
+    num_pending: int = 2
+    """The events still needed before the mean can be applied: the join, and the mean's arrival or the leader's writes.
+    """
     num_to_read: int = 0
-    """By the leader."""
-    has_all: bool = False
-    """A leader has the mean itself; who stays out of a group needs none."""
+    """The number of snapshots that the leader still has to read."""
+    needs_no_fetch: bool = False
+    """Whether it has no mean to fetch. A leader already has it, and a worker that stays out needs none."""
     is_awaited: bool = False
     num_steps: int = 0
 
 
 class _Groups:
-    """One run. The methods are events, in the order of a worker's step and of a group."""
+    """One simulated run. Its methods are the events, in the order in which a step and a group go through them."""
 
     def __init__(
         self,
@@ -62,7 +63,7 @@ class _Groups:
         self._num_iterations, num_workers = compute_seconds.shape
         self._compute_seconds: list[list[float]] = compute_seconds.tolist()
         self._num_model_bytes, self._group_size, self._group_steps = num_model_bytes, group_size, group_steps
-        self._list_bytes = 8 * (2 + group_size + num_workers)  # `forming.py`
+        self._list_bytes = 8 * (2 + group_size + num_workers)  # See `group_formation.py`.
         self._may_stay_out = num_workers >= 2 * group_size
         self._queue = EventQueue()
         self._vectors = Vectors(model, self._queue, num_workers)
@@ -72,13 +73,13 @@ class _Groups:
         self._last_groups: list[int | None] = [None] * num_workers
         self._memberships: list[_Membership | None] = [None] * num_workers
         self._num_steps = [0] * num_workers
-        self._num_behind = num_workers  # who have steps to take
+        self._num_behind = num_workers  # The workers that still have steps to take.
         self.ends = [[0.0] * num_workers for _ in range(self._num_iterations)]
 
     def run(self) -> None:
         for rank, seconds in enumerate(self._compute_seconds[0]):
             self._queue.at(seconds, partial(self._computed, rank))
-        gc.disable()  # no cycles come about, and looking for them takes a tenth of the time
+        gc.disable()  # The simulation creates no cycles, and looking for them takes a tenth of its time.
         try:
             self._queue.run()
         finally:
@@ -91,29 +92,29 @@ class _Groups:
             self._offer(rank)
             return
         membership.num_steps += 1
-        if membership.num_steps >= self._group_steps or not membership.num_to_come:
+        if membership.num_steps >= self._group_steps or not membership.num_pending:
             self._take(rank, membership)
         else:
             self._end_step(rank)
 
     def _take(self, rank: int, membership: _Membership) -> None:
-        if membership.num_to_come:
+        if membership.num_pending:
             membership.is_awaited = True
             return
         self._memberships[rank] = None
-        go_on = partial(self._offer if self._group_steps else self._end_step, rank)
-        if membership.has_all:
-            go_on()
+        resume = partial(self._offer if self._group_steps else self._end_step, rank)
+        if membership.needs_no_fetch:
+            resume()
         else:
-            self._vectors.change(rank, rank, self._num_model_bytes, go_on, lambda: False)
+            self._vectors.change(rank, rank, self._num_model_bytes, resume, lambda: False)
 
     def _offer(self, rank: int) -> None:
         self._vectors.change(rank, rank, self._num_model_bytes, partial(self._join, rank))
 
     def _join(self, rank: int) -> None:
         self._memberships[rank] = membership = _Membership()
-        come = partial(self._come, rank, membership)
-        self._lists.change(rank, 0, self._list_bytes, come, partial(self._has_joined, rank, membership))
+        on_event = partial(self._count_event, rank, membership)
+        self._lists.change(rank, 0, self._list_bytes, on_event, partial(self._has_joined, rank, membership))
         if self._group_steps:
             self._end_step(rank)
         else:
@@ -130,7 +131,7 @@ class _Groups:
             self._queue.at(now + seconds, partial(self._computed, rank))
 
     def _has_joined(self, rank: int, membership: _Membership) -> bool:
-        """The last to do so is the leader, and gets what the others offer. One may stay out."""
+        """Adds a worker to the forming group, unless it stays out. The last to join leads and reads the snapshots."""
         own_last = self._last_groups[rank]
         if (
             self._may_stay_out
@@ -139,7 +140,7 @@ class _Groups:
             and all(self._last_groups[member] == own_last for member in self._forming)
         ):
             self._last_groups[rank] = None
-            membership.has_all, membership.num_to_come = True, 1
+            membership.needs_no_fetch, membership.num_pending = True, 1
             return True
         self._forming.append(rank)
         if len(self._forming) == self._group_size:
@@ -148,8 +149,8 @@ class _Groups:
             for member in (rank, *others):
                 self._last_groups[member] = self._num_groups
             self._num_groups += 1
-            membership.has_all, membership.num_to_read = True, len(others)
-            membership.num_to_come += len(others) - 1
+            membership.needs_no_fetch, membership.num_to_read = True, len(others)
+            membership.num_pending += len(others) - 1
             for other in others:
                 self._vectors.change(
                     rank,
@@ -161,7 +162,7 @@ class _Groups:
         return True
 
     def _read(self, rank: int, membership: _Membership, others: list[int]) -> bool:
-        """Having got all, the leader puts the mean in their place."""
+        """Counts a snapshot as read. After the last one, the leader overwrites them all with the mean."""
         membership.num_to_read -= 1
         if not membership.num_to_read:
             for other in others:
@@ -173,21 +174,21 @@ class _Groups:
 
     def _written(self, *members: tuple[int, _Membership]) -> None:
         for member in members:
-            self._come(*member)
+            self._count_event(*member)
 
-    def _come(self, rank: int, membership: _Membership) -> None:
-        membership.num_to_come -= 1
-        if membership.is_awaited and not membership.num_to_come:
+    def _count_event(self, rank: int, membership: _Membership) -> None:
+        membership.num_pending -= 1
+        if membership.is_awaited and not membership.num_pending:
             self._take(rank, membership)
 
 
-def _of(group_size: int, group_steps: int) -> Program:
+def _program(group_size: int, group_steps: int) -> Program:
     return lambda model, parameter_bytes, compute: preduce(
         model, sum(parameter_bytes), compute, group_size, group_steps
     )
 
 
 VARIANTS = (
-    Variant("P-Reduce(2)", "--algorithm preduce", _of(2, 1), demand=46.0, among_hosts=True),
-    Variant("P-Reduce(2), 2 steps", "--algorithm preduce --group-steps 2", _of(2, 2), demand=54.0),
+    Variant("P-Reduce(2)", "--algorithm preduce", _program(2, 1), demand=46.0, among_hosts=True),
+    Variant("P-Reduce(2), 2 steps", "--algorithm preduce --group-steps 2", _program(2, 2), demand=54.0),
 )

@@ -1,8 +1,8 @@
-"""The group that is forming: a list of ranks in the memory of rank 0, which any rank changes alone.
+"""The forming group, which is a list of ranks in rank 0's memory that any rank can update under a lock.
 
-Owns who is in it, and that workers do not meet the same others for ever: who has averaged together goes on together,
-would be ready together again, and a few islands would train apart (Miao et al. call such groups frozen). What a group
-does is `algorithm.py`'s.
+This module also keeps workers from meeting the same partners for ever. Workers that average together resume together
+and would be ready together again, so a few isolated groups would drift apart. Miao et al. call such groups frozen.
+`algorithm.py` does the averaging.
 """
 
 from __future__ import annotations
@@ -21,35 +21,36 @@ _NONE = -1
 
 @dataclass
 class Leaving:
-    """Once `change` is done: whether the rank was in the group, which was still forming, and has left it."""
+    """A request to leave the forming group. Once `change` is done, `was_member` says whether the rank has left it."""
 
     change: Change
     was_member: bool = False
 
 
 class FormingGroup:
-    """See above. Opening is collective.
+    """One rank's handle on the forming group. The constructor is collective.
 
     Args:
-        communicator: this rank's.
-        group_size: members at which a group is complete, and another begins to form.
+        communicator: this rank's communicator.
+        group_size: the number of members at which a group is complete and the next one starts to form.
     """
 
     def __init__(self, communicator: Communicator, group_size: int) -> None:
         self._rank, self._group_size = communicator.rank, group_size
-        self._may_stay_out = communicator.size >= 2 * group_size  # there are others for another group
+        self._may_stay_out = communicator.size >= 2 * group_size  # Another group must be possible.
         self._last_groups = slice(_MEMBERS + group_size, _MEMBERS + group_size + communicator.size)
-        # The number of the group, how many have joined, and who; then every rank's last group. All exact in float64.
+        # The vector holds the group's number, its size and its members, and then each rank's last group. All of these
+        # are exact in float64.
         own = torch.zeros(self._last_groups.stop if communicator.rank == 0 else 0, dtype=torch.float64)
         own[self._last_groups] = _NONE
         self._vectors = communicator.open_vectors(own)
 
     def join(self, has_joined: Callable[[int, list[int]], None]) -> Change:
-        """This rank joins, unless all who are there are of its last group: then it stays out, once.
+        """Joins the forming group. If all its members were in this rank's last group, the rank stays out this once.
 
         Args:
-            has_joined: is called with the group's number and its members so far, this rank last; where it stays out,
-                with -1 and none. Under the lock.
+            has_joined: called under the lock with the group's number and its members so far, this rank last. If the
+                rank stays out, it is called with -1 and no members.
         """
 
         def function(vector: torch.Tensor) -> bool:
@@ -77,7 +78,7 @@ class FormingGroup:
         return self._vectors.change(0, function)
 
     def leave(self) -> Leaving:
-        """This rank is no member any more, if its group is still forming."""
+        """Removes this rank from its group, if the group is still forming."""
 
         def function(vector: torch.Tensor) -> bool:
             num_members = int(vector[_NUM_MEMBERS])
@@ -94,5 +95,5 @@ class FormingGroup:
         return leaving
 
     def free(self) -> None:
-        """Collective; nothing may be under way."""
+        """Frees the list. It is collective, and no change may be in flight."""
         self._vectors.free()

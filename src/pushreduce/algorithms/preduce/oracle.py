@@ -1,11 +1,11 @@
-"""Partial all-reduce from the global view: all workers at once, in float64 NumPy, along a trace.
+"""The oracle of P-Reduce, which replays a trace for all workers at once in float64 NumPy.
 
-Shares nothing with `algorithm.py`, and must not. Events, one list a rank in that rank's order:
+It must share no code with `algorithm.py`. The trace has one list of events per rank, in that rank's order:
 
     {"event": "step", "step": k, "num_samples": b, "learning_rate": eta}    local step k, counted from 0
     {"event": "begin", "exchange": e}               s <- x
-    {"event": "take", "exchange": e, "group": g}    x <- x + mean - s, with the mean of s over those who take group g
-    {"event": "leave", "exchange": e}               there was no group
+    {"event": "take", "exchange": e, "group": g}    x <- x + mean - s, with the mean of s over the members of group g
+    {"event": "leave", "exchange": e}               the exchange ended without a group
 """
 
 from __future__ import annotations
@@ -29,25 +29,26 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """Partial all-reduce along a trace.
+    """Replays a trace of P-Reduce.
 
     Args:
-        x0, events, gradient, rule: see `global_view.py`; every worker gets a copy of the rule.
+        x0, events, gradient, rule: see `oracles/global_view.py`. Every worker gets a copy of the rule.
 
     Returns:
-        The workers' parameters at the end, float64 [n, d].
+        The workers' final parameters, float64 [n, d].
 
     Raises:
-        ValueError: the trace breaks a rule; names rank and event. Steps and exchanges count up, one is under way at
-            most, for `group_steps` steps at most; a group has P members, and no rank twice.
+        ValueError: if the trace is invalid. The message names the rank and the event. Steps and exchanges must be
+            numbered consecutively. A rank may have only one exchange in flight, for at most `group_steps` steps, and a
+            group must have P distinct members.
     """
     workers = workers_at(x0, len(events), rule, for_steps=settings.group_steps)
     members = _members(events, settings.group_size)
-    # By rank and exchange: others may take a mean with it when the rank is further.
+    # The snapshots are kept by rank and exchange, because other members may need one after its rank has moved on.
     all_sent: list[list[Vector]] = [[] for _ in events]
 
     def advance(rank: int, event: Event) -> bool:
-        """Lets `event` happen; False: it cannot yet."""
+        """Applies `event`, or returns False if it cannot happen yet."""
         worker = workers[rank]
         match event:
             case {"event": "step"}:
@@ -67,7 +68,7 @@ def replay(
                 worker.sent_in(event, exchange)
                 worker.end(0.0)
             case _:
-                reject(rank, event, "this is no event of a partial all-reduce")
+                reject(rank, event, "this is not an event of a partial all-reduce")
         return True
 
     follow(events, advance, lambda _rank, _event: "another member of the group has sent nothing")
@@ -75,7 +76,7 @@ def replay(
 
 
 def _members(events: Sequence[Sequence[Event]], group_size: int) -> dict[int, dict[int, int]]:
-    """By group: its members' ranks, and which exchange of theirs it was."""
+    """Returns, for each group, a mapping from its members' ranks to the numbers of their exchanges."""
     members: defaultdict[int, dict[int, int]] = defaultdict(dict)
     for rank, trace in enumerate(events):
         for event in trace:

@@ -1,4 +1,4 @@
-"""What SGP and OSGP would take on a cluster; their time line is that of all gossip (`cluster/gossip.py`)."""
+"""The cost model of SGP and OSGP, based on the timeline of gossip algorithms in `cluster/gossip.py`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Program, Seconds, Timeline, Variant
 
 
-def _of(num_peers: int, tau: int) -> Program:
+def _program(num_peers: int, tau: int) -> Program:
     def program(model: ClusterModel, parameter_bytes: Sequence[int], compute: Seconds) -> Timeline:
         topology = build_topology("exponential", compute.shape[1], num_peers=num_peers)
         return gossip(model, sum(parameter_bytes), compute, topology, tau)
@@ -19,7 +19,7 @@ def _of(num_peers: int, tau: int) -> Program:
 
 
 VARIANTS = (
-    Variant("SGP, 2 peers", "--algorithm sgp --num-peers 2", _of(2, 0), demand=20.0, min_workers=3),
-    Variant("SGP", "--algorithm sgp", _of(1, 0), demand=30.0, among_hosts=True),
-    Variant("OSGP(1)", "--algorithm sgp --tau 1", _of(1, 1), demand=40.0, among_hosts=True),
+    Variant("SGP, 2 peers", "--algorithm sgp --num-peers 2", _program(2, 0), demand=20.0, min_workers=3),
+    Variant("SGP", "--algorithm sgp", _program(1, 0), demand=30.0, among_hosts=True),
+    Variant("OSGP(1)", "--algorithm sgp --tau 1", _program(1, 1), demand=40.0, among_hosts=True),
 )

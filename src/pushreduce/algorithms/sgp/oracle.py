@@ -1,10 +1,11 @@
-"""SGP from the global view, in float64 NumPy: X(k+1) = (X(k) - gamma grad F(Z(k))) P(k)^T along a trace.
+"""The oracle of SGP, which replays X(k+1) = (X(k) - gamma grad F(Z(k))) P(k)^T along a trace in float64 NumPy.
 
-Owns the matrices P(k) of the supplement ("augmented" by virtual nodes that hold the messages in transit), the same
-replay with one matrix an event, and the mass invariant. Which traces are sound is `trace_rules.py`'s.
+One replay uses the supplement's matrices P(k), which are "augmented" by virtual nodes that hold the messages in flight.
+A second replay uses one matrix per event. Both check that mass is conserved, and `trace_rules.py` validates the trace.
 
-A node is a row [x, w] of d + 1 numbers: numerator and weight always move by the same matrix. Nodes 0 to n - 1 are the
-ranks; virtual nodes begin at zero. Optimizers run at z = x / w, and their displacement goes into x as it is.
+A node is a row [x, w] of d + 1 numbers, because the same matrix always mixes the numerator and the weight. Nodes 0 to
+n - 1 are the ranks, and virtual nodes start at zero. Optimizers run at z = x / w, and their update is added to x
+unscaled.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from pushreduce.algorithms.sgp.trace_rules import Message, RankTrace, Rules, che
 from pushreduce.communication.interface.topology import Topology, build_topology
 
 MASS_TOLERANCE = 1e-9
-"""Of `mass_drift` at the end of a replay: rounding in 10 000 rounds is below a thousandth of it."""
+"""The largest `mass_drift` allowed after a replay. Rounding in 10 000 rounds stays below a thousandth of it."""
 
 
 def replay(
@@ -33,16 +34,17 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """A run's trace, by round where senders wait for their slots, by event where they may keep the mass instead.
+    """Replays a run's trace by round, or by event if senders may time out and keep their mass.
 
-    See `spec.AlgorithmSpec.oracle`.
+    See `AlgorithmSpec.oracle`.
 
     Raises:
-        ValueError: messages were rounded; or as in `replay_sgp` and `replay_sgp_by_event`.
+        ValueError: if messages were rounded. See also `replay_sgp` and `replay_sgp_by_event`.
     """
     if settings.wire_dtype != "full":
         raise ValueError(
-            f"--wire-dtype {settings.wire_dtype} rounds what is sent, which the oracle does not know: trace with full"
+            f"--wire-dtype {settings.wire_dtype} rounds the messages, which the oracle does not model: "
+            "record the trace with --wire-dtype full"
         )
     topology = build_topology(
         settings.graph,
@@ -78,28 +80,28 @@ def replay_sgp(
     momentum_correction: float = 0.0,
     may_skip: bool = False,
 ) -> Vector:
-    """SGP along a trace, all ranks' rounds together: one matrix P(k) a round.
+    """Replays a trace of SGP for all ranks at once, with one matrix P(k) per round.
 
     Args:
-        x0: where all ranks begin, float64 [d].
-        events: one trace a rank, as `trace_rules.py` describes them.
-        gradient: see `Gradient`; a rank's steps are asked for in order.
-        rule: the optimizer in its initial state; every rank gets a copy.
-        topology: who sends to whom, by sending round.
-        tau: the largest delay in rounds, and the rounds between sends (0: every round, as 1).
-        average_rounds: rounds with averaged gradients that come first, in which nothing is sent.
-        biased: z = x, the ablation.
-        momentum_correction: of what others have moved a worker by since its last step, over that step's learning rate,
-            the share that its momentum loses; the rule is then `SGD`.
-        may_skip: some of a round's messages may have been left out, their mass kept.
+        x0: the initial parameters of all ranks, float64 [d].
+        events: one trace per rank, as `trace_rules.py` describes.
+        gradient: see `Gradient`. Each rank's steps are requested in order.
+        rule: the optimizer in its initial state. Every rank gets a copy.
+        topology: the graph of each sending round.
+        tau: the largest delay in rounds, and the interval between sends. Both 0 and 1 send in every round.
+        average_rounds: the number of warm-up rounds, which average the gradients and send no gossip messages.
+        biased: whether to use z = x (an ablation).
+        momentum_correction: the coefficient kappa. The momentum loses kappa times the change that gossip has made since
+            the worker's last step, divided by that step's learning rate. If it is positive, the rule must be `SGD`.
+        may_skip: whether senders may have skipped some messages and kept their mass.
 
     Returns:
-        The ranks' models z at the end, float64 [n, d].
+        The ranks' final models z, float64 [n, d].
 
     Raises:
-        ValueError: the trace breaks a rule of `check_trace`; or a rank adds a message in a round before its own send of
-            that round, and so passes a share of it on at once, which no P(k) of the supplement does
-            (`replay_sgp_by_event` follows it). Names rank and event.
+        ValueError: if `check_trace` rejects the trace, or if a rank adds a message before its own send of that round.
+            It would then forward a share of the message at once, which no P(k) of the supplement does
+            (`replay_sgp_by_event` can replay this). The error names the rank and the event.
     """
     rules = Rules(topology, tau, average_rounds, may_skip)
     traces = check_trace(events, rules)
@@ -131,9 +133,9 @@ def replay_sgp(
 
 
 def _mixing_matrix(n: int, max_delay: int, sends: Mapping[int, Event], traces: Sequence[RankTrace]) -> Vector:
-    """P(k), [n (1 + max_delay)] squared, from the sends of round k by rank.
+    """Returns the square matrix P(k) with n (1 + max_delay) rows, given each rank's send in round k.
 
-    Node i + n r, the supplement's virtual node i_r, holds what rank i is to apply r rounds on.
+    Node i + n r is the supplement's virtual node i_r, which holds the mass that rank i will apply r rounds later.
     """
     matrix = np.zeros((n * (1 + max_delay),) * 2)
     for i in range(n):
@@ -159,15 +161,15 @@ def replay_sgp_by_event(
     biased: bool,
     momentum_correction: float = 0.0,
 ) -> Vector:
-    """SGP along a trace, one matrix an event, in an order in which every message is sent before it is applied.
+    """Replays a trace of SGP with one matrix per event, in an order that sends every message before it is applied.
 
-    Knows no rounds: a send makes a virtual node for each of its messages, applying one removes it. So it follows any
-    interleaving, and messages left out (their mass is kept) are nothing special to it.
+    It ignores rounds: a send creates a virtual node for each message, and applying the message removes the node. It can
+    therefore follow any interleaving, and skipped messages (whose mass the sender keeps) need no special treatment.
 
-    Args, Returns: as for `replay_sgp`.
+    The arguments and the result are those of `replay_sgp`.
 
     Raises:
-        ValueError: the trace breaks a rule of `check_trace`, or has no such order; names rank and event.
+        ValueError: if `check_trace` rejects the trace, or no such order exists. The error names the rank and the event.
     """
     check_trace(events, Rules(topology, tau, average_rounds, may_skip=True))
     n = len(events)
@@ -179,7 +181,7 @@ def replay_sgp_by_event(
         first += 1
 
     def advance(rank: int, event: Event) -> bool:
-        """Lets `event` happen; False: it cannot yet."""
+        """Applies `event`, or returns False if it cannot happen yet."""
         match event["event"]:
             case "step":
                 workers.step(nodes, rank, event)
@@ -196,7 +198,7 @@ def replay_sgp_by_event(
         return True
 
     def why_never(_: int, event: Event) -> str:
-        return f"rank {event['source']} sends it only after what follows from it: a circle"
+        return f"rank {event['source']} sends the message only after an event that depends on it, which is a cycle"
 
     follow(events, advance, why_never, first=first)
     assert nodes.keys() == set(range(n)), "a message is still in transit"
@@ -210,7 +212,7 @@ def _mix(
     sources: Sequence[int | Message],
     targets: Sequence[int | Message],
 ) -> None:
-    """Puts `matrix` @ sources [len(targets), len(sources)] in their place; it is the identity on all other nodes."""
+    """Replaces the source nodes by `matrix` [len(targets), len(sources)] @ sources. Other nodes stay unchanged."""
     _assert_column_stochastic(matrix)
     before = np.stack([nodes.pop(source) for source in sources])
     nodes.update(zip(targets, matrix @ before, strict=True))
@@ -222,7 +224,7 @@ def _assert_column_stochastic(matrix: Vector) -> None:
 
 
 class _Workers:
-    """What the ranks do between mixings: their optimizers, and the mass that there must be."""
+    """The ranks' optimizers, which run between the mixing steps, and the total mass that their updates imply."""
 
     def __init__(
         self,
@@ -238,25 +240,25 @@ class _Workers:
         self._gradient, self._biased = gradient, biased
         self._momentum_correction = momentum_correction
         self._after_step: dict[int, tuple[Vector, float]] = {}
-        """Where a rank's last step led, and its learning rate."""
+        """The model and the learning rate after each rank's last step."""
         self._mass = num_ranks * self._start
         self._turnover = np.abs(self._mass)
 
     def initial(self) -> Vector:
-        """The ranks' nodes at the start, [n, d + 1]: equal x, w = 1."""
+        """Returns the ranks' initial nodes [n, d + 1], which have equal x and w = 1."""
         return np.tile(self._start, (len(self._rules), 1))
 
     def models(self, nodes: Vector | Mapping[int | Message, Vector]) -> Vector:
-        """The ranks' z, [n, d]."""
+        """Returns the ranks' models z [n, d]."""
         return np.stack([self._model(nodes[rank]) for rank in range(len(self._rules))])
 
     def step(self, nodes: Vector | Mapping[int | Message, Vector], rank: int, event: Event) -> None:
-        """The rank's own gradient and optimizer step, in place."""
+        """Takes the rank's optimizer step with its own gradient, in place."""
         g = self._gradient(rank, event["step"], self._model(nodes[rank]))
         self._update(nodes[rank], rank, g, event["learning_rate"])
 
     def average(self, nodes: Vector | Mapping[int | Message, Vector], events: Mapping[int, Event]) -> None:
-        """Every rank's optimizer step with sum_i b_i g_i / sum_i b_i, in place; none if nobody contributes."""
+        """Takes every rank's step with sum_i b_i g_i / sum_i b_i in place, unless no rank contributes."""
         weighted, num_samples = np.zeros(len(self._start) - 1), 0
         for rank, event in events.items():
             if (b := event["num_samples"]) > 0:
@@ -267,16 +269,16 @@ class _Workers:
                 self._update(nodes[rank], rank, weighted / num_samples, event["learning_rate"])
 
     def check_mass(self, nodes: Vector) -> None:
-        """The sums of x and of w over the `nodes` [num_nodes, d + 1] are the start's plus all displacements'."""
+        """Asserts that x and w, summed over `nodes` [num_nodes, d + 1], equal the initial sums plus all updates."""
         drift = mass_drift(nodes, self._mass, self._turnover)
-        assert not drift > MASS_TOLERANCE, drift  # NaN: the run diverged
+        assert not drift > MASS_TOLERANCE, drift  # NaN passes, because it only means that the run diverged.
 
     def _update(self, node: Vector, rank: int, g: Vector, learning_rate: float) -> None:
         z, rule = self._model(node), self._rules[rank]
         if self._momentum_correction > 0 and rank in self._after_step:
             assert isinstance(rule, SGD), rule
-            z_before, rate = self._after_step[rank]
-            rule.correct(self._momentum_correction * (z_before - z) / rate)
+            z_before, last_learning_rate = self._after_step[rank]
+            rule.correct(self._momentum_correction * (z_before - z) / last_learning_rate)
         displacement = rule.update(z, g, learning_rate) - z
         self._after_step[rank] = z + displacement, learning_rate
         node[:-1] += displacement
@@ -291,13 +293,14 @@ class _Workers:
 
 
 def mass_drift(nodes: Vector, mass: Vector, turnover: Vector) -> float:
-    """How far the sums of numerators and of weights are from what they are to be; 0 is nowhere.
+    """Returns the largest relative error in the sums of the numerators and of the weights.
 
-    PushSum conserves both, messages in transit included, under any interleaving.
+    PushSum conserves both sums, including the messages in flight, under any interleaving.
 
     Args:
         nodes: [x, w] of all nodes, float64 [num_nodes, d + 1].
-        mass: what their sum is to be: all that ever went in, float64 [d + 1].
-        turnover: the same without signs, to which rounding and so the result are relative, float64 [d + 1].
+        mass: their expected sum, which is the total of everything that was ever added, float64 [d + 1].
+        turnover: the same total of absolute values, float64 [d + 1]. Rounding errors, and so the result, are relative
+            to it.
     """
     return float((np.abs(nodes.sum(axis=0) - mass) / np.maximum(turnover, math.ulp(0.0))).max())

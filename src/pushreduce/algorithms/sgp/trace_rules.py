@@ -1,17 +1,17 @@
-"""What a trace of SGP says, and the rules that it must keep.
+"""The events of an SGP trace, and the rules that a valid trace obeys.
 
-Owns the checks; the arithmetic is `oracle.py`'s. Like the rest of the oracle it shares only the topology with
-the program. Events, one list a rank in that rank's order (rounds k count optimizer steps, sending rounds m what is
-sent; m belongs to k = average_rounds + m max(1, tau)):
+This module has the checks, and `oracle.py` has the arithmetic. Both share only the topology with the implementation.
+Rounds k count optimizer steps, and sending rounds m count sends. Sending round m takes place in round
+k = average_rounds + m max(1, tau). The trace has one list of events per rank, in that rank's order:
 
     {"event": "average", "round": k, "step": s, "num_samples": b, "learning_rate": eta}
-        k < average_rounds: a step with the gradients' mean over all ranks. b = 0, step null: contributes nothing
+        A warm-up step (k < average_rounds) with the mean gradient. If b = 0 and s is null, the rank adds nothing to it.
     {"event": "step", "round": k, "step": s, "num_samples": b, "learning_rate": eta}
-        gradient s of the rank, counted from 0, at z; absent in rounds that a rank takes without a gradient
+        The rank applies its gradient number s, counted from 0, at z. Rounds without a gradient have no such event.
     {"event": "send", "round": k, "sending_round": m, "to": [j, ...], "share": p}
-        x_j and w_j are to receive p x and p w for each j in "to", the rank keeps 1 - p len(to)
+        The rank sends p x and p w to each j in "to", and keeps the share 1 - p len(to).
     {"event": "apply", "round": k, "sending_round": m, "source": i}
-        the message of sending round m from i is added; k is the receiver's own round
+        The rank adds rank i's message of sending round m. k is the receiver's own round.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pushreduce.communication.interface.topology import Topology
 
 
 class Message(NamedTuple):
-    """Names a message; there is at most one of a name."""
+    """The unique identifier of a message."""
 
     sending_round: int
     source: int
@@ -35,18 +35,18 @@ class Message(NamedTuple):
 
 @dataclass(frozen=True)
 class Application:
-    """When a message was added to its receiver's numerator and weight."""
+    """The record of adding a message to its receiver's numerator and weight."""
 
     event: Event
     delay: int
-    """The receiver's own round then, less the message's round; 0 to tau."""
+    """The receiver's round at that time minus the message's round. It lies between 0 and tau."""
     before_send: bool
-    """Whether the receiver's own send of that round came later, and passed on a share of this at once."""
+    """Whether the receiver's own send of that round came later, and so forwarded a share of this message at once."""
 
 
 @dataclass(frozen=True)
 class Rules:
-    """What the settings of a run demand of its trace."""
+    """The settings of a run that constrain its trace."""
 
     topology: Topology
     tau: int
@@ -55,7 +55,7 @@ class Rules:
     """Whether a rank may keep the mass of a message whose slot is not free (finite slot_patience_seconds)."""
 
     def round_of(self, sending_round: int) -> int:
-        """The round k of a sending round m."""
+        """Returns the round k in which sending round m takes place."""
         return self.average_rounds + sending_round * max(1, self.tau)
 
 
@@ -65,26 +65,28 @@ class RankTrace:
 
     rank: int
     updates: dict[int, Event] = field(default_factory=dict)
-    """Its "step" or "average" by round."""
+    """The "step" or "average" events, by round."""
     sends: dict[int, Event] = field(default_factory=dict)
-    """By sending round."""
+    """The "send" events, by sending round."""
     applications: dict[Message, Application] = field(default_factory=dict)
     num_rounds: int = 0
-    """Rounds that an event tells of; there may be more, without any."""
+    """The number of rounds up to the last event. Rounds without events may follow."""
     num_steps: int = 0
     next_send: int = 0
     """The sending round that is due next."""
 
 
 def check_trace(events: Sequence[Sequence[Event]], rules: Rules) -> list[RankTrace]:
-    """The traces of all ranks by round, once they have been found to keep every rule.
+    """Validates the traces of all ranks, and returns them indexed by round.
 
-    Steps, averaged rounds and sending rounds count up without gaps, the last two as far on every rank. A rank sends to
-    its out-neighbours (to some of them if it may skip), the share 1 / (1 + number of out-neighbours). Every message
-    sent is applied once, at its receiver, no earlier than the receiver's own round of it and at most tau rounds later.
+    Steps, warm-up rounds and sending rounds must count up without gaps, and the last two must end at the same number on
+    every rank. A rank sends the share 1 / (1 + number of out-neighbours) to each out-neighbour, or to some of them if
+    it
+    may skip. Every message is applied once by its receiver, between 0 and tau rounds after the round in which it was
+    sent.
 
     Raises:
-        ValueError: one of these is broken; names rank and event.
+        ValueError: if one of these rules is broken. The message names the rank and the event.
     """
     traces = [RankTrace(rank) for rank in range(len(events))]
     for trace, listed in zip(traces, events, strict=True):
@@ -110,7 +112,7 @@ def check_trace(events: Sequence[Sequence[Event]], rules: Rules) -> list[RankTra
 
 
 def _add(trace: RankTrace, event: Event, rules: Rules) -> None:
-    """Checks all that a rank's own events tell of `event`, and enters it."""
+    """Checks `event` against the rank's own earlier events, and adds it to `trace`."""
     match event:
         case {"event": "average", "round": k, "step": s, "num_samples": b, "learning_rate": _}:
             if k != trace.num_rounds or k >= rules.average_rounds:
@@ -125,7 +127,7 @@ def _add(trace: RankTrace, event: Event, rules: Rules) -> None:
                     trace.rank, event, f"round {max(trace.num_rounds, rules.average_rounds)} or later is next"
                 )
             if b <= 0:
-                reject(trace.rank, event, "a step has samples")
+                reject(trace.rank, event, "a step must have samples")
             _check_all_sent(trace, event, k, rules)
             _check_step(trace, event, s, contributes=True)
             trace.updates[k] = event
@@ -146,7 +148,7 @@ def _add(trace: RankTrace, event: Event, rules: Rules) -> None:
                 reject(trace.rank, event, f"delay {delay}: 0 to tau = {rules.tau} is allowed")
             trace.applications[message] = Application(event, delay, _has_still_to_send(trace, k, rules))
         case _:
-            reject(trace.rank, event, "this is no event of SGP")
+            reject(trace.rank, event, "this is not an event of SGP")
     trace.num_rounds = k + 1
 
 
@@ -164,13 +166,13 @@ def _check_round(trace: RankTrace, event: Event, k: int, rules: Rules) -> None:
 
 
 def _check_all_sent(trace: RankTrace, event: Event, num_rounds: int, rules: Rules) -> None:
-    """All sends due in rounds below `num_rounds` are there; with nobody to send to, there need be none."""
+    """Checks that every send before round `num_rounds` is present. A round without receivers needs none."""
     while (due := rules.round_of(trace.next_send)) < num_rounds:
         if rules.topology.out_neighbours(trace.rank, trace.next_send):
             reject(
                 trace.rank,
                 event,
-                f"before it the send of round {due} is missing, or the trace ends too early",
+                f"the send of round {due} is missing before this event, or the trace ends too early",
             )
         trace.next_send += 1
 
