@@ -1,4 +1,4 @@
-"""SGP from the command line: by both launchers, overlapped and hybrid, on the wire in bfloat16, resumed, diverging."""
+"""Tests SGP from the command line: both launchers, overlap, warm-up, bfloat16 messages, resuming and divergence."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Trained = tuple[Path, Finished]
 
 @pytest.fixture(scope="module")
 def train_once(tmp_path_factory) -> Callable[[str], Trained]:
-    """Trains what RUNS has by a name, the first time that it is asked for."""
+    """Returns a function that trains a named entry of RUNS on first use and caches the result."""
 
     @cache
     def train(name: str) -> Trained:
@@ -40,7 +40,7 @@ def train_once(tmp_path_factory) -> Callable[[str], Trained]:
 
 @pytest.mark.parametrize("name", list(RUNS))
 def test_it_trains_and_counts(train_once, name):
-    """Every sample once, every message late by tau rounds at most, and all of them applied."""
+    """Every sample is counted once, and every message is applied with a staleness of at most tau rounds."""
     directory, _ = train_once(name)
     values = list(losses(directory).values())
     assert sum(values[-5:]) < 0.8 * sum(values[:5])
@@ -53,7 +53,7 @@ def test_it_trains_and_counts(train_once, name):
         staleness = {int(rounds): number for rounds, number in shown["staleness"].items()}
         assert max(staleness) <= TAU[name]
         num_messages.append(sum(staleness.values()))
-    # One a round to and from everybody, and all ranks end at the same round.
+    # Every rank sends and receives one message per round, and all ranks end in the same round.
     assert len(set(num_messages)) == 1
     assert num_messages[0] >= max(summary["steps_per_rank"]) - 9
 
@@ -66,7 +66,7 @@ def test_evaluating_the_model_file_gives_the_summary_s_top1(train_once, tmp_path
     assert re.findall(r"top-1 ([\d.]+) %", finished.output) == [f"{summary['top1_percent']:.2f}"]
 
 
-def test_one_rank_without_a_launcher_goes_on_from_the_consensus_of_four(train_once):
+def test_one_rank_without_a_launcher_resumes_from_the_consensus_of_four(train_once):
     directory, _ = train_once("hybrid")
     before = losses(directory)
     finished = run(1, ["--run-dir", "run", "--resume", "--epochs", "4"], cwd=directory.parent)
@@ -82,7 +82,7 @@ def test_a_diverging_run_ends_with_one_line_that_names_the_rank(wire_dtype, word
     finished = run(2, [*COMMON, "--base-lr", "1e6", "--wire-dtype", wire_dtype], cwd=tmp_path)
     assert finished.exit_code == 2, finished.output
     assert "Traceback" not in finished.output
-    # A rank cannot know whether another says the same.
+    # Both ranks may report the error, because neither knows whether the other does.
     assert 1 <= len(finished.error_lines) <= 2, finished.output
     for line in finished.error_lines:
         assert re.match(r"error: rank [01]: ", line)

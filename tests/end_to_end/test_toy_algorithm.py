@@ -1,4 +1,4 @@
-"""An algorithm that this project does not know, in one module (`toy.py`): every program takes it as its own."""
+"""Tests that every command supports an algorithm that is registered from outside the package (`toy.py`)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def toy(program: str, *arguments: object, cwd: Path, num_ranks: int = 1):
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory) -> Path:
-    """A directory with the run `real`, on two real ranks with unequal shards, and `simulated`, on three."""
+    """Returns a directory with the runs `real` (two MPI ranks with unequal shards) and `simulated` (three workers)."""
     cwd = tmp_path_factory.mktemp("toy")
     shards = ["--shard-proportions", "1", "3"]
     finished = toy("train", *OPTIONS, *shards, "--run-dir", "real", cwd=cwd, num_ranks=2)
@@ -31,7 +31,7 @@ def trained(tmp_path_factory) -> Path:
 
 
 @pytest.mark.parametrize("name", ["real", "simulated"])
-def test_it_trains_and_what_it_declares_is_shown(trained: Path, name: str) -> None:
+def test_it_trains_and_reports_its_quantities(trained: Path, name: str) -> None:
     run = trained / name
     summary = json.loads((run / "summary.json").read_text())
     assert summary["algorithm"] == "toy"
@@ -51,7 +51,7 @@ def test_it_is_replayed(trained: Path, name: str) -> None:
     assert "equal to" in finished.output
 
 
-def test_it_is_compared_also_by_those_who_do_not_know_it(trained: Path) -> None:
+def test_it_is_compared_even_without_being_registered(trained: Path) -> None:
     for program in ([TOY, "compare"], [str(ROOT / "scripts" / "compare")]):
         finished = run_command(python(*program, "real", "simulated"), cwd=trained)
         assert finished.exit_code == 0, finished.output
@@ -79,7 +79,7 @@ def test_it_is_planned(trained: Path) -> None:
 
 def test_its_settings_are_strict_and_in_the_help(tmp_path: Path) -> None:
     assert "--toy-period INT" in toy("train", "--help", cwd=tmp_path).output
-    for options, says in (
+    for options, message in (
         (["--toy-period", 0, "--algorithm", "toy"], "--toy-period is 0: it must lie in [1, inf)"),
         (["--toy-period", 2], "--toy-period has an effect only with --algorithm toy"),
         (["--algorithm", "toy", "--toy-pull", 0.5], "--toy-pull below 1 needs local steps"),
@@ -87,7 +87,7 @@ def test_its_settings_are_strict_and_in_the_help(tmp_path: Path) -> None:
     ):
         finished = toy("train", *options, cwd=tmp_path)
         assert finished.exit_code == 2
-        assert [line for line in finished.error_lines if says in line]
+        assert [line for line in finished.error_lines if message in line]
 
 
 def test_it_resumes(trained: Path) -> None:

@@ -1,8 +1,8 @@
-"""A toy algorithm, all of it in one module, and every program with it: what adding an algorithm takes.
+"""A toy algorithm in a single module, which shows everything that a new algorithm needs. It runs with every command:
 
     python tests/end_to_end/toy.py train --algorithm toy --toy-period 2
 
-Workers take `toy_period` local steps, wait for the mean of all weights, and go `toy_pull` of the way to it.
+Workers take `toy_period` local steps, wait for the mean of all weights, and move the fraction `toy_pull` towards it.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from pushreduce.settings.section import Section, SettingsError
 
 @dataclass(frozen=True)
 class ToySettings(Section):
-    """The toy (used by `--algorithm toy` only)."""
+    """The settings of the toy algorithm (used by `--algorithm toy` only)."""
 
     toy_period: int = 1
-    """Local steps between two averages of the weights."""
+    """The number of local steps between two all-reduces of the weights."""
     toy_pull: float = 1.0
-    """Share of the distance to the mean that a worker moves."""
+    """The fraction of the distance to the mean that a worker moves."""
 
     INTERVALS: ClassVar = {"toy_period": "[1, inf)", "toy_pull": "(0, 1]"}
 
@@ -42,14 +42,14 @@ class ToySettings(Section):
 
 
 def make_implementation() -> type:
-    """The page; made here, so that the module can be imported without torch."""
+    """Returns the algorithm's class. It is defined here so that importing the module does not import torch."""
     from pushreduce.algorithms.families.weight_averaging import WeightAveraging
 
     class Toy(WeightAveraging):
         def __init__(self, model, optimizer, communicator, settings=None, *, seed=0, **shared: Any) -> None:
             super().__init__(model, optimizer, communicator, **shared)
             self.settings = settings or ToySettings()
-            self._num_local_steps = 0  # since the last average
+            self._num_local_steps = 0  # The steps since the last all-reduce.
 
         def _step(self, num_samples: int) -> None:
             self._local_update()
@@ -69,7 +69,7 @@ def make_implementation() -> type:
             self._num_local_steps = 0
 
         def _apply_mean(self, fragment) -> None:
-            """x <- x + pull (z - x); not called where one worker alone is the mean."""
+            """Sets x <- x + pull (z - x). It is not called with a single worker."""
             difference = fragment.mean.sub_(fragment.sent)
             self.parameters.add_(difference, alpha=self.settings.toy_pull)
             self.stats.gauges["toy_distance"] = float(difference.norm())
@@ -111,7 +111,7 @@ def replay(
 def _program(model: ClusterModel, parameter_bytes: Sequence[int], compute_seconds: Seconds) -> Timeline:
     average_seconds = model.average_seconds(sum(parameter_bytes), compute_seconds.shape[1])
     ends = np.cumsum(compute_seconds.max(axis=1) + average_seconds)
-    # With --toy-period 1, as planned here, every step is averaged.
+    # This variant has --toy-period 1, so every step ends with an all-reduce.
     return Timeline(compute_seconds, ends[:, None].repeat(compute_seconds.shape[1], axis=1))
 
 
@@ -126,9 +126,9 @@ SPEC = AlgorithmSpec(
     traffic_model_sizes=2.0,
     payload_model_sizes=lambda settings, shapes: 1.0,
     memory_model_sizes=lambda settings: 2.0,
-    exact="averaging leaves the mean of all weights as it is",
-    straggler="all wait for it at every average",
-    choose_when="trying how an algorithm is added",
+    exact="averaging conserves the mean of all workers' weights",
+    straggler="all workers wait for it at every all-reduce",
+    choose_when="you want to learn how to add an algorithm",
     settings=ToySettings,
     oracle=f"{__name__}:replay",
     cost_model=f"{__name__}:VARIANTS",
@@ -140,7 +140,7 @@ SPEC = AlgorithmSpec(
 )
 
 if __name__ == "__main__":
-    import toy  # by its own name, which parts are found by; __main__ will be the program
+    import toy  # The spec refers to this module by name, and the command will replace __main__.
 
     register(toy.SPEC)
     program = sys.argv.pop(1)

@@ -1,4 +1,4 @@
-"""LASGD and SGD-AR under random interleavings: the oracle, the invariants, and ranks that stop at different steps."""
+"""Tests LASGD and SGD-AR against their oracles and invariants, under random interleavings and uneven step counts."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def target(rank: int, step: int) -> np.ndarray:
 
 
 def gradient(rank: int, step: int, x: np.ndarray) -> np.ndarray:
-    """Of f(x) = 1/2 sum_j a_j (x_j - b_j)^2."""
+    """Returns the gradient of f(x) = 1/2 sum_j a_j (x_j - b_j)^2."""
     return curvature(rank) * (x - target(rank, step))
 
 
@@ -48,7 +48,7 @@ class Quadratic(nn.Module):
 
 
 def train(communicator, build, num_steps, mean_seconds, momentum):
-    """Some steps at a random pace; the vector, the trace and the algorithm at the end."""
+    """Trains with random step times, and returns the final weights, the trace and the algorithm."""
     model, events = Quadratic(), []
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=momentum)
     algorithm = build(model, optimizer, communicator, events.append)
@@ -67,7 +67,7 @@ def total_samples(steps: list[int]) -> int:
 
 @st.composite
 def clusters(draw: st.DrawFn, max_ranks: int = 6):
-    """(a cluster with random timing, steps of every rank, mean compute seconds of every rank)"""
+    """Draws a cluster with random timing, and each rank's number of steps and mean compute time."""
     size = draw(st.integers(1, max_ranks))
     cluster = SimulatedCluster(
         size, seed=draw(st.integers(0, 2**20)), jitter=draw(st.sampled_from([0.0, 1.0, 30.0]))
@@ -110,7 +110,7 @@ def test_lasgd_equals_the_oracle_whatever_the_interleaving(drawn, tau_max, form,
         assert algorithm.progress.samples == algorithm.progress.agreed_samples == total_samples(steps)
         if tau_max > 0:
             assert max(algorithm.stats.distributions["steps_per_allreduce"], default=0) <= tau_max + 1
-    if alpha == beta == 1.0:  # the last synchronisation brought all to one point
+    if alpha == beta == 1.0:  # The last synchronisation has brought all workers to the same point.
         np.testing.assert_allclose(
             [x for x, *_ in results], [results[0][0]] * len(results), rtol=1e-12, atol=1e-14
         )
@@ -210,16 +210,16 @@ def test_two_backward_passes_without_accumulating_are_refused():
     st.sampled_from([torch.float32, torch.float64]),
 )
 @settings(deadline=None)
-def test_a_tally_is_exact_through_a_float_mean(tallies, dtype):
-    """Also where few ranks have billions of samples, as tokens of hundreds of steps are."""
-    tallies = [(samples // len(tallies), *others) for samples, *others in tallies]
-    tails = torch.empty(len(tallies), ControlCounters.LENGTH, dtype=dtype)
-    for tail, (samples, finishing, stop) in zip(tails, tallies, strict=True):
+def test_control_counters_survive_a_float_mean_exactly(counters, dtype):
+    """This includes few ranks with billions of samples, as happens with the tokens of hundreds of steps."""
+    counters = [(samples // len(counters), *others) for samples, *others in counters]
+    tails = torch.empty(len(counters), ControlCounters.LENGTH, dtype=dtype)
+    for tail, (samples, finishing, stop) in zip(tails, counters, strict=True):
         ControlCounters(samples, int(finishing), int(stop)).write_to(tail)
-    summed = ControlCounters.sum_from(tails.mean(dim=0), len(tallies))
-    assert summed.samples == sum(samples for samples, _, _ in tallies)
-    assert summed.finishing == sum(finishing for _, finishing, _ in tallies)
-    assert summed.stop_wanted == sum(stop for *_, stop in tallies)
+    summed = ControlCounters.sum_from(tails.mean(dim=0), len(counters))
+    assert summed.samples == sum(samples for samples, _, _ in counters)
+    assert summed.finishing == sum(finishing for _, finishing, _ in counters)
+    assert summed.stop_wanted == sum(stop for *_, stop in counters)
 
 
 SHARED = nn.Parameter(torch.ones(2))

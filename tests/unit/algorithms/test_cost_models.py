@@ -1,6 +1,6 @@
-"""The timing-only programs against the real pages: with the same compute times and costs, steps end at the same times.
+"""Tests that each cost model predicts the times at which the implementation's steps end.
 
-The pages run with a tiny model on the simulated cluster; `clock.sleep` stands for the computation.
+The implementations train a tiny model on the simulated cluster, with `clock.sleep` in place of the computation.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from torch import nn
 from pushreduce.algorithms.adpsgd.algorithm import ADPSGD
 from pushreduce.algorithms.adpsgd.cost_model import adpsgd
 from pushreduce.algorithms.adpsgd.settings import ADPSGDSettings
-from pushreduce.algorithms.allreduce import cost_model as allreduce_timing
+from pushreduce.algorithms.allreduce import cost_model as allreduce_cost_model
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import Algorithm
@@ -68,7 +68,7 @@ NUM_PARAMETERS = 1000
 NUM_STEPS = 16
 MODEL = ClusterModel(
     num_hosts=8,
-    link_bits_per_second=8 * 4 * NUM_PARAMETERS / 0.3,  # the weights take 0.3 s
+    link_bits_per_second=8 * 4 * NUM_PARAMETERS / 0.3,  # Sending the weights takes 0.3 s.
     latency_seconds=0.004,
     step_seconds=1.0,
     ring_from_bytes=1024,
@@ -82,16 +82,16 @@ MODEL = ClusterModel(
 
 
 @pytest.fixture(autouse=True)
-def no_time_for_asking(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rank that asks `done()` twice at one moment loses a microsecond, so that a loop on it cannot stop the time.
+def polling_takes_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Removes the microsecond that a rank loses when it polls `done()` twice at the same simulated time.
 
-    SGP does so for its tally, once a step.
+    That cost keeps a polling loop from stopping the clock. SGP would pay it once per step for its control counters.
     """
     monkeypatch.setattr(averages, "_SPIN_SECONDS", (1e-15, 1e-2))
 
 
 def compute_seconds(num_ranks: int, seed: int) -> np.ndarray:
-    """[NUM_STEPS, num_ranks] around a second; rank 1 is slow, and any step may take three times as long."""
+    """Returns compute times [NUM_STEPS, num_ranks] of about 1 s. Rank 1 is slow, and some steps are tripled."""
     random = np.random.default_rng([num_ranks, seed])
     seconds = random.lognormal(-0.02, 0.2, (NUM_STEPS, num_ranks))
     seconds[random.random(seconds.shape) < 0.1] *= 3
@@ -99,13 +99,17 @@ def compute_seconds(num_ranks: int, seed: int) -> np.ndarray:
     return seconds
 
 
-def run_pages(
+def run_implementation(
     model: ClusterModel, compute: np.ndarray, build, shape: tuple[int, int] = (1, NUM_PARAMETERS)
 ) -> tuple[np.ndarray, Counter, Counter, np.ndarray]:
-    """The real page on all ranks: ends of steps [NUM_STEPS, num_ranks], the counters of all, blocked seconds a rank.
+    """Runs an implementation on all ranks.
 
     Args:
-        shape: of the one parameter.
+        shape: the shape of the model's only parameter.
+
+    Returns:
+        The steps' end times [NUM_STEPS, num_ranks], the summed histograms of steps per all-reduce and of staleness, and
+        each rank's blocked seconds.
     """
     num_ranks = compute.shape[1]
 
@@ -120,7 +124,7 @@ def run_pages(
             communicator.clock.sleep(compute[step, communicator.rank])
             linear.weight.grad = torch.full_like(linear.weight, 0.1)
             if isinstance(algorithm, AllReduceSGD):
-                algorithm._gradient_ready(0)  # what backward()'s hook does
+                algorithm._gradient_ready(0)  # The hook in backward() would do this.
             algorithm.step(1)
             ends.append(communicator.clock.now() - start)
         blocked = algorithm.stats.blocked_seconds - blocked
@@ -140,12 +144,12 @@ def run_pages(
     )
 
 
-def assert_same(line: Timeline, pages) -> None:
-    ends, steps_per_allreduce, staleness, blocked = pages
-    np.testing.assert_allclose(line.end_seconds, ends, rtol=1e-9)
-    np.testing.assert_allclose(line.blocked_seconds.sum(axis=0), blocked, rtol=1e-6, atol=1e-8)
-    assert (line.steps_per_average or Counter()) == steps_per_allreduce
-    assert line.staleness == staleness
+def assert_same(timeline: Timeline, measured) -> None:
+    ends, steps_per_allreduce, staleness, blocked = measured
+    np.testing.assert_allclose(timeline.end_seconds, ends, rtol=1e-9)
+    np.testing.assert_allclose(timeline.blocked_seconds.sum(axis=0), blocked, rtol=1e-6, atol=1e-8)
+    assert (timeline.steps_per_average or Counter()) == steps_per_allreduce
+    assert timeline.staleness == staleness
 
 
 @pytest.mark.parametrize("num_ranks", [2, 3, 4, 8])
@@ -154,10 +158,10 @@ def assert_same(line: Timeline, pages) -> None:
 def test_lasgd(num_ranks: int, tau_max: int, weights_seconds: float) -> None:
     model = replace(MODEL, link_bits_per_second=8 * 4 * NUM_PARAMETERS / weights_seconds)
     compute = compute_seconds(num_ranks, tau_max)
-    line = cost_model.lasgd(model, 4 * NUM_PARAMETERS, compute, tau_max)
+    timeline = cost_model.lasgd(model, 4 * NUM_PARAMETERS, compute, tau_max)
     settings = LASGDSettings(tau_max=tau_max)
-    assert_same(line, run_pages(model, compute, lambda *arguments: LASGD(*arguments, settings)))
-    assert np.all(line.blocked_seconds > -1e-9)
+    assert_same(timeline, run_implementation(model, compute, lambda *arguments: LASGD(*arguments, settings)))
+    assert np.all(timeline.blocked_seconds > -1e-9)
 
 
 @pytest.mark.parametrize("num_ranks", [2, 3, 8])
@@ -179,10 +183,10 @@ def test_localsgd(num_ranks: int, settings: LocalSGDSettings, weights_seconds: f
     compute = compute_seconds(num_ranks, settings.delay_steps)
     ends = [NUM_PARAMETERS * number // settings.num_fragments for number in range(settings.num_fragments + 1)]
     fragments = [4 * (end - first) for first, end in pairwise(ends)]
-    line = weight_averages(model, fragments, compute, settings.local_steps, settings.delay_steps)
-    pages = run_pages(model, compute, lambda *arguments: LocalSGD(*arguments, settings))
-    assert line.local_steps() == settings.local_steps
-    assert_same(replace(line, steps_per_average=None), pages)
+    timeline = weight_averages(model, fragments, compute, settings.local_steps, settings.delay_steps)
+    measured = run_implementation(model, compute, lambda *arguments: LocalSGD(*arguments, settings))
+    assert timeline.local_steps() == settings.local_steps
+    assert_same(replace(timeline, steps_per_average=None), measured)
 
 
 @pytest.mark.parametrize("num_ranks", [2, 8])
@@ -191,10 +195,10 @@ def test_localsgd(num_ranks: int, settings: LocalSGDSettings, weights_seconds: f
 def test_synchronous_easgd(num_ranks: int, period: int, weights_seconds: float) -> None:
     model = replace(MODEL, link_bits_per_second=8 * 4 * NUM_PARAMETERS / weights_seconds)
     compute = compute_seconds(num_ranks, period)
-    line = synchronous_easgd(model, 4 * NUM_PARAMETERS, compute, period)
+    timeline = synchronous_easgd(model, 4 * NUM_PARAMETERS, compute, period)
     settings = EASGDSettings(centre_update="synchronous", communication_period=period)
-    pages = run_pages(model, compute, partial(build_with, SynchronousEASGD, settings))
-    assert_same(replace(line, steps_per_average=None), pages)
+    measured = run_implementation(model, compute, partial(build_with, SynchronousEASGD, settings))
+    assert_same(replace(timeline, steps_per_average=None), measured)
 
 
 @pytest.mark.parametrize("num_ranks", [2, 3, 8])
@@ -203,9 +207,11 @@ def test_synchronous_easgd(num_ranks: int, period: int, weights_seconds: float) 
 def test_pipesgd(num_ranks: int, pipeline_steps: int, weights_seconds: float) -> None:
     model = replace(MODEL, link_bits_per_second=8 * 4 * NUM_PARAMETERS / weights_seconds)
     compute = compute_seconds(num_ranks, pipeline_steps)
-    line = pipesgd(model, [4 * NUM_PARAMETERS], compute, pipeline_steps)
+    timeline = pipesgd(model, [4 * NUM_PARAMETERS], compute, pipeline_steps)
     settings = PipeSGDSettings(pipeline_steps=pipeline_steps)
-    assert_same(line, run_pages(model, compute, lambda *arguments: PipeSGD(*arguments, settings)))
+    assert_same(
+        timeline, run_implementation(model, compute, lambda *arguments: PipeSGD(*arguments, settings))
+    )
 
 
 @pytest.mark.parametrize(("average_steps", "computations"), [(0.11, 1.025), (0.28, 1.03)])
@@ -218,43 +224,45 @@ def test_pipesgd_hardly_waits_for_32_workers_whose_steps_vary_by_a_tenth(
         num_hosts=32, link_bits_per_second=rate, latency_seconds=5e-5, step_seconds=1.0, step_jitter=0.1
     )
     compute = draw_compute_seconds(model, 3000, 32, np.random.default_rng(0))
-    line = pipesgd(model, [num_bytes], compute, 1)
-    assert line.iteration_seconds(20) / compute.mean() == pytest.approx(computations, abs=0.001)
+    timeline = pipesgd(model, [num_bytes], compute, 1)
+    assert timeline.iteration_seconds(20) / compute.mean() == pytest.approx(computations, abs=0.001)
 
 
 @pytest.mark.parametrize("sent_rank", [3, 20])
-def test_pipesgd_with_factors(sent_rank: int) -> None:
-    """Of a matrix that is square, as the time line has them; those of rank 20 would be larger than it."""
+def test_pipesgd_with_low_rank_compression(sent_rank: int) -> None:
+    """The matrix is square, as the cost model assumes. Its factors of rank 20 would be larger than it."""
     model, compute = replace(MODEL, link_bits_per_second=8 * 4 * 32 * 32 / 4.0), compute_seconds(4, 0)
-    line = pipesgd(model, [4 * 32 * 32], compute, 1, sent_rank)
+    timeline = pipesgd(model, [4 * 32 * 32], compute, 1, sent_rank)
     build = partial(build_with, PipeSGD, PipeSGDSettings(sent_rank=sent_rank))
-    assert_same(line, run_pages(model, compute, build, shape=(32, 32)))
+    assert_same(timeline, run_implementation(model, compute, build, shape=(32, 32)))
 
 
 @pytest.mark.parametrize("num_ranks", [2, 8])
 @pytest.mark.parametrize("gradient_rest", ["late", "feedback"])
 @pytest.mark.parametrize("rest_seconds", [0.1, 2.0])
-def test_powersgd(num_ranks: int, gradient_rest: Literal["late", "feedback"], rest_seconds: float) -> None:
-    """Of a matrix that is square, as the time line has them."""
-    model = replace(MODEL, link_bits_per_second=8 * 4 * 32 * 32 / rest_seconds)
+def test_powersgd(
+    num_ranks: int, gradient_rest: Literal["late", "feedback"], residual_seconds: float
+) -> None:
+    """The matrix is square, as the cost model assumes."""
+    model = replace(MODEL, link_bits_per_second=8 * 4 * 32 * 32 / residual_seconds)
     compute = compute_seconds(num_ranks, 0)
-    line = powersgd(model, [4 * 32 * 32], compute, 3, is_late=gradient_rest == "late")
+    timeline = powersgd(model, [4 * 32 * 32], compute, 3, is_late=gradient_rest == "late")
     settings = PowerSGDSettings(matrix_rank=3, gradient_rest=gradient_rest)
     build = partial(build_with, PowerSGD, settings)
-    assert_same(line, run_pages(model, compute, build, shape=(32, 32)))
+    assert_same(timeline, run_implementation(model, compute, build, shape=(32, 32)))
 
 
 @pytest.mark.parametrize("num_ranks", [2, 3, 4, 8])
 def test_allreduce(num_ranks: int) -> None:
     compute = compute_seconds(num_ranks, 0)
-    line = allreduce_timing.allreduce(MODEL, [4 * NUM_PARAMETERS], compute)
-    assert_same(line, run_pages(MODEL, compute, AllReduceSGD))
+    timeline = allreduce_cost_model.allreduce(MODEL, [4 * NUM_PARAMETERS], compute)
+    assert_same(timeline, run_implementation(MODEL, compute, AllReduceSGD))
 
 
 @pytest.mark.parametrize("num_ranks", [2, 8])
 def test_rounded_messages(num_ranks: int) -> None:
     compute, num_bytes, half = compute_seconds(num_ranks, 0), 4 * NUM_PARAMETERS, {"wire_dtype": "bfloat16"}
-    for line, page, settings in (
+    for timeline, implementation, settings in (
         (
             cost_model.lasgd(MODEL, num_bytes, compute, 2, is_rounded=True),
             LASGD,
@@ -266,13 +274,13 @@ def test_rounded_messages(num_ranks: int) -> None:
             LocalSGDSettings(local_steps=3, delay_steps=2, **half),
         ),
         (
-            allreduce_timing.allreduce(MODEL, [num_bytes], compute, is_rounded=True),
+            allreduce_cost_model.allreduce(MODEL, [num_bytes], compute, is_rounded=True),
             AllReduceSGD,
             AllReduceSettings(**half),
         ),
     ):
-        ends, _, _, _ = run_pages(MODEL, compute, partial(build_with, page, settings))
-        np.testing.assert_allclose(line.end_seconds, ends, rtol=1e-9)
+        ends, _, _, _ = run_implementation(MODEL, compute, partial(build_with, implementation, settings))
+        np.testing.assert_allclose(timeline.end_seconds, ends, rtol=1e-9)
 
 
 @pytest.mark.parametrize("num_ranks", [2, 3, 4, 8])
@@ -303,17 +311,17 @@ def test_pushes_on_other_graphs(num_ranks: int, settings: SGPSettings, tau: int)
 
 @pytest.mark.parametrize("tau", [0, 1])
 @pytest.mark.parametrize("num_peers", [1, 2])
-def test_pushes_of_several_ranks_a_host(num_peers: int, tau: int) -> None:
+def test_pushes_with_several_ranks_per_host(num_peers: int, tau: int) -> None:
     model = replace(MODEL, num_hosts=4, ranks_per_host=2)
     check_pushes(model, 8, SGPSettings(num_peers=num_peers, tau=tau))
 
 
 def test_hosts_as_workers() -> None:
-    """Two ranks a host, whose barriers take time, but not the few bytes that they share."""
+    """Each host has two ranks. Their barriers take time, but the few bytes that they share do not."""
     model = replace(MODEL, num_hosts=4, ranks_per_host=2, in_host_latency_seconds=0.03)
     compute = compute_seconds(8, 0)
     hosts = host_compute_seconds(model, compute, 4 * NUM_PARAMETERS)
-    line = cost_model.lasgd(replace(model, ranks_per_host=1), 4 * NUM_PARAMETERS, hosts, tau_max=2)
+    timeline = cost_model.lasgd(replace(model, ranks_per_host=1), 4 * NUM_PARAMETERS, hosts, tau_max=2)
 
     def build(linear, optimizer, communicator):
         return HostWorker(
@@ -323,23 +331,24 @@ def test_hosts_as_workers() -> None:
             lambda hosts: LASGD(linear, optimizer, hosts, LASGDSettings(tau_max=2)),
         )
 
-    ends, _, _, _ = run_pages(model, compute, build)
+    ends, _, _, _ = run_implementation(model, compute, build)
     np.testing.assert_array_equal(ends[:, ::2], ends[:, 1::2])
-    # The page copies after its algorithm's part of the step: two of the four barriers come later than in the program.
-    np.testing.assert_allclose(line.end_seconds, ends[:, ::2], atol=2 * 0.03 + 1e-9)
+    # The implementation copies after the algorithm's step, so two of the four barriers come later than in the model.
+    np.testing.assert_allclose(timeline.end_seconds, ends[:, ::2], atol=2 * 0.03 + 1e-9)
     np.testing.assert_allclose(
-        np.diff(line.end_seconds, axis=0), np.diff(ends[:, ::2], axis=0), atol=2 * 0.03
+        np.diff(timeline.end_seconds, axis=0), np.diff(ends[:, ::2], axis=0), atol=2 * 0.03
     )
 
 
 @pytest.mark.parametrize("seed", [1, 3, 4])
 def test_pushes_where_a_fast_sender_waits_before_the_next_one(seed: int) -> None:
-    """Steps differ so much that a slot is awaited by a sender of a later round than the next."""
+    """Step times differ so much that a sender from a round beyond the next one waits for a slot."""
     compute = np.random.default_rng(seed).lognormal(-0.5, 1.0, (NUM_STEPS, 16))
     model = replace(MODEL, num_hosts=16)
-    line = gossip(model, 4 * NUM_PARAMETERS, compute, build_topology("exponential", 16), 1)
+    timeline = gossip(model, 4 * NUM_PARAMETERS, compute, build_topology("exponential", 16), 1)
     assert_same(
-        line, run_pages(model, compute, lambda *arguments: SGP(*arguments, SGPSettings(tau=1), seed=7))
+        timeline,
+        run_implementation(model, compute, lambda *arguments: SGP(*arguments, SGPSettings(tau=1), seed=7)),
     )
 
 
@@ -354,20 +363,20 @@ def test_dpsgd(num_ranks: int, settings: DPSGDSettings) -> None:
     compute = compute_seconds(num_ranks, 3)
     topology = build_topology(GRAPH_OF_NEIGHBOURS[settings.neighbours], num_ranks)
     is_ahead = settings.mixing == "beside"
-    line = gossip(model, 4 * NUM_PARAMETERS, compute, topology, 0, is_ahead=is_ahead)
-    ends, _, _, blocked = run_pages(model, compute, lambda *arguments: DPSGD(*arguments, settings))
-    np.testing.assert_allclose(line.end_seconds, ends, rtol=1e-9)
-    np.testing.assert_allclose(line.blocked_seconds.sum(axis=0), blocked, rtol=1e-6, atol=1e-8)
+    timeline = gossip(model, 4 * NUM_PARAMETERS, compute, topology, 0, is_ahead=is_ahead)
+    ends, _, _, blocked = run_implementation(model, compute, lambda *arguments: DPSGD(*arguments, settings))
+    np.testing.assert_allclose(timeline.end_seconds, ends, rtol=1e-9)
+    np.testing.assert_allclose(timeline.blocked_seconds.sum(axis=0), blocked, rtol=1e-6, atol=1e-8)
 
 
 @pytest.mark.parametrize("num_ranks", [3, 8])
 @pytest.mark.parametrize("wait_after", [0, 3])
 @pytest.mark.parametrize("weights_seconds", [0.1, 2.0])
-def test_workers_at_their_own_pace(num_ranks: int, wait_after: int, weights_seconds: float) -> None:
+def test_asynchronous_algorithms(num_ranks: int, wait_after: int, weights_seconds: float) -> None:
     model = replace(MODEL, link_bits_per_second=8 * 4 * NUM_PARAMETERS / weights_seconds)
     compute = compute_seconds(num_ranks, wait_after)
     num_bytes, period = 4 * NUM_PARAMETERS, max(1, wait_after)
-    for line, page, settings in (
+    for timeline, implementation, settings in (
         (adpsgd(model, num_bytes, compute, wait_after, seed=0), ADPSGD, ADPSGDSettings(wait_after)),
         (
             easgd(model, num_bytes, compute, period, 2),
@@ -380,12 +389,14 @@ def test_workers_at_their_own_pace(num_ranks: int, wait_after: int, weights_seco
             ParameterServerSettings(servers=3, push_steps=wait_after),
         ),
     ):
-        build = partial(build_with, page, settings)
-        ends, _, _, blocked = run_pages(model, compute, build)
-        # Where links are full transfers end at one moment, and the simulated cluster takes them in random order.
+        build = partial(build_with, implementation, settings)
+        ends, _, _, blocked = run_implementation(model, compute, build)
+        # On saturated links, transfers end simultaneously, and the simulated cluster orders them at random.
         rtol = 1e-9 if weights_seconds < 1.0 else 1e-2
-        np.testing.assert_allclose(line.end_seconds, ends, rtol=rtol)
-        np.testing.assert_allclose(line.blocked_seconds.sum(axis=0), blocked, rtol=max(rtol, 1e-6), atol=1e-8)
+        np.testing.assert_allclose(timeline.end_seconds, ends, rtol=rtol)
+        np.testing.assert_allclose(
+            timeline.blocked_seconds.sum(axis=0), blocked, rtol=max(rtol, 1e-6), atol=1e-8
+        )
 
 
 @pytest.mark.parametrize(
@@ -393,31 +404,31 @@ def test_workers_at_their_own_pace(num_ranks: int, wait_after: int, weights_seco
     [(3, 2, 0, 0.1), (3, 2, 1, 0.1), (8, 2, 1, 0.1), (8, 2, 1, 2.0), (8, 2, 3, 2.0), (8, 3, 3, 0.1)],
 )
 def test_preduce(num_ranks: int, group_size: int, group_steps: int, weights_seconds: float) -> None:
-    """Up to where a worker has taken all its steps: after that it fills groups in another way."""
+    """Compares the steps until a worker has run out of them. After that, the two fill groups differently."""
     model = replace(MODEL, link_bits_per_second=8 * 4 * NUM_PARAMETERS / weights_seconds)
     compute = compute_seconds(num_ranks, group_steps)
-    line = preduce(model, 4 * NUM_PARAMETERS, compute, group_size, group_steps)
+    timeline = preduce(model, 4 * NUM_PARAMETERS, compute, group_size, group_steps)
     settings = PReduceSettings(group_size=group_size, group_steps=group_steps)
-    ends, _, _, _ = run_pages(model, compute, partial(build_with, PReduce, settings))
+    ends, _, _, _ = run_implementation(model, compute, partial(build_with, PReduce, settings))
     is_before = ends <= ends[-1].min()
     assert is_before.mean() > 0.7
-    np.testing.assert_allclose(line.end_seconds[is_before], ends[is_before], rtol=1e-9)
+    np.testing.assert_allclose(timeline.end_seconds[is_before], ends[is_before], rtol=1e-9)
 
 
-def build_with(page, settings, *arguments):
-    return page(*arguments, settings)
+def build_with(implementation, settings, *arguments):
+    return implementation(*arguments, settings)
 
 
-# -- what the pages cannot do in virtual time ------------------------------------------------------------------------
+# -- cases that the implementations cannot simulate ------------------------------------------------------------------
 
 
 def test_nothing_overlaps_where_there_is_one_parameter() -> None:
     compute = compute_seconds(4, 0)
-    lines = [
+    timelines = [
         each(MODEL, [4 * NUM_PARAMETERS], compute)
-        for each in (allreduce_timing.allreduce, allreduce_timing.overlapped_allreduce)
+        for each in (allreduce_cost_model.allreduce, allreduce_cost_model.overlapped_allreduce)
     ]
-    np.testing.assert_allclose(lines[0].end_seconds, lines[1].end_seconds, rtol=1e-12)
+    np.testing.assert_allclose(timelines[0].end_seconds, timelines[1].end_seconds, rtol=1e-12)
 
 
 @given(
@@ -429,7 +440,7 @@ def test_nothing_overlaps_where_there_is_one_parameter() -> None:
 def test_overlap_against_horovods_thread_step_by_step(
     parameter_bytes: list[int], seconds_per_byte: float, num_ranks: int, seed: int
 ) -> None:
-    """The thread looks, takes what all ranks have ready, and averages it before it looks again."""
+    """Horovod's thread takes the gradients that are ready on all ranks, and averages them before it checks again."""
     model = replace(MODEL, link_bits_per_second=8 / seconds_per_byte)
     compute = np.random.default_rng(seed).uniform(0.1, 1.0, (3, num_ranks))
     now = 0.0
@@ -449,18 +460,20 @@ def test_overlap_against_horovods_thread_step_by_step(
             now += model.average_seconds(sum(batch), num_ranks)
         now += model.average_message_seconds(8 * (7 + len(parameter_bytes)), num_ranks)
         ends.append(now)
-    line = allreduce_timing.overlapped_allreduce(model, parameter_bytes, compute)
-    np.testing.assert_allclose(line.end_seconds, np.array(ends)[:, None].repeat(num_ranks, axis=1), rtol=1e-9)
+    timeline = allreduce_cost_model.overlapped_allreduce(model, parameter_bytes, compute)
+    np.testing.assert_allclose(
+        timeline.end_seconds, np.array(ends)[:, None].repeat(num_ranks, axis=1), rtol=1e-9
+    )
 
 
-def test_a_thousand_workers_are_dealt_with_by_recursion_and_by_events() -> None:
+def test_recursive_and_event_based_models_handle_1024_workers() -> None:
     compute = np.full((3, 1024), 1.0)
-    for line in (
+    for timeline in (
         cost_model.lasgd(MODEL, 4000, compute, 5),
         gossip(MODEL, 4000, compute, build_topology("exponential", 1024), 1),
     ):
-        assert line.end_seconds.shape == (3, 1024)
-        assert np.all(np.ptp(line.end_seconds, axis=1) < 1e-9)  # equal workers stay equal
+        assert timeline.end_seconds.shape == (3, 1024)
+        assert np.all(np.ptp(timeline.end_seconds, axis=1) < 1e-9)  # Identical workers stay in step.
 
 
 def check_pushes(model: ClusterModel, num_ranks: int, settings: SGPSettings) -> None:
@@ -472,22 +485,26 @@ def check_pushes(model: ClusterModel, num_ranks: int, settings: SGPSettings) -> 
         two_peer_rounds=settings.two_peer_rounds,
         seed=7,
     )
-    line = gossip(model, 4 * NUM_PARAMETERS, compute, topology, settings.tau)
-    assert_same(line, run_pages(model, compute, lambda *arguments: SGP(*arguments, settings, seed=7)))
+    timeline = gossip(model, 4 * NUM_PARAMETERS, compute, topology, settings.tau)
+    assert_same(
+        timeline, run_implementation(model, compute, lambda *arguments: SGP(*arguments, settings, seed=7))
+    )
 
 
-@pytest.mark.parametrize("program", [allreduce_timing.allreduce, allreduce_timing.overlapped_allreduce])
-def test_without_a_tally_only_its_average_is_missing(program) -> None:
+@pytest.mark.parametrize(
+    "program", [allreduce_cost_model.allreduce, allreduce_cost_model.overlapped_allreduce]
+)
+def test_without_control_counters_only_their_allreduce_is_saved(program) -> None:
     compute = compute_seconds(4, 0)
     parameter_bytes = [1000, 2000, 3000]
-    with_tally = program(MODEL, parameter_bytes, compute).iteration_seconds(0)
+    with_counters = program(MODEL, parameter_bytes, compute).iteration_seconds(0)
     without = program(MODEL, parameter_bytes, compute, has_counters=False).iteration_seconds(0)
-    assert with_tally - without == pytest.approx(MODEL.average_message_seconds(8 * (7 + 3), 4))
+    assert with_counters - without == pytest.approx(MODEL.average_message_seconds(8 * (7 + 3), 4))
 
 
 def test_without_computation_all_gradients_are_ready_at_once() -> None:
     compute = np.zeros((3, 4))
     np.testing.assert_array_equal(
-        allreduce_timing.overlapped_allreduce(MODEL, [1000, 2000], compute).end_seconds,
-        allreduce_timing.allreduce(MODEL, [1000, 2000], compute).end_seconds,
+        allreduce_cost_model.overlapped_allreduce(MODEL, [1000, 2000], compute).end_seconds,
+        allreduce_cost_model.allreduce(MODEL, [1000, 2000], compute).end_seconds,
     )

@@ -1,4 +1,4 @@
-"""The oracle against torch.optim, against LASGD worked by hand, and against traces that cannot be."""
+"""Tests the oracles against torch.optim, hand-computed examples and invalid traces."""
 
 import numpy as np
 import pytest
@@ -11,15 +11,15 @@ from pushreduce.algorithms.lasgd.oracle import replay_lasgd
 from pushreduce.algorithms.oracles.global_view import SGD, Adam
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
-rates = st.floats(1e-3, 0.5)
+learning_rates = st.floats(1e-3, 0.5)
 decays = st.sampled_from([0.0, 1e-4, 0.3])
 max_norms = st.sampled_from([None, 0.1, 1.0, 100.0])
 
 
 @st.composite
 def optimizers(draw):
-    """An oracle's rule, and the torch optimizer that it must equal."""
-    decay, max_norm, rate = draw(decays), draw(max_norms), draw(rates)
+    """Draws an oracle's rule, its clipping norm, and a factory for the equivalent torch optimizer."""
+    decay, max_norm, learning_rate = draw(decays), draw(max_norms), draw(learning_rates)
     name = draw(st.sampled_from(["sgd", "adam", "adamw"]))
     if name == "sgd":
         momentum = draw(st.sampled_from([0.0, 0.5, 0.9]))
@@ -28,12 +28,14 @@ def optimizers(draw):
         return (
             rule,
             max_norm,
-            lambda p: torch.optim.SGD(p, lr=rate, momentum=momentum, nesterov=nesterov, weight_decay=decay),
+            lambda p: torch.optim.SGD(
+                p, lr=learning_rate, momentum=momentum, nesterov=nesterov, weight_decay=decay
+            ),
         )
     beta1, beta2 = draw(st.floats(0.0, 0.95)), draw(st.floats(0.5, 0.999))
     rule = Adam(beta1, beta2, weight_decay=decay, decoupled=name == "adamw", max_grad_norm=max_norm)
     kind = torch.optim.AdamW if name == "adamw" else torch.optim.Adam
-    return rule, max_norm, lambda p: kind(p, lr=rate, betas=(beta1, beta2), weight_decay=decay)
+    return rule, max_norm, lambda p: kind(p, lr=learning_rate, betas=(beta1, beta2), weight_decay=decay)
 
 
 @settings(max_examples=100)
@@ -45,10 +47,10 @@ def test_rules_equal_torch(optimizer, seed, num_steps):
     parameter = torch.nn.Parameter(torch.tensor(x))
     reference = build([parameter])
     for _ in range(num_steps):
-        g, rate = rng.normal(size=6), float(rng.uniform(1e-3, 0.5))
-        x = rule.update(x, g, rate)
+        g, learning_rate = rng.normal(size=6), float(rng.uniform(1e-3, 0.5))
+        x = rule.update(x, g, learning_rate)
         parameter.grad = torch.tensor(g)
-        reference.param_groups[0]["lr"] = rate
+        reference.param_groups[0]["lr"] = learning_rate
         if max_norm is not None:
             torch.nn.utils.clip_grad_norm_([parameter], max_norm)
         reference.step()
@@ -58,8 +60,8 @@ def test_rules_equal_torch(optimizer, seed, num_steps):
 # -- LASGD
 
 
-def step(k, rate=0.5, num_samples=1):
-    return {"event": "step", "step": k, "num_samples": num_samples, "learning_rate": rate}
+def step(k, learning_rate=0.5, num_samples=1):
+    return {"event": "step", "step": k, "num_samples": num_samples, "learning_rate": learning_rate}
 
 
 def post(t):
@@ -71,7 +73,7 @@ def apply(t):
 
 
 def quadratic(rank, _step, x):
-    """Of (x - target)^2 / 2, with the targets 0 and 8."""
+    """Returns the gradient of (x - target)^2 / 2, with the targets 0 and 8."""
     return x - 8.0 * rank
 
 
@@ -84,13 +86,13 @@ TWO_RANKS = [
 @pytest.mark.parametrize(
     ("alpha", "beta", "expected"),
     [
-        # Both begin at 4 and move half of the way to their target at every step.
-        # Rank 0: 2 = s; 1; rank 1: 6 = s; 7; 7.5. z_0 = 4: rank 0: 1 + 2 = 3, rank 1: 7.5 - 2 = 5.5.
-        # z_1 = (3 + 5.5) / 2 = 4.25, and nothing happens in between: both are there.
+        # Both ranks start at 4 and move halfway to their target in every step. Rank 0 sends s = 2 and moves to 1. Rank
+        # 1 sends s = 6 and moves to 7 and 7.5. With z_0 = 4, they reach 1 + 2 = 3 and 7.5 - 2 = 5.5. No step follows,
+        # so both end at z_1 = (3 + 5.5) / 2 = 4.25.
         (1.0, 1.0, [4.25, 4.25]),
-        # alpha 1/2: rank 0: 1 + 1 = 2, rank 1: 7.5 - 1 = 6.5. z_1 = 4.25: 2 + 1.125 and 6.5 - 1.125.
+        # The ranks reach 1 + 1 = 2 and 7.5 - 1 = 6.5. With z_1 = 4.25, they end at 2 + 1.125 and 6.5 - 1.125.
         (0.5, 1.0, [3.125, 5.375]),
-        # beta 1/2: z_0 = 4 / 2 + 4 / 2 = 4, as with beta 1: 3 and 5.5. z_1 = 4 / 2 + 4.25 / 2 = 4.125.
+        # z_0 = 4 / 2 + 4 / 2 = 4 gives 3 and 5.5, as with beta = 1. Then z_1 = 4 / 2 + 4.25 / 2 = 4.125.
         (1.0, 0.5, [4.125, 4.125]),
     ],
 )
@@ -110,14 +112,14 @@ def test_one_worker_is_plain_sgd():
 
 
 def run_lasgd(communicator, x0, num_rounds, tau_max, alpha, beta):
-    """Algorithm 1 with constant gradients 1 + rank, as a bare loop: trace, x, and the sum of its steps."""
+    """Runs a bare loop of Algorithm 1 with the gradient 1 + rank. Returns the trace, x and the summed steps."""
     x, z, s, moved = x0.clone(), x0.clone(), x0, torch.zeros_like(x0)
     trace, tau, t, num_steps, handle = [], 0, 0, 0, None
     while t < num_rounds:
         communicator.clock.sleep(torch.rand(()).item() * 1e-3)
         x -= 0.1 * (1 + communicator.rank)
         moved -= 0.1 * (1 + communicator.rank)
-        trace.append(step(num_steps, rate=0.1))
+        trace.append(step(num_steps, learning_rate=0.1))
         num_steps, tau = num_steps + 1, tau + 1
         if handle is not None and (tau == tau_max or handle.done()):
             z = (1 - beta) * z + beta * handle.wait()
@@ -163,7 +165,7 @@ def test_lasgd_rejects_a_trace_with_an_event_lost_or_doubled(rank, index, data):
     if data.draw(st.booleans(), label="doubled"):
         broken[rank].insert(index, trace[index])
     else:
-        # Without its last event, or its last step, a trace is another good one.
+        # A trace stays valid if it loses its last event or its last step.
         assume(
             index < len(trace) - 1
             and any(event["event"] == trace[index]["event"] for event in trace[index + 1 :])
@@ -181,7 +183,7 @@ def test_lasgd_rejects_a_trace_with_an_event_lost_or_doubled(rank, index, data):
         ([[apply(0)], [post(0)]], "rank 0, event .*no such round outstanding"),
         ([[], [post(0), post(1)]], "rank 1, event .*round 0 is still outstanding"),
         ([[], [step(1)]], "rank 1, event .*rank's step 0"),
-        ([[{"event": "round", "round": 0}], []], "rank 0, event .*no event of LASGD"),
+        ([[{"event": "round", "round": 0}], []], "rank 0, event .*not an event of LASGD"),
     ],
 )
 def test_lasgd_says_what_is_wrong_with_a_trace(traces, message):
@@ -192,15 +194,15 @@ def test_lasgd_says_what_is_wrong_with_a_trace(traces, message):
 # -- SGD-AR
 
 
-def allreduce_round(k, num_samples, rate=0.5):
-    return {"event": "round", "round": k, "num_samples": num_samples, "learning_rate": rate}
+def allreduce_round(k, num_samples, learning_rate=0.5):
+    return {"event": "round", "round": k, "num_samples": num_samples, "learning_rate": learning_rate}
 
 
 def test_allreduce_weighs_gradients_by_samples_and_numbers_batches_by_contribution():
-    asked = []
+    requested = []
 
     def gradient(rank, k, x):
-        asked.append((rank, k))
+        requested.append((rank, k))
         return quadratic(rank, k, x)
 
     traces = [
@@ -208,23 +210,26 @@ def test_allreduce_weighs_gradients_by_samples_and_numbers_batches_by_contributi
             allreduce_round(0, 3),
             allreduce_round(1, 0),
             allreduce_round(2, 2),
-            allreduce_round(3, 0, rate=9.0),
+            allreduce_round(3, 0, learning_rate=9.0),
         ],
         [allreduce_round(0, 1), allreduce_round(1, 4), allreduce_round(2, 0), allreduce_round(3, 0)],
     ]
     x = replay_allreduce(np.array([4.0]), traces, gradient, SGD(momentum=0.5))
-    # Gradients 3/4 x 4 - 1/4 x 4 = 2; then 3 - 8 = -5, v = -4; then 5, v = 3; then nobody.
+    # The gradients are 3/4 x 4 - 1/4 x 4 = 2, then 3 - 8 = -5 (v = -4), then 5 (v = 3). The last round has none.
     assert x[:, 0].tolist() == [4.0 - 1.0 + 2.0 - 1.5] * 2
-    assert asked == [(0, 0), (1, 0), (1, 1), (0, 1)]
+    assert requested == [(0, 0), (1, 0), (1, 1), (0, 1)]
 
 
 @pytest.mark.parametrize(
     ("traces", "message"),
     [
-        ([[allreduce_round(0, 1)], []], "rank 1, event .*others go on to round 0"),
+        ([[allreduce_round(0, 1)], []], "rank 1, event .*other ranks continue to round 0"),
         ([[allreduce_round(1, 1)], [allreduce_round(1, 1)]], "rank 0, event .*rank's round 0"),
-        ([[allreduce_round(0, 1)], [allreduce_round(0, 0, rate=1.0)]], "rank 1, event .*rank 0 updates at"),
-        ([[allreduce_round(0, 1)], [post(0)]], "rank 1, event .*no event of SGD-AR"),
+        (
+            [[allreduce_round(0, 1)], [allreduce_round(0, 0, learning_rate=1.0)]],
+            "rank 1, event .*rank 0 updates at",
+        ),
+        ([[allreduce_round(0, 1)], [post(0)]], "rank 1, event .*not an event of SGD-AR"),
     ],
 )
 def test_allreduce_says_what_is_wrong_with_a_trace(traces, message):

@@ -1,4 +1,4 @@
-"""Hosts as workers, under random interleavings: the oracle with a worker a host, and what the ranks of a host share."""
+"""Tests hosts as workers under random interleavings, against an oracle with one worker per host."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ SGD = {"lr": 0.1, "momentum": 0.9}
 
 
 class Quadratic(nn.Module):
-    """f(x) = 1/2 ||x - b||^2 with another b at every rank and step, over two parameters of which one is optional."""
+    """f(x) = 1/2 ||x - b||^2 over two parameters, one of them optional. Each rank and step has its own b."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -77,7 +77,7 @@ EXCHANGES = st.sampled_from([SharedMemoryExchange, DeviceExchange])
 
 
 def run(cluster: SimulatedCluster, exchange: type[HostExchange], body) -> list[dict]:
-    """`body` on all ranks, which exchange within their hosts as ranks on processors do, or as those with a GPU each."""
+    """Runs `body` on all ranks, with the given kind of exchange (CPU or GPU) within each host."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(host_worker, "exchange_for", lambda parameters: exchange)
         return cluster.run(body)
@@ -108,12 +108,12 @@ def train(communicator, chosen, steps: list[int], seconds: list[float]):
 
 @st.composite
 def clusters(draw: st.DrawFn):
-    """(a cluster with random timing, steps of every rank, mean compute seconds of every rank)"""
+    """Draws a cluster with random timing, and each rank's number of steps and mean compute time."""
     size = draw(st.integers(1, 9))
     cluster = SimulatedCluster(
         size,
         seed=draw(st.integers(0, 2**20)),
-        ranks_per_host=draw(st.integers(1, 4)),  # the last host may have fewer
+        ranks_per_host=draw(st.integers(1, 4)),  # The last host may have fewer.
         jitter=draw(st.sampled_from([0.0, 1.0, 30.0])),
     )
     steps = draw(st.lists(st.integers(1, 25), min_size=size, max_size=size))
@@ -122,7 +122,7 @@ def clusters(draw: st.DrawFn):
 
 
 class Hosts:
-    """The cluster's hosts as the oracle is to see them: one worker each, with its ranks' mean gradient over samples."""
+    """The oracle's view of the hosts. Each is one worker, whose gradient is its ranks' mean over samples."""
 
     def __init__(self, cluster: SimulatedCluster, steps: list[int]) -> None:
         per_host = cluster.ranks_per_host
@@ -133,7 +133,7 @@ class Hosts:
         self.steps = steps
 
     def contributions(self, host: int, step: int) -> list[tuple[int, int]]:
-        """(rank, samples) of the ranks of a host that have not ended before its step"""
+        """Returns (rank, samples) for the ranks of a host that still train in this step."""
         return [(rank, num_samples(rank, step)) for rank in self.ranks[host] if step < self.steps[rank]]
 
     def gradient(self, host: int, step: int, x: np.ndarray) -> np.ndarray:
@@ -142,7 +142,7 @@ class Hosts:
 
 
 def check(results: list[dict], hosts: Hosts, expected: np.ndarray) -> None:
-    """Every rank is where the oracle says that its host is, and what is agreed is so everywhere."""
+    """Checks that every rank ends at its host's parameters in the oracle, and that all agree on the progress."""
     total = sum(num_samples(rank, step) for rank, n in enumerate(hosts.steps) for step in range(n))
     for host, ranks in enumerate(hosts.ranks):
         events = [event for event in results[ranks[0]]["events"] if event["event"] in ("step", "average")]
@@ -200,7 +200,7 @@ def test_sgp_among_hosts_equals_the_oracle(drawn, exchange, tau, graph, average_
     chosen = SGPSettings(tau=tau, graph=graph, average_rounds=average_rounds)
     results = run(cluster, exchange, lambda c: train(c, chosen, steps, seconds))
     hosts = Hosts(cluster, steps)
-    expected = push_sum_view.replay_sgp(  # which checks, too, that mass is conserved
+    expected = push_sum_view.replay_sgp(  # The replay also checks that mass is conserved.
         Quadratic().vector(),
         leaders_events(results, hosts),
         hosts.gradient,
@@ -270,8 +270,8 @@ def test_one_host_is_plain_sgd_with_the_mean_gradient_bit_for_bit(chosen):
 
 
 @pytest.mark.parametrize("chosen", [LASGDSettings(tau_max=1), SGPSettings()], ids=["lasgd", "sgp"])
-def test_one_rank_a_host_is_a_worker_a_process_bit_for_bit(chosen):
-    def of_processes(communicator):
+def test_single_rank_hosts_equal_process_workers_bit_for_bit(chosen):
+    def with_process_workers(communicator):
         model, rank = Quadratic(), communicator.rank
         optimizer = torch.optim.SGD(model.parameters(), **SGD)
         algorithm = (LASGD if isinstance(chosen, LASGDSettings) else SGP)(
@@ -285,14 +285,14 @@ def test_one_rank_a_host_is_a_worker_a_process_bit_for_bit(chosen):
         return model.vector()
 
     hosts = SimulatedCluster(4).run(lambda c: train(c, chosen, [20] * 4, [0.0] * 4))
-    for result, expected in zip(hosts, SimulatedCluster(4).run(of_processes), strict=True):
+    for result, expected in zip(hosts, SimulatedCluster(4).run(with_process_workers), strict=True):
         assert np.array_equal(result["end"], expected)
 
 
 @pytest.mark.parametrize("chosen", [LASGDSettings(tau_max=1), SGPSettings()], ids=["lasgd", "sgp"])
 @pytest.mark.parametrize("begins_as_host", [True, False])
-def test_one_rank_a_host_goes_on_with_the_state_of_a_worker_a_process_and_back(chosen, begins_as_host):
-    """Their ranks belong to the same workers, so that a checkpoint of one is restored into the other."""
+def test_single_rank_hosts_and_process_workers_resume_each_others_state(chosen, begins_as_host):
+    """Both modes have the same workers, so a checkpoint of one can be restored in the other."""
 
     def as_process(chosen, model, communicator):
         optimizer = torch.optim.SGD(model.parameters(), **SGD)
@@ -321,7 +321,7 @@ def test_one_rank_a_host_goes_on_with_the_state_of_a_worker_a_process_and_back(c
         assert samples == 3 * 16
 
 
-def test_ranks_with_a_device_of_their_own_do_not_share_the_processors_memory():
+def test_ranks_with_their_own_device_do_not_use_shared_cpu_memory():
     parameters = FlatParameters([nn.Parameter(torch.empty(3))])
     assert exchange_for(parameters) is SharedMemoryExchange
     parameters.device = torch.device("cuda")
@@ -329,11 +329,11 @@ def test_ranks_with_a_device_of_their_own_do_not_share_the_processors_memory():
 
 
 @pytest.mark.parametrize("exchange", [SharedMemoryExchange, DeviceExchange])
-def test_where_the_leaders_parameters_were_before_is_given_back(exchange):
+def test_the_old_memory_of_the_leaders_parameters_is_freed(exchange):
     def body(communicator):
         algorithm = build(LASGDSettings(), Quadratic(), communicator)
         communicator.barrier()
-        gc.collect()  # of what was made here only: all else is frozen
+        gc.collect()  # This collects only the test's own objects, because all others are frozen.
         parameter = algorithm.parameters.parameters[0]
         kept = [
             each
@@ -351,7 +351,7 @@ def test_where_the_leaders_parameters_were_before_is_given_back(exchange):
 
 
 def test_the_hosts_mean_gradient_is_clipped():
-    """Single ranks' gradients of opposite sign are beyond the bound, their mean is not."""
+    """The ranks' gradients exceed the bound but have opposite signs, so their mean does not."""
 
     def body(communicator):
         model = Quadratic()
@@ -369,8 +369,8 @@ def test_the_hosts_mean_gradient_is_clipped():
         np.testing.assert_allclose(end, Quadratic().vector() - 0.1, rtol=1e-9)
 
 
-def test_a_parameter_that_only_some_ranks_have_a_gradient_of():
-    """The others count as zero; one that no rank has a gradient of is not updated, not even by its momentum."""
+def test_a_gradient_that_is_missing_on_some_ranks():
+    """A missing gradient counts as zero. If it is missing on all ranks, not even momentum updates the parameter."""
 
     def body(communicator):
         model = Quadratic()
@@ -391,7 +391,7 @@ def test_a_parameter_that_only_some_ranks_have_a_gradient_of():
         np.testing.assert_allclose(moved, [-0.75, -0.75, -1.0, -1.0, -1.0])
 
 
-def test_what_cannot_be_host_workers_is_refused_on_all_ranks():
+def test_an_algorithm_without_host_workers_is_refused_on_all_ranks():
     refusals = []
 
     def body(communicator):

@@ -1,4 +1,4 @@
-"""Where LASGD takes gradients unless it is told: page, oracle and what a run says of itself agree."""
+"""Tests that the implementation, the oracle and a run's log agree on LASGD's default gradient point."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ def test_only_many_workers_with_nesterov_momentum_leave_the_papers_point(num_wor
         model, events = nn.Linear(1, 1, bias=False, dtype=torch.float64), []
         nn.init.zeros_(model.weight)
         optimizer = build_optimizer(settings.optimizer, model)
-        page = algorithms.build(
+        algorithm = algorithms.build(
             "lasgd", model, optimizer, communicator, settings.of_algorithm, recorder=events.append
         )
         for _ in range(6):
             model.weight.grad = model.weight.detach() - communicator.rank
-            page.step(1)
-        page.finish()
+            algorithm.step(1)
+        algorithm.finish()
         return [model.weight.item()], events
 
     weights, events = zip(*SimulatedCluster(num_workers).run(body), strict=True)
@@ -68,7 +68,7 @@ def test_settings_that_were_saved_with_the_former_default_load_as_they_were(algo
 
 
 @pytest.mark.slow
-def test_a_run_says_its_point_and_keeps_it_for_fewer_workers(tmp_path: Path):
+def test_a_run_logs_its_gradient_point_and_keeps_it_with_fewer_workers(tmp_path: Path):
     options = f"--num-workers 16 -- --model mlp --epochs 2 --run-dir {tmp_path}"
     done = run_script(*options.split())
     assert done.returncode == 0, done.stderr

@@ -1,7 +1,7 @@
-"""Up to which learning rate LASGD(1) converges on a quadratic, by where gradients are taken (`--gradient-point`).
+"""Tests the largest learning rate at which LASGD(1) converges on a quadratic, for each `--gradient-point`.
 
-Its update is linear there, and falls into two: of the workers' mean, and of how far each is from it. A run converges
-where both maps shrink what they are applied to.
+On a quadratic, the update is linear and splits into two maps: one for the workers' mean, and one for each worker's
+deviation from it. A run converges if both are contractions.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ MOMENTUM = 0.9
 
 
 def step(state: np.ndarray, a: float, c: float, *, of_mean: bool, nesterov: bool = True) -> np.ndarray:
-    """A local step at curvature x rate `a`, and the synchronisation after it, of [x, y, momentum, s]."""
+    """Applies a local step and a synchronisation to [x, y, momentum, s]. `a` is curvature times learning rate."""
     x, y, velocity, s = state
     velocity = MOMENTUM * velocity + a * y
     moved = -(a * y + MOMENTUM * velocity if nesterov else velocity)
-    z = s if of_mean else 0.0  # distances from the mean add up to nothing
+    z = s if of_mean else 0.0  # The deviations from the mean sum to zero.
     x = z + (x + moved - s)
     return np.array([x, z + c * (x - z), velocity, x])
 
@@ -36,7 +36,7 @@ def spectral_radius(a: float, c: float, *, of_mean: bool, nesterov: bool = True)
 @pytest.mark.parametrize(
     ("c", "of_mean", "limit"), [(1.0, True, 1.36), (1.0, False, 0.68), (0.7, True, 1.48), (0.7, False, 0.97)]
 )
-def test_workers_stay_together_at_larger_rates_where_gradients_are_taken_nearer_to_the_mean(
+def test_a_gradient_point_nearer_the_mean_allows_larger_learning_rates(
     c: float, of_mean: bool, limit: float
 ) -> None:
     below, above = (spectral_radius(limit * share, c, of_mean=of_mean) for share in (0.98, 1.02))
@@ -44,20 +44,20 @@ def test_workers_stay_together_at_larger_rates_where_gradients_are_taken_nearer_
 
 
 @pytest.mark.parametrize(("nesterov", "of_paper", "of_many"), [(True, 0.68, 1.04), (False, 1.9, 0.29)])
-def test_the_point_of_many_workers_helps_with_nesterovs_momentum_only(
-    nesterov: bool, of_paper: float, of_many: float
+def test_the_default_for_many_workers_helps_only_with_nesterov_momentum(
+    nesterov: bool, paper_limit: float, many_workers_limit: float
 ) -> None:
     def is_stable(a: float, c: float) -> bool:
         return all(spectral_radius(a, c, of_mean=each, nesterov=nesterov) < 1.0 for each in (True, False))
 
-    for c, limit in ((1.0, of_paper), (POINT_OF_MANY, of_many)):
+    for c, limit in ((1.0, paper_limit), (POINT_OF_MANY, many_workers_limit)):
         first_unstable = next(a for a in np.arange(0.01, 4.0, 0.01) if not is_stable(a, c))
         assert first_unstable == pytest.approx(limit, abs=0.015)
 
 
 @pytest.mark.parametrize("c", [1.0, 0.7])
-def test_the_page_does_these_updates(c: float) -> None:
-    """Two workers, at 1 + 0.5 and 1 - 0.5."""
+def test_the_implementation_follows_the_linear_model(c: float) -> None:
+    """Two workers start at 1 + 0.5 and 1 - 0.5."""
     a, num_steps = 0.4, 30
 
     def body(communicator):
@@ -67,14 +67,14 @@ def test_the_page_does_these_updates(c: float) -> None:
         nn.init.constant_(model.weight, 1.0 + 0.5 * (-1) ** communicator.rank)
         path = []
         for _ in range(num_steps):
-            model.weight.grad = model.weight.detach().clone()  # of x^2 / 2
+            model.weight.grad = model.weight.detach().clone()  # The gradient of x^2 / 2.
             algorithm.step(1)
             path.append(model.weight.item())
         algorithm.finish()
         return path
 
     def expected(start: float, *, of_mean: bool) -> np.ndarray:
-        # Nothing has been sent before the first step, so that all of it is in s.
+        # Nothing is sent before the first step, so s includes that whole step.
         velocity = a * start
         x = start - (a * start + MOMENTUM * velocity)
         states = [np.array([x, x, velocity, x])]

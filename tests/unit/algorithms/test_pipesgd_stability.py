@@ -1,4 +1,4 @@
-"""Up to which learning rate late gradients converge on a quadratic, and what damping makes of that."""
+"""Tests the largest learning rate at which stale gradients converge on a quadratic, with and without damping."""
 
 from __future__ import annotations
 
@@ -14,26 +14,29 @@ from pushreduce.communication.simulated.communicator import SimulatedCluster
 MOMENTUM = 0.9
 
 
-def is_stable(a: float, late_steps: int) -> bool:
-    """At curvature x rate `a`, by the roots of z^K (z - 1) (z - mu) + a ((1 + mu) z - mu), Nesterov's form."""
-    moving = np.polymul([1.0, -1.0], [1.0, -MOMENTUM] + [0.0] * late_steps)
+def is_stable(a: float, staleness: int) -> bool:
+    """Returns whether SGD with Nesterov momentum converges, where `a` is curvature times learning rate.
+
+    With staleness K, all roots of z^K (z - 1) (z - mu) + a ((1 + mu) z - mu) must lie inside the unit circle.
+    """
+    moving = np.polymul([1.0, -1.0], [1.0, -MOMENTUM] + [0.0] * staleness)
     return bool(np.abs(np.roots(np.polyadd(moving, [a * (1 + MOMENTUM), -a * MOMENTUM]))).max() < 1.0)
 
 
 @pytest.mark.parametrize(("late_steps", "limit"), [(0, 1.36), (1, 0.25), (2, 0.081)])
-def test_every_step_of_delay_takes_most_of_the_rate(late_steps: int, limit: float) -> None:
-    assert is_stable(0.95 * limit, late_steps)
-    assert not is_stable(1.05 * limit, late_steps)
+def test_each_step_of_staleness_cuts_the_stable_learning_rate(staleness: int, limit: float) -> None:
+    assert is_stable(0.95 * limit, staleness)
+    assert not is_stable(1.05 * limit, staleness)
 
 
 @pytest.mark.parametrize(
     ("damped_rank", "steepest", "converges"),
     [(0, 0.2, True), (0, 0.3, False), (4, 2.0, True), (4, 3.0, False)],
 )
-def test_damping_finds_the_steep_directions_and_they_bear_ten_times_the_rate(
+def test_damping_lets_steep_directions_tolerate_ten_times_the_learning_rate(
     damped_rank: int, steepest: float, converges: bool
 ) -> None:
-    """Of a matrix [16, 16] two columns are steep."""
+    """Two columns of a matrix [16, 16] have a high curvature."""
     curvatures = torch.tensor([steepest, steepest / 2, *[0.02] * 14], dtype=torch.float64)
 
     def body(communicator):

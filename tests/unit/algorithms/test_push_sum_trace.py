@@ -1,4 +1,4 @@
-"""Traces of SGP that cannot be: every broken rule is refused, naming rank and event."""
+"""Tests that the SGP oracle rejects each kind of invalid trace, and names the rank and the event."""
 
 from __future__ import annotations
 
@@ -42,17 +42,17 @@ from pushreduce.algorithms.sgp.oracle import replay_sgp, replay_sgp_by_event
         (0, 2, [apply(0, -1, 1)], "rank 0, event .*sends nothing"),
         (0, 0, [step(0, s=1)], "rank 0, event .*its step is 0"),
         (0, 3, [step(2, s=1)], "rank 0, event .*'step', 'round': 2.*send of round 1 is missing"),
-        (0, 0, [step(0, b=0)], "rank 0, event .*has samples"),
+        (0, 0, [step(0, b=0)], "rank 0, event .*must have samples"),
         (0, 3, [step(0, s=1)], "rank 0, event .*round 1 or later"),
         (0, 4, [send(1, [1], m=2)], "rank 0, event .*sending round 1, of round 1, is next"),
         (0, 5, [apply(0, 0, 1)], "rank 0, event .*in round 1 already"),
         (0, 0, [average(0, 0, 1)], "rank 0, event .*of 0 averaged"),
-        (0, 0, [{"event": "post", "round": 0}], "rank 0, event .*no event of SGP"),
+        (0, 0, [{"event": "post", "round": 0}], "rank 0, event .*not an event of SGP"),
         (1, 5, [SLOW[5], step(2), send(2, [0])], "rank 0, event .*send of round 2 is missing"),
     ],
 )
 @pytest.mark.parametrize("function", BOTH)
-def test_what_breaks_a_rule_is_refused(function, rank, index, events, message):
+def test_an_invalid_trace_is_refused(function, rank, index, events, message):
     traces = [list(PROMPT), list(SLOW)]
     traces[rank] = changed(traces[rank], index, *events)
     if function is replay_sgp_by_event and "left out" in message:
@@ -76,23 +76,24 @@ def test_every_rank_takes_the_averaged_rounds(function):
 @pytest.mark.parametrize(
     ("tau", "traces", "expected"),
     [
-        # 2 and 6; rank 1: (6 + 1, 3/2), sends half of it: (3.5, 3/4); rank 0: (1 + 3.5, 1/2 + 3/4).
+        # The steps give 2 and 6. Rank 1 reaches (6 + 1, 3/2) and sends half, (3.5, 3/4). Rank 0 has (1 + 3.5, 1/2 +
+        # 3/4).
         (0, [PROMPT[:3], [step(0), apply(0, 0, 0), send(0, [0])]], [4.5 / 1.25, 3.5 / 0.75]),
-        # As SLOW, but in round 1 (4, 1/2) + (1, 1/2) = (5, 1), half of which goes to rank 0: (1 + 2.5, 1).
+        # As in SLOW, but round 1 gives (4, 1/2) + (1, 1/2) = (5, 1). Half goes to rank 0, which has (1 + 2.5, 1).
         (1, [PROMPT, [*SLOW[:3], apply(1, 0, 0), send(1, [0]), apply(1, 1, 0)]], [3.5, 3.5]),
     ],
 )
-def test_what_is_applied_before_the_own_send_is_for_the_replay_by_event(tau, traces, expected):
+def test_applying_before_sending_needs_the_replay_by_event(tau, traces, expected):
     with pytest.raises(ValueError, match=r"rank 1, event .*'apply'.*before the rank's own send"):
         view(replay_sgp, traces, PAIR, tau=tau)
     z = view(replay_sgp_by_event, traces, PAIR, tau=tau)
     np.testing.assert_allclose(z[:, 0], expected, rtol=1e-15)
 
 
-def test_a_circle_of_messages_is_refused():
-    circle = [[step(0), apply(0, 0, 1 - r), send(0, [1 - r])] for r in (0, 1)]
-    with pytest.raises(ValueError, match=r"rank 0, event .*a circle"):
-        view(replay_sgp_by_event, circle, PAIR)
+def test_a_cycle_of_messages_is_refused():
+    cycle = [[step(0), apply(0, 0, 1 - r), send(0, [1 - r])] for r in (0, 1)]
+    with pytest.raises(ValueError, match=r"rank 0, event .*a cycle"):
+        view(replay_sgp_by_event, cycle, PAIR)
 
 
 @settings(max_examples=150)

@@ -1,4 +1,4 @@
-"""Traces that cannot be: their oracles say why."""
+"""Tests that the oracles reject invalid traces and give the reason."""
 
 from typing import Any
 
@@ -37,60 +37,63 @@ REFUSED = {
     "adpsgd": [
         ([[STEP, EXCHANGE, average(partner=0)], []], "those are passive"),
         ([[], [EXCHANGE, average(partner=3)], [], []], "only active ranks have partners"),
-        ([[EXCHANGE, EXCHANGE], []], "is next, or under way"),
-        ([[average()], []], "no such exchange under way"),
-        ([[EXCHANGE, *TWO_STEPS, average()], []], "after 1 steps it is waited for"),
-        ([[EXCHANGE, average(number=1), begin(exchange=1), average(exchange=1)], []], "in no trace"),
+        ([[EXCHANGE, EXCHANGE], []], "is next, or in flight"),
+        ([[average()], []], "no such exchange in flight"),
+        ([[EXCHANGE, *TWO_STEPS, average()], []], "must be waited for after 1 steps"),
+        (
+            [[EXCHANGE, average(number=1), begin(exchange=1), average(exchange=1)], []],
+            "missing from the trace",
+        ),
         ([[STEP, STEP], []], "this is the rank's step 1"),
-        ([[UNKNOWN], []], "no event of AD-PSGD"),
+        ([[UNKNOWN], []], "not an event of AD-PSGD"),
     ],
     "parameter-server": [
         ([[STEP, PUSH, take(push=0)]], "has not changed all elements"),
         ([[STEP, STEP]], "this is the rank's step 1"),
-        ([[PUSH, PUSH]], "is next, or under way"),
+        ([[PUSH, PUSH]], "is next, or in flight"),
         ([[PUSH, CHANGE, CHANGE_AGAIN]], "has changed these elements already"),
-        ([[CHANGE, PUSH]], "no exchange is under way"),
-        ([[PUSH, CHANGE, take(push=0), take(push=0)]], "no such exchange under way"),
-        ([[PUSH, CHANGE, *TWO_STEPS, take(push=0)]], "after 1 steps it is waited for"),
-        ([[UNKNOWN]], "no event of a parameter server"),
+        ([[CHANGE, PUSH]], "no exchange is in flight"),
+        ([[PUSH, CHANGE, take(push=0), take(push=0)]], "no such exchange in flight"),
+        ([[PUSH, CHANGE, *TWO_STEPS, take(push=0)]], "must be waited for after 1 steps"),
+        ([[UNKNOWN]], "not an event of a parameter server"),
     ],
     "preduce": [
         ([[STEP, STEP], []], "this is the rank's step 1"),
-        ([[EXCHANGE, EXCHANGE], []], "is next, or under way"),
+        ([[EXCHANGE, EXCHANGE], []], "is next, or in flight"),
         ([[EXCHANGE, IN_GROUP], []], "a group has 2 members, this one 1"),
         ([[EXCHANGE, IN_GROUP, begin(exchange=1), take(exchange=1, group=4)], []], "in this group already"),
-        ([[EXCHANGE, IN_GROUP], [IN_GROUP]], "no such exchange under way"),
-        ([[EXCHANGE, *TWO_STEPS, IN_GROUP], [EXCHANGE, IN_GROUP]], "after 1 steps it is waited for"),
-        ([[{"event": "leave", "exchange": 0}], []], "no such exchange under way"),
-        ([[UNKNOWN], []], "no event of a partial all-reduce"),
+        ([[EXCHANGE, IN_GROUP], [IN_GROUP]], "no such exchange in flight"),
+        ([[EXCHANGE, *TWO_STEPS, IN_GROUP], [EXCHANGE, IN_GROUP]], "must be waited for after 1 steps"),
+        ([[{"event": "leave", "exchange": 0}], []], "no such exchange in flight"),
+        ([[UNKNOWN], []], "not an event of a partial all-reduce"),
     ],
     "easgd": [
         ([[STEP, PULL, take(pull=0)]], "has not changed all elements"),
         ([[STEP, STEP]], "this is the rank's step 1"),
-        ([[PULL, PULL]], "is next, or under way"),
+        ([[PULL, PULL]], "is next, or in flight"),
         ([[PULL, CHANGE, CHANGE_AGAIN]], "has changed these elements already"),
-        ([[CHANGE, PULL]], "no exchange is under way"),
-        ([[PULL, CHANGE, take(pull=0), take(pull=0)]], "no such exchange under way"),
-        ([[APPLY]], "no event of asynchronous EASGD"),
+        ([[CHANGE, PULL]], "no exchange is in flight"),
+        ([[PULL, CHANGE, take(pull=0), take(pull=0)]], "no such exchange in flight"),
+        ([[APPLY]], "not an event of asynchronous EASGD"),
     ],
     "easgd synchronous": [
-        ([[STEP, POST, APPLY], [STEP]], "in no trace"),
-        ([[POST, POST]], "is next, or under way"),
-        ([[CHANGE]], "no event of synchronous EASGD"),
+        ([[STEP, POST, APPLY], [STEP]], "missing from the trace"),
+        ([[POST, POST]], "is next, or in flight"),
+        ([[CHANGE]], "not an event of synchronous EASGD"),
     ],
     "powersgd": [
-        ([[GRADIENTS], []], "the trace ends; others go on to round 0"),
+        ([[GRADIENTS], []], "the trace ends, but other ranks continue to round 0"),
         ([[GRADIENTS], [ROUND | {"round": 1}]], "this is the rank's round 0"),
         ([[GRADIENTS], [ROUND | {"learning_rate": 0.2}]], "at another learning rate"),
-        ([[GRADIENTS | {"num_samples": 0}]], "nobody has samples"),
-        ([[GRADIENTS, UNKNOWN]], "no event of PowerSGD"),
+        ([[GRADIENTS | {"num_samples": 0}]], "no rank has samples"),
+        ([[GRADIENTS, UNKNOWN]], "not an event of PowerSGD"),
     ],
     "dpsgd": [
         ([[ROUND], []], "another rank takes round 0"),
         ([[ROUND], [ROUND | {"round": 1}]], "round 0 is next"),
         ([[ROUND | {"step": 1}], [ROUND]], "its step is 0"),
-        ([[ROUND | {"num_samples": 0}], [ROUND]], "its step is 0, or it has no samples"),
-        ([[UNKNOWN], [ROUND]], "no event of D-PSGD"),
+        ([[ROUND | {"num_samples": 0}], [ROUND]], "its step is 0, or null without samples"),
+        ([[UNKNOWN], [ROUND]], "not an event of D-PSGD"),
     ],
 }
 
@@ -99,7 +102,7 @@ REFUSED = {
     ("algorithm", "traces", "reason"),
     [(algorithm, *case) for algorithm, cases in REFUSED.items() for case in cases],
 )
-def test_the_oracle_refuses_what_cannot_be(algorithm, traces, reason):
+def test_the_oracle_refuses_an_invalid_trace(algorithm, traces, reason):
     name, *form = algorithm.split()
     spec = algorithms.spec(name)
     settings = spec.settings(centre_update=form[0]) if form else spec.settings()

@@ -1,4 +1,4 @@
-"""Ranks that wait do not fill the network with tallies."""
+"""Tests that waiting ranks do not flood the network with all-reduces of control counters."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ NUM_STEPS = 5
     [
         ("sgp", {}, NUM_STEPS + 2),
         ("dpsgd", {"mixing": "after"}, NUM_STEPS + 2),
-        # Who waits for what another says next asks again and again, the longer it has waited the more rarely.
+        # These ranks wait for another rank's next report, so they poll with a back-off.
         ("parameter-server", {"staleness_bound": 0}, 60 * NUM_STEPS),
         ("preduce", {"group_size": 3, "group_steps": 0}, 60 * NUM_STEPS),
     ],
 )
-def test_the_fast_wait_in_silence(name, settings, most, monkeypatch):
-    """For a rank whose steps take 10 s, where a tally takes some microseconds."""
+def test_fast_ranks_send_few_counters_while_they_wait(name, settings, most, monkeypatch):
+    """One rank's steps take 10 s, whereas an all-reduce of the counters takes microseconds."""
     posted = []
     post = RoundCounters._post
     monkeypatch.setattr(RoundCounters, "_post", lambda counters: (posted.append(1), post(counters)))

@@ -1,4 +1,4 @@
-"""SGP and OSGP under random interleavings: mass, staleness, the blocking rule, ranks that stop at different steps."""
+"""Tests SGP and OSGP under random interleavings: mass conservation, staleness, blocking and uneven step counts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ GRAPHS = ["exponential", "bipartite-exponential", "ring", "complete", "random"]
 
 
 class Quadratic(nn.Module):
-    """f(z) = 1/2 ||z - b||^2 with another b at every rank and step."""
+    """f(z) = 1/2 ||z - b||^2, where each rank and step has its own b."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -60,7 +60,7 @@ def sgp_settings(
 
 @st.composite
 def clusters(draw: st.DrawFn):
-    """(a cluster with random timing, steps of every rank, mean compute seconds of every rank)"""
+    """Draws a cluster with random timing, and each rank's number of steps and mean compute time."""
     size = draw(st.sampled_from([1, 2, 3, 4, 5, 6, 8, 12]))
     cluster = SimulatedCluster(
         size, seed=draw(st.integers(0, 2**20)), jitter=draw(st.sampled_from([0.0, 1.0, 30.0]))
@@ -115,7 +115,7 @@ def replay(function, results, chosen):
 @pytest.mark.slow
 @settings(max_examples=40)
 @given(clusters(), sgp_settings(st.none(), (0.0, 0.1)))
-def test_equals_the_global_view_whatever_the_interleaving(drawn, chosen):
+def test_equals_the_oracle_whatever_the_interleaving(drawn, chosen):
     results = run(drawn, chosen)
     expected = replay(push_sum_view.replay_sgp, results, chosen)
     _, steps, _ = drawn
@@ -131,7 +131,7 @@ def test_equals_the_global_view_whatever_the_interleaving(drawn, chosen):
 @pytest.mark.slow
 @settings(max_examples=30)
 @given(clusters(), sgp_settings(st.sampled_from([0.0, 1e-4]), (0.0, 0.1)))
-def test_keeping_the_mass_equals_the_view_by_events(drawn, chosen):
+def test_skipping_messages_equals_the_replay_by_event(drawn, chosen):
     results = run(drawn, chosen)
     expected = replay(push_sum_view.replay_sgp_by_event, results, chosen)
     for rank, (z, _, _, algorithm) in enumerate(results):
@@ -186,7 +186,7 @@ def test_consensus_is_reached_when_gradients_are_zero(graph, tau, size):
             communicator,
             SGPSettings(graph=graph, tau=tau),
         )
-        # Enough even where all messages come a round late: on a ring of 6 distances then shrink by 0.96 a round.
+        # This suffices even if all messages are a round late. Distances on a ring of 6 then shrink by 0.96 per round.
         for step in range(100 * max(1, tau)):
             model.z.grad = torch.full_like(model.z, float(communicator.rank + 1) if step == 0 else 0.0)
             communicator.clock.sleep(float(torch.rand(())) * 1e-4)
@@ -197,11 +197,12 @@ def test_consensus_is_reached_when_gradients_are_zero(graph, tau, size):
 
     ends = np.stack(SimulatedCluster(size, seed=size, jitter=3.0).run(body))
     expected = Quadratic().z.detach().numpy() - (size + 1) / 2
-    assert np.abs(ends - expected).max() < 0.02 * (size - 1) / 2  # of the largest distance at the beginning
+    # This is 2 % of the largest initial distance.
+    assert np.abs(ends - expected).max() < 0.02 * (size - 1) / 2
 
 
 def test_a_message_lost_is_noticed_at_the_drain(monkeypatch):
-    """The sum of the weights over the ranks is checked whenever nothing is under way."""
+    """The sum of the PushSum weights is checked whenever no message is in flight."""
     original = PushSum._apply
 
     def lossy(self, message):
@@ -215,7 +216,7 @@ def test_a_message_lost_is_noticed_at_the_drain(monkeypatch):
 
 
 def test_a_bfloat16_model_is_pushed_in_float32():
-    """So that mixing, and dividing by the weight, round to bfloat16 once a step and do not add up."""
+    """Mixing and dividing by the weight then round to bfloat16 only once per step, and the errors do not accumulate."""
 
     def body(communicator):
         model = nn.Linear(4, 1, bias=False, dtype=torch.bfloat16)

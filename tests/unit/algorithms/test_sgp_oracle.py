@@ -1,4 +1,4 @@
-"""The oracle of SGP: by hand, against message passing, its invariants, and traces that it must refuse."""
+"""Tests the SGP oracle against hand-computed examples, a message-passing reference and its invariants."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_two_ranks_without_delay(function):
         [step(0), send(0, [1 - r]), apply(0, 0, 1 - r), step(1), send(1, [1 - r]), apply(1, 1, 1 - r)]
         for r in (0, 1)
     ]
-    # 4 -> 2 and 6 -> 4 and 4, twice.
+    # In both rounds, the steps lead from 4 to 2 and 6, and gossip leads back to 4.
     assert view(function, traces, PAIR).tolist() == [[4.0], [4.0]]
 
 
@@ -45,11 +45,11 @@ def test_two_ranks_without_delay(function):
 @pytest.mark.parametrize(
     ("trace", "biased", "expected"),
     [
-        # Round 0: 2 and 6 with w = 1; sent, (x, w) = (1, 1/2) and (3, 1/2). Rank 0 adds (3, 1/2): (4, 1).
-        # Round 1: z = 4: x = 4 - 2 = 2. Rank 1: z = 6: x = 3 + 1 = 4. Halves: (1, 1/2) and (2, 1/4).
-        # Rank 0: (1 + 2, 3/4); rank 1: (2 + 1 + 1, 1/4 + 1/2 + 1/2).
+        # Round 0 gives 2 and 6 with w = 1. After sending, (x, w) = (1, 1/2) and (3, 1/2). Rank 0 adds (3, 1/2) to get
+        # (4, 1). In round 1, rank 0 has z = 4 and x = 4 - 2 = 2, and rank 1 has z = 6 and x = 3 + 1 = 4. The halves are
+        # (1, 1/2) and (2, 1/4). Rank 0 ends at (1 + 2, 3/4), and rank 1 at (2 + 1 + 1, 1/4 + 1/2 + 1/2).
         (SLOW, False, [4.0, 3.2]),
-        # Biased, rank 1's gradient is taken at x = 3: x = 3 + 2.5 = 5.5. Rank 0: 1 + 2.75; rank 1: 2.75 + 1 + 1.
+        # Rank 1 takes its gradient at x = 3, so x = 3 + 2.5 = 5.5. The ranks end at 1 + 2.75 and 2.75 + 1 + 1.
         (SLOW, True, [3.75, 4.75]),
     ],
 )
@@ -59,7 +59,7 @@ def test_two_ranks_with_a_delay(function, trace, biased, expected):
 
 
 def one_displacement(by_rank):
-    """A gradient that moves the ranks from 0 by these at step 0 and a learning rate of 1, and then no more."""
+    """Returns a gradient function that, at learning rate 1, moves each rank by its value in step 0 and never again."""
     return lambda rank, s, z: -np.full_like(z, by_rank[rank] if s == 0 else 0.0)
 
 
@@ -73,19 +73,20 @@ def test_three_ranks_on_the_exponential_graph(function):
         ]
         for r in range(3)
     ]
-    # 0, 4, 8; hop 1: 0 + 4, 2 + 0, 4 + 2; hop 2: 2 + 1, 1 + 3, 3 + 2.
+    # The steps give 0, 4, 8. Hop 1 gives 0 + 4, 2 + 0, 4 + 2, and hop 2 gives 2 + 1, 1 + 3, 3 + 2.
     z = view(function, traces, build_topology("exponential", 3), one_displacement([0, 4, 8]), x0=[0.0])
     assert z[:, 0].tolist() == [3.0, 4.0, 5.0]
 
 
-def test_mass_of_a_message_left_out_is_kept():
+def test_the_mass_of_a_skipped_message_is_kept():
     third = 1 / 3
     traces = [
         [step(0, rate=1.0), send(0, [1], third), apply(0, 0, 1), apply(0, 0, 2)],
         [step(0, rate=1.0), send(0, [0, 2], third), apply(0, 0, 0), apply(0, 0, 2)],
         [step(0, rate=1.0), send(0, [1, 0], third), apply(0, 0, 1)],
     ]
-    # 3, 6, 9: rank 0 keeps (2, 2/3) and gets 2 + 3; rank 1 keeps 2, gets 1 + 3; rank 2 keeps 3, gets 2, w = 2/3.
+    # The steps give 3, 6, 9. Rank 0 keeps (2, 2/3) and gets 2 + 3. Rank 1 keeps 2 and gets 1 + 3. Rank 2 keeps 3 and
+    # gets 2, with w = 2/3.
     complete, gradient = build_topology("complete", 3), one_displacement([3, 6, 9])
     for function, options in ((replay_sgp, {"may_skip": True}), (replay_sgp_by_event, {})):
         z = view(function, traces, complete, gradient, x0=[0.0], **options)
@@ -99,7 +100,7 @@ def test_averaged_rounds_weigh_by_samples_and_take_idle_ranks_along(function):
         [average(0, 0, 3), average(1, None, 0), average(2, None, 0), *ends[0]],
         [average(0, 0, 1), average(1, 1, 5), average(2, None, 0), *ends[1]],
     ]
-    # 3/4 x 4 - 1/4 x 4 = 2: x = 3; then 3 - 8 = -5, v = -4: x = 5; then nobody.
+    # The gradients are 3/4 x 4 - 1/4 x 4 = 2 (x = 3), then 3 - 8 = -5 (v = -4, x = 5). The last round has none.
     z = view(function, traces, PAIR, rule=SGD(momentum=0.5), average_rounds=3)
     assert z[:, 0].tolist() == [5.0, 5.0]
 
@@ -137,7 +138,7 @@ def test_constant_gradients_move_the_mean_by_the_learning_rate_under_every_delay
         if sum(samples):
             steps += n * reference.learning_rate * np.average(np.arange(1, n + 1), weights=samples)
     for function in BOTH:
-        x = replayed(function, reference, traces, biased=True)  # gradients do not depend on z
+        x = replayed(function, reference, traces, biased=True)  # The gradients do not depend on z.
         np.testing.assert_allclose(x.mean(axis=0), reference.x0 - steps / n, rtol=1e-12, atol=1e-12)
 
 
@@ -145,7 +146,7 @@ def test_constant_gradients_move_the_mean_by_the_learning_rate_under_every_delay
 @given(references(gradient=lambda rank, s, z: np.zeros_like(z), momentum=0.0))
 def test_without_gradients_weights_are_conserved_and_models_stay(reference):
     traces, *_, w = reference.run()
-    reference.x0 = np.ones(2)  # numerators then do what weights do
+    reference.x0 = np.ones(2)  # The numerators then evolve like the weights.
     for function in BOTH:
         x = replayed(function, reference, traces, biased=True)
         np.testing.assert_allclose(x[:, 0], w, rtol=1e-12)
@@ -184,7 +185,7 @@ def test_one_rank_is_plain_sgd(function, sends):
     np.testing.assert_allclose(z[0], plain, rtol=1e-14)
 
 
-def test_mass_drift_finds_what_is_lost():
+def test_mass_drift_finds_lost_mass():
     nodes = np.array([[3.0, 1.0, 1.0], [-1.0, 2.0, 0.5], [0.0, 1.0, 0.5]])
     mass, turnover = np.array([2.0, 4.0, 2.0]), np.array([8.0, 4.0, 2.0])
     assert mass_drift(nodes, mass, turnover) == 0
@@ -208,16 +209,16 @@ def test_a_run_that_converges_to_zero_has_lost_nothing(function):
 
 
 def test_a_runs_settings_choose_the_replay():
-    def of_run(traces, **sgp):
+    def replay_with(traces, **sgp):
         settings = SGPSettings(**{"tau": 1, "graph": "ring", **sgp})
         return replay(np.array([4.0]), traces, quadratic, SGD(), settings, seed=0)
 
     for patience in (None, 0.0):
-        z = of_run([PROMPT, SLOW], slot_patience_seconds=patience)
+        z = replay_with([PROMPT, SLOW], slot_patience_seconds=patience)
         np.testing.assert_allclose(z[:, 0], [4.0, 3.2], rtol=1e-15)
     kept = [changed(PROMPT, 1, send(0, [])), changed(SLOW, 4)]
-    assert np.isfinite(of_run(kept, slot_patience_seconds=0.0)).all()
+    assert np.isfinite(replay_with(kept, slot_patience_seconds=0.0)).all()
     with pytest.raises(ValueError, match="left out"):
-        of_run(kept)
-    with pytest.raises(ValueError, match=r"--wire-dtype bfloat16 .*trace with full"):
-        of_run([PROMPT, SLOW], wire_dtype="bfloat16")
+        replay_with(kept)
+    with pytest.raises(ValueError, match=r"--wire-dtype bfloat16 .*trace with --wire-dtype full"):
+        replay_with([PROMPT, SLOW], wire_dtype="bfloat16")

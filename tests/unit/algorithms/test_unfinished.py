@@ -1,4 +1,4 @@
-"""Who has not finished says so where others wait for it in vain, under every algorithm; on simulated ranks."""
+"""Tests that, for every algorithm, a simulated deadlock names the rank that exited without `finish()`."""
 
 from __future__ import annotations
 
@@ -29,14 +29,13 @@ def test_a_rank_that_ends_without_finish_is_named(name, worker):
         algorithm.finish()
         train(40 if communicator.rank < NUM_RANKS - 1 else 9)
         if communicator.rank < NUM_RANKS - 1:
-            algorithm.finish()  # where steps wait for nobody, this does
+            algorithm.finish()  # This blocks even if the algorithm's steps never do.
 
     with pytest.raises(Deadlock) as raised:
         SimulatedCluster(NUM_RANKS, ranks_per_host=2).run(body)
-    said = str(raised.value)
-    assert said.endswith(
-        "; rank 3 ended without finish() after 17 steps: "
-        "call algorithm.finish() (or leave by consensus()) on every rank"
+    message = str(raised.value)
+    assert message.endswith(
+        "; rank 3 ended without finish() after 17 steps: call algorithm.finish() or consensus() on every rank"
     )
-    assert said.count("without finish()") == 1
-    assert "rank 0 waits" in said
+    assert message.count("without finish()") == 1
+    assert "rank 0 waits" in message

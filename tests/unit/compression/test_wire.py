@@ -1,4 +1,4 @@
-"""What is encoded is what is decoded, in memory of the processor, whichever device the numerator is on."""
+"""Tests that a payload is decoded from CPU memory exactly as it was encoded, on any device."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pushreduce.compression.wire import Wire
 WEIGHT, SHARE = 0.75, 1 / 3
 PLACES = [
     "cpu",
-    "staged",  # a GPU's way, as far as it goes without one
+    "staged",  # The GPU code path, as far as it runs without a GPU.
     pytest.param("cuda", marks=pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no GPU")),
 ]
 
@@ -25,7 +25,7 @@ def numerator(device: str, dtype: torch.dtype) -> torch.Tensor:
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", ["full", "bfloat16", "float16"])
-def test_a_receiver_reads_what_the_sender_takes_off(name, dtype, place):
+def test_a_receiver_reads_the_values_that_the_sender_subtracts(name, dtype, place):
     device = "cuda" if place == "cuda" else "cpu"
     x = numerator(device, dtype)
     wire = Wire(name, x)
@@ -33,7 +33,7 @@ def test_a_receiver_reads_what_the_sender_takes_off(name, dtype, place):
         wire._pinned = torch.empty(len(x), dtype=wire.dtype)
     memory, other = (np.zeros(len(x) * wire.num_bytes_per_element, np.uint8) for _ in range(2))
     sent = wire.encode(x, SHARE, memory).clone()
-    wire.encode(-x, SHARE, other)  # what is staged does not outlast the call
+    wire.encode(-x, SHARE, other)  # A later call must not affect the staged message.
     received = wire.decode(memory, SHARE * WEIGHT, "from a test")
     assert sent.device == received.device == x.device
     assert torch.equal(received, sent)
@@ -41,7 +41,7 @@ def test_a_receiver_reads_what_the_sender_takes_off(name, dtype, place):
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-def test_a_receiver_refuses_what_is_not_finite(value):
+def test_a_receiver_refuses_non_finite_values(value):
     x = numerator("cpu", torch.float32)
     x[3] = value
     wire = Wire("full", x)

@@ -1,6 +1,7 @@
-"""SGP as messages between workers that take turns at random: what the oracle is held against; and its events.
+"""A message-passing reference for testing the SGP oracle, and constructors for trace events.
 
-Written from the algorithm as one worker sees it, without a matrix, and with momentum SGD of its own.
+Its workers run in a random order. It follows the algorithm as one worker sees it, without matrices, and has its own
+momentum SGD.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def apply(k, m, source):
 
 
 def quadratic(rank, _step, z):
-    """Of (z - target)^2 / 2, with the targets 0 and 8."""
+    """Returns the gradient of (z - target)^2 / 2, with the targets 0 and 8."""
     return z - 8.0 * rank
 
 
@@ -51,7 +52,7 @@ PROMPT = [step(0), send(0, [1]), apply(0, 0, 1), step(1), send(1, [1]), apply(1,
 
 
 def changed(trace, index, *events):
-    """`trace` with the event at `index` replaced."""
+    """Returns `trace` with the event at `index` replaced by `events`."""
     return [*trace[:index], *events, *trace[index + 1 :]]
 
 
@@ -63,15 +64,15 @@ class Worker:
     velocity: np.ndarray | float = 0.0
     num_steps: int = 0
     inbox: list[tuple] = field(default_factory=list)
-    """(round, sending round, source, payload, weight); payload None: left out."""
+    """Messages as (round, sending round, source, payload, weight). A skipped message has the payload None."""
     done: set[tuple[int, int]] = field(default_factory=set)
-    """(sending round, source) of what has been applied or was left out."""
+    """The (sending round, source) of each message that has been applied or skipped."""
     trace: list[dict] = field(default_factory=list)
 
 
 @dataclass
 class Reference:
-    """A run of `num_rounds` rounds; `num_gradients` a rank, later rounds are taken without one."""
+    """A run of `num_rounds` rounds. Each rank has `num_gradients` gradients, and takes later rounds without one."""
 
     topology: Topology
     x0: np.ndarray
@@ -86,10 +87,10 @@ class Reference:
     momentum: float = 0.0
     skip_probability: float = 0.0
     eager: bool = False
-    """Whether ranks receive while they wait to send, too."""
+    """Whether ranks also receive while they wait to send."""
 
     def run(self) -> tuple[list[list[dict]], np.ndarray, np.ndarray, np.ndarray]:
-        """(traces, z [n, d], x [n, d], w [n]) at the end."""
+        """Returns the traces and the final z [n, d], x [n, d] and w [n]."""
         self.workers = [Worker(self.x0.copy(), number) for number in self.num_gradients]
         for k in range(min(self.average_rounds, self.num_rounds)):
             self.averaged_round(k)
@@ -100,29 +101,35 @@ class Reference:
             rank = int(self.rng.choice(ranks, p=speeds[ranks] / speeds[ranks].sum()))
             if next(turns[rank], "ended") == "ended":
                 del turns[rank]
-        x, w = np.stack([a.x for a in self.workers]), np.array([a.w for a in self.workers])
-        return [a.trace for a in self.workers], x if self.biased else x / w[:, None], x, w
+        x, w = (
+            np.stack([worker.x for worker in self.workers]),
+            np.array([worker.w for worker in self.workers]),
+        )
+        return [worker.trace for worker in self.workers], x if self.biased else x / w[:, None], x, w
 
     def averaged_round(self, k: int) -> None:
-        samples = [int(self.rng.integers(1, 9)) * (a.num_steps < a.num_gradients) for a in self.workers]
-        gradients = [
-            self.gradient(rank, a.num_steps, a.x) if b else 0.0 * a.x
-            for rank, (a, b) in enumerate(zip(self.workers, samples, strict=True))
+        samples = [
+            int(self.rng.integers(1, 9)) * (worker.num_steps < worker.num_gradients)
+            for worker in self.workers
         ]
-        for a, b in zip(self.workers, samples, strict=True):
-            a.trace.append(average(k, a.num_steps if b else None, b, self.learning_rate))
+        gradients = [
+            self.gradient(rank, worker.num_steps, worker.x) if b else 0.0 * worker.x
+            for rank, (worker, b) in enumerate(zip(self.workers, samples, strict=True))
+        ]
+        for worker, b in zip(self.workers, samples, strict=True):
+            worker.trace.append(average(k, worker.num_steps if b else None, b, self.learning_rate))
             if sum(samples):
-                self.move(a, np.average(gradients, axis=0, weights=samples))
-            a.num_steps += b > 0
+                self.move(worker, np.average(gradients, axis=0, weights=samples))
+            worker.num_steps += b > 0
 
     def pushing_rounds(self, rank: int):
-        a, stride = self.workers[rank], max(1, self.tau)
+        worker, stride = self.workers[rank], max(1, self.tau)
         for k in range(self.average_rounds, self.num_rounds):
-            if a.num_steps < a.num_gradients:
-                a.trace.append(step(k, a.num_steps, self.learning_rate))
-                z = a.x if self.biased else a.x / a.w
-                self.move(a, self.gradient(rank, a.num_steps, z))
-                a.num_steps += 1
+            if worker.num_steps < worker.num_gradients:
+                worker.trace.append(step(k, worker.num_steps, self.learning_rate))
+                z = worker.x if self.biased else worker.x / worker.w
+                self.move(worker, self.gradient(rank, worker.num_steps, z))
+                worker.num_steps += 1
             m, remainder = divmod(k - self.average_rounds, stride)
             if remainder == 0:
                 while self.rng.random() < 0.5:
@@ -137,47 +144,47 @@ class Reference:
                 for m in range((last - self.average_rounds) // stride + 1)
                 for source in self.topology.in_neighbours(rank, m)
             }
-            while not due <= a.done:
+            while not due <= worker.done:
                 yield
                 self.receive(rank, k, k)
             yield
 
     def send(self, rank: int, k: int, m: int) -> None:
-        a = self.workers[rank]
+        worker = self.workers[rank]
         receivers = self.topology.out_neighbours(rank, m)
         share, to = 1 / (1 + len(receivers)), []
-        x, w = a.x.copy(), a.w
+        x, w = worker.x.copy(), worker.w
         for j in receivers:
             if self.rng.random() < self.skip_probability:
                 self.workers[j].inbox.append((k, m, rank, None, 0.0))
                 continue
             to.append(j)
             self.workers[j].inbox.append((k, m, rank, share * x, share * w))
-            a.x -= share * x
-            a.w -= share * w
-        a.trace.append(send(k, to, share, m))
+            worker.x -= share * x
+            worker.w -= share * w
+        worker.trace.append(send(k, to, share, m))
 
     def receive(self, rank: int, own_round: int, up_to_round: int) -> None:
-        a = self.workers[rank]
+        worker = self.workers[rank]
         waiting = []
-        for message in a.inbox:
+        for message in worker.inbox:
             k, m, source, payload, weight = message
             if k > up_to_round or self.rng.random() < 0.5:
                 waiting.append(message)
                 continue
-            a.done.add((m, source))
+            worker.done.add((m, source))
             if payload is not None:
-                a.x += payload
-                a.w += weight
-                a.trace.append(apply(own_round, m, source))
-        a.inbox = waiting
+                worker.x += payload
+                worker.w += weight
+                worker.trace.append(apply(own_round, m, source))
+        worker.inbox = waiting
 
-    def move(self, a: Worker, g: np.ndarray) -> None:
-        a.velocity = self.momentum * a.velocity + g
-        a.x -= self.learning_rate * a.velocity
+    def move(self, worker: Worker, g: np.ndarray) -> None:
+        worker.velocity = self.momentum * worker.velocity + g
+        worker.x -= self.learning_rate * worker.velocity
 
 
-# -- drawn at random
+# -- random runs
 
 
 GRAPHS = ["exponential", "bipartite-exponential", "ring", "complete", "random"]
