@@ -239,7 +239,7 @@ def test_pipesgd_with_low_rank_compression(sent_rank: int) -> None:
 
 @pytest.mark.parametrize("num_ranks", [2, 8])
 @pytest.mark.parametrize("gradient_rest", ["late", "feedback"])
-@pytest.mark.parametrize("rest_seconds", [0.1, 2.0])
+@pytest.mark.parametrize("residual_seconds", [0.1, 2.0])
 def test_powersgd(
     num_ranks: int, gradient_rest: Literal["late", "feedback"], residual_seconds: float
 ) -> None:

@@ -43,7 +43,9 @@ def test_a_gradient_point_nearer_the_mean_allows_larger_learning_rates(
     assert below < 1.0 < above
 
 
-@pytest.mark.parametrize(("nesterov", "of_paper", "of_many"), [(True, 0.68, 1.04), (False, 1.9, 0.29)])
+@pytest.mark.parametrize(
+    ("nesterov", "paper_limit", "many_workers_limit"), [(True, 0.68, 1.04), (False, 1.9, 0.29)]
+)
 def test_the_default_for_many_workers_helps_only_with_nesterov_momentum(
     nesterov: bool, paper_limit: float, many_workers_limit: float
 ) -> None:

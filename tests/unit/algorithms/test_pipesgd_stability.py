@@ -23,7 +23,7 @@ def is_stable(a: float, staleness: int) -> bool:
     return bool(np.abs(np.roots(np.polyadd(moving, [a * (1 + MOMENTUM), -a * MOMENTUM]))).max() < 1.0)
 
 
-@pytest.mark.parametrize(("late_steps", "limit"), [(0, 1.36), (1, 0.25), (2, 0.081)])
+@pytest.mark.parametrize(("staleness", "limit"), [(0, 1.36), (1, 0.25), (2, 0.081)])
 def test_each_step_of_staleness_cuts_the_stable_learning_rate(staleness: int, limit: float) -> None:
     assert is_stable(0.95 * limit, staleness)
     assert not is_stable(1.05 * limit, staleness)

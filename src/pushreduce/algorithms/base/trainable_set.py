@@ -23,19 +23,19 @@ class TrainableSet:
     Args:
         model: the model, which supplies the parameters' names.
         optimizer: an optimizer over parameters of the model.
-        synchronised: the model's trainable parameters.
+        travelling: the model's trainable parameters.
 
     Raises:
         ValueError: if the optimizer trains a tensor that is not a parameter of the model.
     """
 
     def __init__(
-        self, model: nn.Module, optimizer: torch.optim.Optimizer, synchronised: FlatParameters
+        self, model: nn.Module, optimizer: torch.optim.Optimizer, travelling: FlatParameters
     ) -> None:
         self._model, self._optimizer = model, optimizer
         self._in_optimizer = self._find_in_optimizer()
         self._ids = list(map(id, self._in_optimizer))
-        synchronised_ids = set(map(id, synchronised.parameters))
+        synchronised_ids = set(map(id, travelling.parameters))
         self._others = [
             parameter for parameter in self._in_optimizer if id(parameter) not in synchronised_ids
         ]
@@ -46,17 +46,17 @@ class TrainableSet:
                     "would differ between ranks: add it to the model"
                 )
 
-    def check(self, synchronised: FlatParameters) -> None:
+    def check(self, travelling: FlatParameters) -> None:
         """Raises a ValueError that names the tensor if the set has changed or a parameter has left the flat buffer."""
         if (
-            list(map(torch.Tensor.data_ptr, synchronised.parameters)) != synchronised.addresses
+            list(map(torch.Tensor.data_ptr, travelling.parameters)) != travelling.addresses
             or list(map(id, self._find_in_optimizer())) != self._ids
             or any(parameter.requires_grad for parameter in self._others)
         ):
-            self._refuse(synchronised)
+            self._refuse(travelling)
 
-    def _refuse(self, synchronised: FlatParameters) -> NoReturn:
-        for moved, address in zip(synchronised.parameters, synchronised.addresses, strict=True):
+    def _refuse(self, travelling: FlatParameters) -> NoReturn:
+        for moved, address in zip(travelling.parameters, travelling.addresses, strict=True):
             if moved.data_ptr() != address:
                 raise UsageError(
                     f"{self.name(moved)} is no longer a view of the flat communication buffer (after model.to(), "

@@ -91,7 +91,7 @@ class PReduce(AsyncAlgorithm):
             return
         if settings.group_size > communicator.size:
             raise ValueError(
-                f"--group-size is {settings.group_size}, but there are only {communicator.size} workers: reduce it"
+                f"--group-size is {settings.group_size}, and there are {communicator.size} workers: use a smaller group"
             )
         self._sent = self.parameters.new_host_payload()  # s
         self._mean = self.parameters.new_host_payload()
