@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds Horovod and installs it in the activated environment. This is the earlier name of scripts/install_horovod.sh.
+# Builds Horovod and installs it in the active environment. This is the earlier name of scripts/install_horovod.sh.
 #
 #   scripts/build_horovod.sh [--gpu]
 #

@@ -1,31 +1,36 @@
 # shellcheck shell=bash
-# What the shell scripts share; sourced, never run. Needs $root (the checkout) set.
+# Functions that the shell scripts share. Source this file after setting $root to the checkout.
 
-# The MPIs from PyPI.
+# The versions of the MPI packages on PyPI.
 # shellcheck disable=SC2034
-mpich_version=5.0.2
+mpich_version=$(sed -n 's/^MPICH_VERSION = "\(.*\)"$/\1/p' "${root:?}/src/pushreduce/cluster/horovod_build/toolchain.py")
 # shellcheck disable=SC2034
-openmpi_version=5.0.11
+openmpi_version=$(sed -n 's/^OPENMPI_VERSION = "\(.*\)"$/\1/p' "$root/src/pushreduce/cluster/horovod_build/toolchain.py")
 
 fail() {
   echo "error: $*" >&2
   exit 1
 }
 
-# For arguments that cannot be meant.
+# Exits with code 2, which stands for a bad argument or a missing prerequisite.
 refuse() {
   echo "error: $*" >&2
   exit 2
 }
 
-# Runs a command whose output goes to a log, and says every ten seconds how far it is, so that nobody wonders.
-#   with_progress LOG STATUS_FUNCTION COMMAND...     STATUS_FUNCTION prints a few words; nothing: no line
+# Prints the comment at the top of a script.
+print_help() { sed -n '2,/^set/s/^# \{0,1\}//p' "$1"; }
+
+is_supported_python() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2>/dev/null; }
+
+# Runs a command with its output in a log. Every ten seconds it shows the output of STATUS_FUNCTION, unless that is empty.
+#   with_progress LOG STATUS_FUNCTION COMMAND...
 with_progress() {
   local log=$1 status=$2 started=$SECONDS last=$SECONDS now pid
   shift 2
   "$@" >"$log" 2>&1 &
   pid=$!
-  # A background process of a script ignores SIGINT: without this, Ctrl-C would leave it running.
+  # A background process of a script ignores SIGINT, so without this trap Ctrl-C would leave it running.
   trap 'kill "$pid" 2>/dev/null; exit 130' INT TERM
   while kill -0 "$pid" 2>/dev/null; do
     sleep 1
@@ -38,32 +43,31 @@ with_progress() {
   wait "$pid"
 }
 
-# The PATH without this checkout's own environments: the MPI that they hold is not the system's.
+# Prints PATH without this checkout's environments, so that their MPI is not mistaken for the system's.
 path_without_environments() {
   : "${root:?}"
   tr ':' '\n' <<<"$PATH" | grep -vE "^$root/\.venv[^/]*/bin/?$" | paste -sd: -
 }
 
-# Has the `activate` of an environment let Open MPI start more ranks than cores; how many a host may have is the
-# hostfile's affair.
+# Extends an environment's `activate` script so that Open MPI can start more ranks than there are cores.
 #   allow_more_ranks_than_cores VENV
 allow_more_ranks_than_cores() {
   grep -q OMPI_MCA "$1/bin/activate" || cat >>"$1/bin/activate" <<'ACTIVATE'
 
-# Open MPI otherwise refuses more ranks than cores (the number of ranks a host may have is the hostfile's affair).
+# By default Open MPI refuses more ranks than cores. Use a hostfile to limit the number of ranks on a host.
 export OMPI_MCA_rmaps_base_oversubscribe="${OMPI_MCA_rmaps_base_oversubscribe:-1}"
 export PRTE_MCA_rmaps_default_mapping_policy="${PRTE_MCA_rmaps_default_mapping_policy:-:oversubscribe}"
 ACTIVATE
 }
 
-# Open MPI's mpirun refuses root, who is the only user in many containers.
+# Open MPI's mpirun refuses to run as root, which is the only user in many containers.
 allow_root() {
   [ "$(id -u)" = 0 ] || return 0
   export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
   export PRTE_ALLOW_RUN_AS_ROOT=1 PRTE_ALLOW_RUN_AS_ROOT_CONFIRM=1
 }
 
-# Puts an environment made by setup.sh on PATH, as its `activate` does, with what its MPI needs from a launching script.
+# Activates an environment that setup.sh created, and lets its MPI run as root.
 #   enter_environment VENV
 enter_environment() {
   unset PYTHONHOME

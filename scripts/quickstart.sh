@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# From a fresh checkout to a trained model: sets up what is missing, then trains LASGD on 4 local ranks on
-# scikit-learn's digits (nothing is downloaded for it; under a minute after the set-up).
+# Sets up the environment if necessary, then trains with LASGD on 4 local ranks. The data set is scikit-learn's digits,
+# which needs no download. Training takes less than a minute.
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=scripts/environment.sh
@@ -12,6 +12,6 @@ cd "$root"
 run=runs/quickstart-$(date +%Y%m%d-%H%M%S)
 mpirun -np 4 python src/train.py --run-dir "$run"
 echo
-echo "run       $root/$run"
-echo "picture   $root/$run/curves.png"
-echo "look at it with:  source .venv/bin/activate && tensorboard --logdir $run/tensorboard"
+echo "Run directory:  $root/$run"
+echo "Plot:           $root/$run/curves.png"
+echo "TensorBoard:    source .venv/bin/activate && tensorboard --logdir $run/tensorboard"

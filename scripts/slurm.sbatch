@@ -1,10 +1,10 @@
 #!/bin/bash
-# Trains under Slurm until the run has ended, in as many goes as it takes. Edit the lines below for your cluster, then, in the
-# checkout:
-#   sbatch scripts/slurm.sbatch [OPTIONS OF src/train.py; without any: an example]
+# Trains under Slurm, and requeues the job until the run has finished. Edit the #SBATCH lines for your cluster, then run this in
+# the checkout:
+#   sbatch scripts/slurm.sbatch [OPTIONS OF src/train.py]
 #
-# Two minutes before its time limit, and when other jobs need its hosts, the job saves a checkpoint and queues again; then it
-# goes on from there. `scancel` ends it for good.
+# Without options it trains an example. The job saves a checkpoint and requeues itself two minutes before its time limit and
+# when it is preempted. It then resumes from that checkpoint. `scancel` ends it permanently.
 #SBATCH --job-name=pushreduce
 #SBATCH --nodes=4
 #SBATCH --ntasks-per-node=8
@@ -31,14 +31,14 @@ if [ -z "$run_dir" ]; then
   set -- "$@" --run-dir "$run_dir"
 fi
 if ((${SLURM_RESTART_COUNT:-0})) && [ -e "$run_dir/settings.yaml" ] && [[ " $* " != *" --resume "* ]]; then
-  # All settings are saved with the run. A trace cannot go on.
+  # The run directory holds all settings. A trace cannot be resumed.
   set -- --run-dir "$run_dir" --resume --no-trace
 fi
 
-# mpirun of the environment, not srun: that starts ranks of the MPI that Slurm was built for. mpirun itself starts one task a host
-# by srun, for all ranks there, and these variables would leave it the processors of one.
+# The ranks are started by the environment's mpirun, because srun would use the MPI that Slurm was built for. mpirun itself uses
+# srun to start one task per host for all of that host's ranks. These variables would limit that task to the CPUs of one rank.
 unset SLURM_CPUS_PER_TASK SRUN_CPUS_PER_TASK
-# Slurm signals this script only; bash must hand it on, which ends its `wait`, and wait again for the checkpoint.
+# Slurm signals only this script, which forwards the signal. The signal interrupts `wait`, so the loop waits again for the checkpoint.
 signalled=no
 trap 'signalled=yes; kill -TERM "$!" || true' USR1 TERM
 scripts/launch --hostfile <(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed "s/$/ slots=$SLURM_NTASKS_PER_NODE/") \
@@ -51,11 +51,12 @@ while
 do
   signalled=no
 done
-# 143: stopped by a signal, with a checkpoint. Pre-empted ranks of Open MPI may also end with 0 and without one. Slurm takes either job
-# for one that has ended; one that was cancelled, or that Slurm itself queues again, is not RUNNING any more.
+# Exit code 143 means that a signal stopped the run after a checkpoint. Preempted Open MPI ranks may instead exit with 0 and
+# without a checkpoint. Slurm would treat both jobs as finished. A job that was cancelled, or that Slurm itself requeues, is not
+# in the RUNNING state.
 job=$(scontrol --oneliner show job "$SLURM_JOB_ID")
 if [[ $job == *" JobState=RUNNING "* && ($code == 143 || $job == *" PreemptTime="[0-9]*) ]]; then
-  echo "queued again: the job goes on by itself"
+  echo "The job is being requeued and will resume automatically"
   scontrol requeue "$SLURM_JOB_ID"
 fi
 exit "$code"
