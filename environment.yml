@@ -1,10 +1,11 @@
-# For conda instead of scripts/setup.sh:
+# A conda environment, as an alternative to scripts/setup.sh. Run these commands in the checkout:
 #
 #   conda env create -f environment.yml && conda activate pushreduce
-#   scripts/install_horovod.sh        Horovod, which must be built for this PyTorch and MPI (3-6 minutes), and a check
 #   pip install --no-deps --no-build-isolation -e .
+#   pushreduce install-horovod
 #
-# The Python packages and their versions are those of requirements.txt, and nothing else.
+# The last command builds Horovod for this PyTorch and MPI, which takes 3 to 6 minutes.
+# All Python packages and their versions come from requirements.txt.
 name: pushreduce
 channels:
   - conda-forge

@@ -30,7 +30,9 @@ class _Parser(argparse.ArgumentParser):
 def main() -> int:
     """Runs the command with the arguments of the process, and returns its exit code."""
     parser = _Parser(_COMMAND, description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--mpi", choices=MPI_WHEELS, help="install this MPI from PyPI into the environment first")
+    parser.add_argument(
+        "--mpi", choices=MPI_WHEELS, help="install this MPI from PyPI into the environment first"
+    )
     parser.add_argument(
         "--gpu",
         action="store_const",
@@ -39,11 +41,15 @@ def main() -> int:
     )
     parser.add_argument("--cpu", dest="gpu", action="store_const", const=False, help="build without NCCL")
     parser.add_argument(
-        "--replace", action="store_true", help="replace an installed Horovod that was built for something else"
+        "--replace",
+        action="store_true",
+        help="replace an installed Horovod that was built for something else",
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--dry-run", action="store_true", help="print the plan and install nothing")
-    mode.add_argument("--check", action="store_true", help="only run the self-test with the installed Horovod")
+    mode.add_argument(
+        "--check", action="store_true", help="only run the self-test with the installed Horovod"
+    )
     options = parser.parse_args()
     with ending_cleanly("error"):
         try:
