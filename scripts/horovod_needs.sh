@@ -7,9 +7,9 @@
 toolchain() {
   PYTHONPATH=${root:?}/src "${python:-python3}" -c "
 import sys
-from pushreduce.cli.entry import ending_cleanly
+from pushreduce.cli.entry import clean_exit
 from pushreduce.cluster.horovod_build.toolchain import *
-with ending_cleanly('error'):
+with clean_exit('error'):
     $1" "${@:2}"
 }
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 
-from pushreduce.cli.entry import ending_cleanly
+from pushreduce.cli.entry import clean_exit
 from pushreduce.cluster.horovod_build import edits, target, toolchain
 
 
@@ -53,7 +53,7 @@ def main() -> None:
     for flag in ("--torch", "--mpi", "--link-line", "--default-library", "--operations", "--cache"):
         wheel_parser.add_argument(flag, required=True)
     options = parser.parse_args()
-    with ending_cleanly("error"):
+    with clean_exit("error"):
         values = environment(options) if options.subject == "environment" else wheel(options)
     for name, value in values.items():
         print(f"{name}={shlex.quote(value)}")

@@ -14,7 +14,7 @@ import argparse
 import sys
 from typing import NoReturn
 
-from pushreduce.cli.entry import BAD_INPUT, ending_cleanly
+from pushreduce.cli.entry import BAD_INPUT, clean_exit
 from pushreduce.cluster.horovod_build import install
 from pushreduce.cluster.horovod_build.toolchain import MPI_WHEELS
 from pushreduce.cluster.horovod_build.wheel import BuildError
@@ -27,8 +27,8 @@ class _Parser(argparse.ArgumentParser):
         self.exit(BAD_INPUT, f"error: {message}; see `{_COMMAND} --help`\n")
 
 
-def main() -> int:
-    """Runs the command with the arguments of the process, and returns its exit code."""
+def build_parser() -> argparse.ArgumentParser:
+    """Returns the parser of this command's options."""
     parser = _Parser(_COMMAND, description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
         "--mpi", choices=MPI_WHEELS, help="install this MPI from PyPI into the environment first"
@@ -50,8 +50,13 @@ def main() -> int:
     mode.add_argument(
         "--check", action="store_true", help="only run the self-test with the installed Horovod"
     )
-    options = parser.parse_args()
-    with ending_cleanly("error"):
+    return parser
+
+
+def main() -> int:
+    """Runs the command with the arguments of the process, and returns its exit code."""
+    options = build_parser().parse_args()
+    with clean_exit("error"):
         try:
             if options.check:
                 install.check()

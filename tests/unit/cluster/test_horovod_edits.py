@@ -1,32 +1,22 @@
-"""The edits to Horovod's source: all applied, or none of it is built."""
+"""Horovod is built only if every edit to its source applies."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
-from importlib.util import module_from_spec, spec_from_file_location
+from dataclasses import replace
 from pathlib import Path
-from types import ModuleType
 
 import pytest
+
+from pushreduce.cluster.horovod_build import edits as horovod_edits
 
 SCRIPT = Path(__file__).parents[3] / "scripts/horovod_edits.py"
 
 
-@pytest.fixture(scope="module")
-def horovod_edits() -> ModuleType:
-    spec = spec_from_file_location("horovod_edits", SCRIPT)
-    assert spec is not None
-    assert spec.loader is not None
-    module = module_from_spec(spec)
-    sys.modules["horovod_edits"] = module
-    spec.loader.exec_module(module)
-    return module
-
-
 @pytest.fixture
-def source(tmp_path: Path, horovod_edits: ModuleType) -> Path:
-    """A source in which every edit's text occurs once."""
+def source(tmp_path: Path) -> Path:
+    """A source tree in which every edit's text occurs once."""
     for edit in horovod_edits.edits("2.14.1", gpu=False):
         path = tmp_path / edit.path
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -43,11 +33,11 @@ def run(source: Path, *options: str) -> subprocess.CompletedProcess[str]:
     ("torch_version", "standard"),
     [("1.13.1", 14), ("2.0.1", 14), ("2.1.0", 17), ("2.13.0+cpu", 17), ("2.14.1", 20), ("3.0", 20)],
 )
-def test_the_standard_follows_torch(horovod_edits: ModuleType, torch_version: str, standard: int) -> None:
+def test_the_standard_follows_torch(torch_version: str, standard: int) -> None:
     assert horovod_edits.cxx_standard(torch_version) == standard
 
 
-def test_all_edits_apply_together(source: Path, horovod_edits: ModuleType) -> None:
+def test_all_edits_apply_together(source: Path) -> None:
     result = run(source)
     assert result.returncode == 0, result.stderr
     for edit in horovod_edits.edits("2.14.1", gpu=False):
@@ -61,7 +51,7 @@ def test_a_second_time_is_refused(source: Path) -> None:
     assert "occurs 0 times instead of once" in result.stderr
 
 
-def test_every_missing_or_repeated_text_is_refused_and_named(source: Path, horovod_edits: ModuleType) -> None:
+def test_every_missing_or_repeated_text_is_refused_and_named(source: Path) -> None:
     edits = horovod_edits.edits("2.14.1", gpu=False)
     original = {edit.path: (source / edit.path).read_text() for edit in edits}
     for edit in edits:
@@ -73,8 +63,16 @@ def test_every_missing_or_repeated_text_is_refused_and_named(source: Path, horov
                 horovod_edits.apply(source, edits)
 
 
-def test_gpu_builds_keep_cuda(horovod_edits: ModuleType) -> None:
+def test_gpu_builds_keep_cuda() -> None:
     without, with_gpu = horovod_edits.edits("2.14.1", gpu=False), horovod_edits.edits("2.14.1", gpu=True)
     assert {edit.path for edit in without} - {edit.path for edit in with_gpu} == {
         "cmake/Modules/FindPytorch.cmake"
     }
+
+
+def test_the_fingerprint_follows_the_replacements_and_not_the_reasons() -> None:
+    edit = horovod_edits.Edit("path", "old", "new", "why")
+    original = horovod_edits.fingerprint([edit])
+    assert horovod_edits.fingerprint([replace(edit, why="reworded")]) == original
+    for field in ("path", "old", "new"):
+        assert horovod_edits.fingerprint([replace(edit, **{field: "changed"})]) != original

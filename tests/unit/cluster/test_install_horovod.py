@@ -1,7 +1,6 @@
-"""scripts/install_horovod.sh in environments of others: what it finds, would build, and refuses in one line.
+"""Tests what `pushreduce install-horovod` finds, plans and refuses in environments that lack pushreduce.
 
-Nothing is built and nothing installed: the environments have a torch that knows its version only, and the MPI is a
-shell script.
+Nothing is built or installed. The environments have a fake torch with only a version, and MPI is a shell script.
 """
 
 from __future__ import annotations
@@ -10,14 +9,15 @@ import os
 import re
 import subprocess
 import sys
-from importlib.util import module_from_spec, spec_from_file_location
+from dataclasses import replace
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 from bare_machine import MPICH, ROOT, Machine
 
-pytestmark = pytest.mark.slow  # each makes an environment; and who tests has just been through the script
+from pushreduce.cluster.horovod_build import target, toolchain
+
+pytestmark = pytest.mark.slow  # Most tests create a virtual environment.
 
 
 class Environment(Machine):
@@ -48,7 +48,7 @@ class Environment(Machine):
                              f"version = SimpleNamespace(cuda={cuda!r})\n")  # fmt: skip
 
     def horovod(self, key: str | None) -> None:
-        """As if Horovod were installed, built for `key`; None: by someone else."""
+        """Fakes a Horovod that was built for `key`. If `key` is None, it was not built by pushreduce."""
         self.module("horovod")
         information = self.site_packages / "horovod-0.28.1.dist-info"
         information.mkdir(exist_ok=True)
@@ -67,13 +67,13 @@ class Environment(Machine):
         return line
 
     def plan(self, *options: str) -> str:
-        """What it says that it would do."""
+        """Returns the output of a dry run."""
         result = self.run("install_horovod.sh", "--dry-run", *options, PATH=self.path)
         assert (result.returncode, result.stderr) == (0, "")
         return result.stdout
 
     def wheel_dir(self) -> Path:
-        found = re.search(r"is to be built .* and kept in (.*)$", self.plan(), re.MULTILINE)
+        found = re.search(r"will be built .* and cached in (.*)$", self.plan(), re.MULTILINE)
         assert found
         return Path(found[1])
 
@@ -83,101 +83,112 @@ def environment(tmp_path: Path) -> Environment:
     return Environment(tmp_path)
 
 
-@pytest.fixture(scope="module")
-def target() -> ModuleType:
-    """scripts/horovod_target.py."""
-    path = ROOT / "scripts" / "horovod_target.py"
-    spec = spec_from_file_location(path.stem, path)
-    assert spec is not None
-    assert spec.loader is not None
-    module = module_from_spec(spec)
-    sys.path.insert(0, str(path.parent))  # as for whatever is in the folder of a script that runs
-    try:
-        spec.loader.exec_module(module)
-    finally:
-        sys.path.remove(str(path.parent))
-    return module
-
-
 # --- what it finds ------------------------------------------------------------------------------------------
 
 
 def test_it_says_what_it_found_and_would_do(environment: Environment) -> None:
     said = environment.plan()
-    assert f"of {environment.prefix}, torch 2.14.1+cpu (C++20)" in said
-    assert f"mpich 4.2.0 of {environment.programs}/mpicxx, without NCCL" in said
-    assert "is to be built" in said
+    assert f"in {environment.prefix}, torch 2.14.1+cpu (C++20)" in said
+    assert f"mpich 4.2.0 at {environment.programs}/mpicxx, without NCCL" in said
+    assert "will be built" in said
     assert environment.wheel_dir().parent == environment.cache / "pushreduce"
 
 
-def test_a_kept_wheel_is_taken_by_the_torch_that_it_was_built_for_only(environment: Environment) -> None:
+def test_a_cached_wheel_is_used_only_for_the_same_torch(environment: Environment) -> None:
     wheel = environment.wheel_dir()
     wheel.mkdir()
     (wheel / "key.txt").touch()
-    assert f"is kept from an earlier build: {wheel}" in environment.plan()
+    assert f"will be installed from the cache: {wheel}" in environment.plan()
     environment.torch("2.13.0+cpu")
     assert "torch 2.13.0+cpu (C++17)" in environment.plan()
     assert environment.wheel_dir() != wheel
 
 
-def test_a_horovod_built_for_this_is_not_installed_again(
-    environment: Environment, target: ModuleType
-) -> None:
-    key = target.wheel_key(
-        torch="2.14.1+cpu",
-        mpi="mpich 4.2.0",
-        rpath=str(environment.directory / "mpi"),
-        python=f"{sys.implementation.cache_tag} linux-{os.uname().machine}",
-        operations="cpu",
-        edits=(environment.checkout / "scripts/horovod_edits.py").read_bytes(),
-    )
-    environment.horovod(key)
+def test_a_matching_horovod_is_not_installed_again(environment: Environment) -> None:
+    library = environment.directory / "mpi" / "libmpi.so.12"
+    environment.horovod(target.Target("2.14.1+cpu", "mpich 4.2.0", str(library), gpu=False).key)
     assert "Horovod 0.28.1 is installed" in environment.plan()
     environment.torch("2.13.0+cpu")
     refusal = environment.refused()
-    assert "built for something else (torch 2.14.1+cpu)" in refusal
-    assert "--replace puts one for torch 2.13.0+cpu in its place" in refusal
-    assert "is to be built" in environment.plan("--replace")
+    assert "built for something else (torch 2.14.1+cpu" in refusal
+    assert "add --replace to install one for torch 2.13.0+cpu" in refusal
+    assert "will be built" in environment.plan("--replace")
 
 
-def test_a_horovod_of_someone_else_stays(environment: Environment) -> None:
+def test_a_horovod_from_elsewhere_is_kept(environment: Environment) -> None:
     environment.horovod(None)
     refusal = environment.refused()
-    assert "Horovod 0.28.1 is there, not built by this script" in refusal
-    assert "check_environment.py tells whether it serves" in refusal
-    assert "is to be built" in environment.plan("--replace")
+    assert "Horovod 0.28.1 was not built by pushreduce" in refusal
+    assert "pushreduce install-horovod --check" in refusal
+    assert "will be built" in environment.plan("--replace")
 
 
 def test_an_mpi_from_pypi_is_named(environment: Environment) -> None:
-    assert f"from PyPI goes into {environment.prefix}" in environment.plan("--mpi", "mpich")
+    assert f"from PyPI into {environment.prefix}" in environment.plan("--mpi", "mpich")
 
 
-def test_the_wheel_depends_on_every_part(target: ModuleType) -> None:
-    names = ("torch", "mpi", "rpath", "python", "operations")
-    parts: dict[str, str | bytes] = {**dict.fromkeys(names, "a"), "edits": b"a"}
-    keys = {target.wheel_key(**{**parts, name: b"b" if name == "edits" else "b"}) for name in parts}
-    assert len(keys | {target.wheel_key(**parts)}) == len(parts) + 1
+def test_the_wheel_depends_on_every_part(monkeypatch: pytest.MonkeyPatch) -> None:
+    original = target.Target("2.14.1", "mpich 5.0.2", "/a/libmpi.so", gpu=False)
+    changes = (
+        {},
+        {"torch_version": "2.14.0"},
+        {"mpi": "mpich 4.0"},
+        {"mpi_library": "/b/libmpi.so"},
+        {"gpu": True},
+    )
+    keys = {replace(original, **change).key for change in changes}
+    monkeypatch.setattr(target.sysconfig, "get_platform", lambda: "another-platform")
+    keys.add(original.key)
+    monkeypatch.setattr(target.edits, "edits", lambda *_: [])
+    keys.add(original.key)
+    assert len(keys) == len(changes) + 2
 
 
-def test_a_library_of_the_environment_is_found_relative_to_horovod(target: ModuleType) -> None:
+def test_the_target_script_names_the_same_wheel(environment: Environment) -> None:
+    def values(*arguments: str) -> str:
+        command = [environment.prefix / "bin" / "python", ROOT / "scripts" / "horovod_target.py", *arguments]
+        return subprocess.check_output(command, text=True, timeout=60)
+
+    assert "torch_version=2.14.1+cpu\n" in values("environment", "--python-bin", "python")
+    assert f"wheel_dir={environment.wheel_dir()}\n" in values(
+        "wheel",
+        "--torch=2.14.1+cpu",
+        "--mpi=mpich 4.2.0",
+        f"--link-line=c++ -L{environment.directory}/mpi",
+        "--default-library=libmpi.so",
+        "--operations=cpu",
+        f"--cache={environment.cache}/pushreduce",
+    )
+
+
+@pytest.mark.parametrize(
+    ("output", "expected"),
+    [("mpirun (Open MPI) 4.1.4", "openmpi 4.1.4"), ("mpirun (OpenRTE) 4.1", "openmpi 4.1")],
+)
+def test_open_mpi_is_recognised(environment: Environment, output: str, expected: str) -> None:
+    environment.replace("mpirun", f"echo '{output}'")
+    assert f"{expected} at {environment.programs}/mpicxx" in environment.plan()
+
+
+def test_a_library_of_the_environment_is_found_relative_to_horovod() -> None:
     rpath = target.find_rpath("/e/lib", "/e", "/e/lib/python3.11/site-packages")
     assert rpath == "$ORIGIN/../../../.."
     assert target.find_rpath("/usr/lib/x", "/e", "/e/lib/python3.11/site-packages") == "/usr/lib/x"
 
 
-def test_a_library_that_is_a_text_for_the_linker_is_passed_over(target: ModuleType, tmp_path: Path) -> None:
+def test_a_linker_script_is_not_taken_for_the_library(tmp_path: Path) -> None:
     (tmp_path / "libmpi.so").write_text("INPUT(libmpi.so.12)")
     (tmp_path / "libmpi.so.12").write_bytes(b"\x7fELF")
-    assert target.find_mpi_library(f"c++ -I/x -L{tmp_path} -lmpi", "libmpi.so") == str(
+    assert toolchain.find_mpi_library(f"c++ -I/x -L{tmp_path} -lmpi", "libmpi.so") == str(
         tmp_path / "libmpi.so.12"
     )
     with pytest.raises(ValueError, match="cannot find the library that mpicxx links with"):
-        target.find_mpi_library("c++ -lmpi", str(tmp_path / "none" / "libmpi.so"))
+        toolchain.find_mpi_library("c++ -lmpi", str(tmp_path / "none" / "libmpi.so"))
 
 
 @pytest.mark.parametrize("version", ["2.13.0+cpu", "2.14.1+cu130", "2.20.0a0+git123"])
-def test_torch_within_the_bounds(target: ModuleType, version: str) -> None:
-    assert target.unfit_torch(version, "torch>=2.13,<3") == ""
+def test_torch_within_the_bounds(version: str) -> None:
+    assert target.problem_with_torch(version) == ""
 
 
 # --- where it refuses ---------------------------------------------------------------------------------------
@@ -188,7 +199,9 @@ def test_no_environment(environment: Environment) -> None:
     assert "no environment is active" in line
     assert "source ENV/bin/activate" in line
     environment.without("python")
-    assert "no environment is active: there is no python on PATH" in environment.refusal("install_horovod.sh")
+    assert "no environment is active (there is no python on PATH)" in environment.refusal(
+        "install_horovod.sh"
+    )
 
 
 @pytest.mark.parametrize(("version", "what"), [("2.12.1", "old"), ("1.13.1+cu117", "old"), ("3.0.0", "new")])
@@ -199,7 +212,7 @@ def test_torch_out_of_bounds(environment: Environment, version: str, what: str) 
 
 def test_no_torch_or_a_broken_one(environment: Environment) -> None:
     environment.module("torch", "raise ImportError('libtorch.so:\\n no such file')")
-    assert "torch cannot be imported: libtorch.so: no such file; install it anew" in environment.refused()
+    assert "torch cannot be imported (libtorch.so: no such file); reinstall it" in environment.refused()
     (environment.site_packages / "torch" / "__init__.py").unlink()
     (environment.site_packages / "torch").rmdir()
     assert f"the environment {environment.prefix} has no torch" in environment.refused()
@@ -213,34 +226,34 @@ def test_no_pip(environment: Environment) -> None:
 
 def test_no_compiler_or_an_old_one(environment: Environment) -> None:
     environment.replace("c++", 'case "$*" in *std=c++20*) exit 1;; esac')
-    assert "does not do C++20" in environment.refused()
+    assert "does not support C++20" in environment.refused()
     environment.torch("2.13.0")
-    assert "is to be built" in environment.plan()
+    assert "will be built" in environment.plan()
     environment.without("c++")
     assert "no C++ compiler (c++) on PATH" in environment.refused()
 
 
 def test_half_an_mpi_or_none(environment: Environment) -> None:
     environment.without("mpirun")
-    assert "mpicxx is on PATH, but no mpirun" in environment.refused()
+    assert "mpicxx is on PATH, but mpirun is not" in environment.refused()
     environment.without("mpicxx")
     line = environment.refused()
-    assert "no MPI on PATH, neither mpicxx nor mpirun" in line
-    assert "--mpi mpich" in line
+    assert "neither mpicxx nor mpirun is on PATH" in line
+    assert "pushreduce install-horovod --mpi mpich" in line
     environment.replace("mpirun", MPICH)
-    assert "mpirun is on PATH, but no mpicxx" in environment.refused()
+    assert "mpirun is on PATH, but the compiler wrapper mpicxx is not" in environment.refused()
 
 
 def test_an_mpi_that_is_not_supported(environment: Environment) -> None:
     environment.replace("mpirun", "echo 'mpirun (Open MPI) 3.1.6'")
     assert "is too old (openmpi 3.1.6; needed: Open MPI 4.1 or MPICH 4)" in environment.refused()
     environment.replace("mpirun", "echo SomeMPI 7")
-    assert "is neither Open MPI's nor MPICH's" in environment.refused()
+    assert "belongs to neither Open MPI nor MPICH" in environment.refused()
 
 
 def test_a_second_mpi_beside_the_environments_own(environment: Environment) -> None:
     (environment.prefix / "bin" / "mpirun").touch()
-    assert f"{environment.prefix} has an MPI already" in environment.refused("--mpi", "openmpi")
+    assert f"{environment.prefix} already has an MPI" in environment.refused("--mpi", "openmpi")
 
 
 def test_gpu_without_cuda_or_without_gpu(environment: Environment) -> None:
@@ -250,7 +263,7 @@ def test_gpu_without_cuda_or_without_gpu(environment: Environment) -> None:
     assert "without NCCL" in environment.plan()
 
 
-def test_options_that_there_are_not(environment: Environment) -> None:
-    assert "unknown option --what" in environment.refused("--what")
-    assert "--mpi lam is not one of mpich, openmpi" in environment.refused("--mpi", "lam")
-    assert "--mpi without a value" in environment.refused("--mpi")
+def test_unknown_options(environment: Environment) -> None:
+    assert "unrecognized arguments: --what" in environment.refused("--what")
+    assert "--mpi: invalid choice: 'lam'" in environment.refused("--mpi", "lam")
+    assert "--mpi: expected one argument" in environment.refused("--mpi")

@@ -1,6 +1,6 @@
-"""scripts/slurm.sbatch with programs in place of Slurm's and of the launcher: what it starts, and when it queues again.
+"""Tests what scripts/slurm.sbatch starts and when it requeues, with stand-ins for Slurm and the launcher.
 
-With Slurm itself: experiments/reliability/slurm.py.
+experiments/reliability/slurm.py tests it with Slurm itself.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import pytest
 from test_launch import program
 
 ROOT = Path(__file__).parents[3]
-SIGNAL = "kill -USR1 $PPID; exec sleep 60"  # Slurm's to the script, which has to hand it on
+SIGNAL = "kill -USR1 $PPID; exec sleep 60"  # Slurm signals the script, which must forward the signal.
 RUNNING = "JobId=7 JobState=RUNNING PreemptEligibleTime=2026-12-24T19:14:13 PreemptTime=None Partition=spare"
 PREEMPTED = RUNNING.replace("None", "2026-12-24T19:14:17")
 CANCELLED = PREEMPTED.replace("RUNNING", "COMPLETING")
@@ -21,7 +21,7 @@ CANCELLED = PREEMPTED.replace("RUNNING", "COMPLETING")
 
 @pytest.fixture
 def start(tmp_path: Path):  # type: ignore[no-untyped-def]
-    """Runs the job's script, whose launcher notes hosts and command, and does `then`. Returns the exit code."""
+    """Runs the batch script and returns its exit code. The launcher records its arguments and then runs `then`."""
 
     def run(*options: str, then: str = "exit 0", job: str = RUNNING, restarts: int = 0) -> int:
         for folder in (".venv/bin", "scripts"):
@@ -59,14 +59,14 @@ def start(tmp_path: Path):  # type: ignore[no-untyped-def]
         ),
     ],
 )
-def test_a_job_that_starts_again_goes_on_with_its_run(  # type: ignore[no-untyped-def]
+def test_a_restarted_job_resumes_its_run(  # type: ignore[no-untyped-def]
     start, tmp_path: Path, options: str, first: str, run_dir: str, later: str | None
 ) -> None:
     assert start(*options.split()) == 0
     assert (tmp_path / "hosts").read_text() == "a slots=4\nb slots=4\n"
     assert (tmp_path / "command").read_text() == first + "\n"
     start(*options.split(), restarts=1)
-    assert (tmp_path / "command").read_text() == first + "\n", "it had not begun"
+    assert (tmp_path / "command").read_text() == first + "\n", "there is no run to resume yet"
     (tmp_path / run_dir).mkdir(parents=True)
     (tmp_path / run_dir / "settings.yaml").touch()
     start(*options.split(), restarts=1)
@@ -77,15 +77,15 @@ def test_a_job_that_starts_again_goes_on_with_its_run(  # type: ignore[no-untype
 @pytest.mark.parametrize(
     ("then", "job", "code", "is_queued"),
     [
-        (SIGNAL, RUNNING, 143, True),  # the time limit is near
+        (SIGNAL, RUNNING, 143, True),  # The time limit is near.
         (SIGNAL, PREEMPTED, 143, True),
-        ("exit 0", PREEMPTED, 0, True),  # as Open MPI ends whose daemons were told to
+        ("exit 0", PREEMPTED, 0, True),  # Open MPI exits with 0 if its daemons were signalled.
         (SIGNAL, CANCELLED, 143, False),
         ("exit 0", RUNNING, 0, False),
-        ("exit 2", RUNNING, 2, False),  # a mistake, which would come again
+        ("exit 2", RUNNING, 2, False),  # Bad input would fail again.
     ],
 )
-def test_only_a_job_that_had_to_make_room_queues_again(  # type: ignore[no-untyped-def]
+def test_only_a_preempted_or_timed_out_job_is_requeued(  # type: ignore[no-untyped-def]
     start, tmp_path: Path, then: str, job: str, code: int, is_queued: bool
 ) -> None:
     assert start(then=then, job=job) == code

@@ -1,4 +1,4 @@
-"""The packages: bounds in pyproject.toml for everybody, pins within them in requirements.txt."""
+"""The bounds in pyproject.toml, the pins in requirements.txt and the package's imports agree."""
 
 from __future__ import annotations
 
@@ -11,28 +11,33 @@ import tarfile
 import zipfile
 from pathlib import Path
 
+import pytest
 import yaml
 from packaging.requirements import Requirement
+
+from pushreduce.cluster.horovod_build import target, wheel
+from pushreduce.settings.extras import EXTRA_OF_MODULE
 
 ROOT = Path(__file__).parents[3]
 NEEDED_TO_BUILD = {"torch", "setuptools", "wheel", "packaging", "cffi", "psutil", "pyyaml", "cloudpickle"}
 PACKAGE_OF_MODULE = {"sklearn": "scikit-learn", "yaml": "pyyaml", "typing_extensions": "typing-extensions"}
-FROM_ELSEWHERE = {"horovod", "torchvision", "PIL", "lightning", "transformers", "accelerate"}
-"""Built here; the environment's own, needed by some data sets only; with matplotlib; trainers that users bring."""
+FROM_ELSEWHERE = {"horovod", "PIL"}
+"""Horovod is compiled by `pushreduce install-horovod`, and Pillow comes with matplotlib."""
 
 
 def pinned() -> dict[str, str]:
     lines = [line.split("#")[0].strip() for line in (ROOT / "requirements.txt").read_text().splitlines()]
     packages = {}
     for line in filter(None, lines):
-        match = re.fullmatch(r"([A-Za-z0-9_.-]+)==([0-9][0-9A-Za-z.]*)", line)
+        match = re.fullmatch(r"([A-Za-z0-9_.-]+)==([0-9][0-9A-Za-z.]*)( ; python_version .*)?", line)
         assert match, f"{line!r} is not one package at one version"
         packages[match[1].lower()] = match[2]
     return packages
 
 
-def bounds() -> dict[str, Requirement]:
-    (table,) = re.findall(r"^dependencies = (\[.*?^\])", (ROOT / "pyproject.toml").read_text(), re.M | re.S)
+def bounds(key: str = "dependencies") -> dict[str, Requirement]:
+    """Returns the dependencies, or those of an extra. Python 3.10 has no TOML parser."""
+    (table,) = re.findall(rf"^{key} = (\[.*?\])$", (ROOT / "pyproject.toml").read_text(), re.M | re.S)
     requirements = [Requirement(text) for text in ast.literal_eval(table)]
     return {requirement.name: requirement for requirement in requirements}
 
@@ -44,8 +49,9 @@ def test_requirements_are_pinned_without_horovod_and_mpi() -> None:
     assert int(packages["setuptools"].split(".")[0]) < 80, "Horovod's setup.py is built with it"
 
 
-def test_every_pin_is_within_bounds_that_are_open_within_a_major_version() -> None:
-    for name, requirement in bounds().items():
+@pytest.mark.parametrize("key", ["dependencies", "docs", *sorted(set(EXTRA_OF_MODULE.values()))])
+def test_every_pin_is_within_a_lower_and_an_upper_bound(key: str) -> None:
+    for name, requirement in bounds(key).items():
         assert requirement.specifier.contains(pinned()[name]), requirement
         assert sorted(part.operator for part in requirement.specifier) == ["<", ">="], requirement
 
@@ -59,8 +65,24 @@ def test_what_the_package_imports_is_what_it_depends_on() -> None:
             elif isinstance(node, ast.ImportFrom) and node.level == 0:
                 assert node.module is not None
                 imported.add(node.module.split(".")[0])
-    foreign = imported - set(sys.stdlib_module_names) - FROM_ELSEWHERE - {"pushreduce"}
+    foreign = (
+        imported - set(sys.stdlib_module_names) - FROM_ELSEWHERE - EXTRA_OF_MODULE.keys() - {"pushreduce"}
+    )
     assert {PACKAGE_OF_MODULE.get(name, name) for name in foreign} == bounds().keys()
+
+
+def test_every_optional_module_is_in_its_extra() -> None:
+    for module, extra in EXTRA_OF_MODULE.items():
+        assert module in bounds(extra)
+        assert module not in bounds()
+
+
+def test_the_horovod_build_uses_the_projects_versions() -> None:
+    major, minor = target.OLDEST_TORCH
+    torch = f"torch>={major}.{minor},<{target.FIRST_UNSUPPORTED_TORCH}"
+    for requirement in map(Requirement, [torch, *target.SHARED_REQUIREMENTS]):
+        assert requirement == bounds()[requirement.name]
+    assert set(wheel.PYTHON_BUILD_TOOLS) <= {f"{name}=={version}" for name, version in pinned().items()}
 
 
 def test_wheel_and_source_hold_the_package_only(tmp_path: Path) -> None:
@@ -73,11 +95,15 @@ def test_wheel_and_source_hold_the_package_only(tmp_path: Path) -> None:
     subprocess.run(
         [sys.executable, "-c", build], cwd=tmp_path / "checkout", check=True, timeout=120, capture_output=True
     )
-    (wheel,) = (tmp_path / "checkout" / "out").glob("*.whl")
+    (built,) = (tmp_path / "checkout" / "out").glob("*.whl")
     (source,) = (tmp_path / "checkout" / "out").glob("*.tar.gz")
-    with zipfile.ZipFile(wheel) as archive:
+    with zipfile.ZipFile(built) as archive:
         names = archive.namelist()
-    files = [path for ending in ("py", "csv") for path in (ROOT / "src/pushreduce").rglob(f"*.{ending}")]
+    files = [
+        path
+        for ending in ("py", "csv", "yaml", "sh", "typed")
+        for path in (ROOT / "src/pushreduce").rglob(f"*.{ending}")
+    ]
     expected = {str(path.relative_to(ROOT / "src")) for path in files}
     assert {name for name in names if ".dist-info/" not in name} == expected
     with tarfile.open(source) as archive:
@@ -96,12 +122,12 @@ def test_environment_yml_installs_requirements_txt() -> None:
     assert from_pip == [{"pip": ["-r requirements.txt"]}]
     names = {re.split(r"[<>=]", entry)[0] for entry in from_conda}
     assert {"python", "pip", "mpich", "compilers", "cmake"} <= names
-    assert not names & pinned().keys(), "a package has its version in one place"
+    assert not names & pinned().keys(), "a package's version must be in only one file"
     assert "conda-forge" in environment["channels"]
-    assert "scripts/install_horovod.sh" in text
+    assert "pushreduce install-horovod" in text
 
 
-def test_both_take_the_python_that_the_package_takes() -> None:
+def test_environment_yml_has_the_packages_oldest_python() -> None:
     (of_package,) = re.findall(
         r'^requires-python = "(.*)"$', (ROOT / "pyproject.toml").read_text(), re.MULTILINE
     )

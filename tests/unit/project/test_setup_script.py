@@ -1,4 +1,4 @@
-"""scripts/setup.sh on machines that lack something: one line with the remedy, nothing made."""
+"""If a prerequisite is missing, scripts/setup.sh prints one line with the remedy and creates nothing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from bare_machine import Machine
 
 
 class Checkout(Machine):
-    """Where setup.sh refuses."""
+    """A checkout in which setup.sh is expected to refuse."""
 
     def refusal(self, *options: str, **environment: str) -> str:  # type: ignore[override]
         line = super().refusal("setup.sh", *options, **environment)
@@ -30,7 +30,7 @@ def test_no_compiler(machine: Checkout) -> None:
 
 def test_old_compiler(machine: Checkout) -> None:
     machine.replace("c++", "echo unknown standard >&2; exit 1")
-    assert "does not do C++20" in machine.refusal()
+    assert "does not support C++20" in machine.refusal()
 
 
 def test_no_make(machine: Checkout) -> None:

@@ -1,4 +1,4 @@
-"""A machine on which programs are missing or replaced, for trying what the set-up scripts say there."""
+"""A machine on which programs are missing or replaced, for testing the messages of the setup scripts."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 MPICH = "printf 'HYDRA build details:\\n    Version:                                 4.2.0\\n'"
-"""What `mpirun --version` of MPICH does, as a shell script."""
+"""A shell script that imitates MPICH's `mpirun --version`."""
 
 
 class Machine:
-    """A checkout of its own, an empty cache, and a PATH without MPI and GPU, from which more can be taken."""
+    """A separate checkout, an empty cache and a PATH without MPI or GPU tools. Tests can remove more programs."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -22,6 +22,7 @@ class Machine:
         )
         self.programs.mkdir()
         shutil.copytree(ROOT / "scripts", self.checkout / "scripts")
+        (self.checkout / "src").symlink_to(ROOT / "src")
         for name in ("requirements.txt", "pyproject.toml"):
             shutil.copy(ROOT / name, self.checkout)
         for folder in os.environ["PATH"].split(os.pathsep):
@@ -40,7 +41,7 @@ class Machine:
         (self.programs / name).chmod(0o755)
 
     def run(self, script: str, *options: str, **environment: str) -> subprocess.CompletedProcess[str]:
-        """Runs a script of the checkout; `environment` overrides PATH and the cache's place, too."""
+        """Runs a script of the checkout. `environment` can also override PATH and the cache directory."""
         left_out = ("CXX", "VIRTUAL_ENV", "CONDA_PREFIX", "PYTHONPATH")
         return subprocess.run(
             [str(self.programs / "bash"), str(self.checkout / "scripts" / script), *options],
@@ -51,13 +52,14 @@ class Machine:
                 **{name: value for name, value in os.environ.items() if name not in left_out},
                 "XDG_CACHE_HOME": str(self.cache),
                 "PATH": str(self.programs),
-                "PYTHONDONTWRITEBYTECODE": "1",  # stale where a module is written twice in a second, at one length
+                # Bytecode would be stale if a test rewrote a module within a second and kept its length.
+                "PYTHONDONTWRITEBYTECODE": "1",
                 **environment,
             },
         )
 
     def refusal(self, script: str, *options: str, **environment: str) -> str:
-        """What a script says on stderr, having ended with one line and exit code 2."""
+        """Returns a script's error message, which must be one line and come with exit code 2."""
         result = self.run(script, *options, **environment)
         assert result.returncode == 2, result.stdout
         assert result.stderr.startswith("error: "), result.stderr

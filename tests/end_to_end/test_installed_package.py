@@ -1,0 +1,124 @@
+"""The package works outside the checkout when it is installed from a wheel or from a git URL.
+
+Each installation gets a new virtual environment. To stay quick, that environment links to the packages of the running
+one, except for pushreduce and its optional dependencies, so it behaves like a plain install with Horovod.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import venv
+import zipfile
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from launch import ROOT, Finished, run_command
+
+from pushreduce.settings.extras import EXTRA_OF_MODULE
+
+pytestmark = pytest.mark.slow
+
+
+@dataclass(frozen=True)
+class Installation:
+    """A virtual environment into which pushreduce has been installed from `origin`."""
+
+    prefix: Path
+    origin: str
+
+    def run(self, *command: str, cwd: Path) -> Finished:
+        """Runs a command in which `{bin}` stands for this environment's program directory."""
+        words = [word.format(bin=self.prefix / "bin") for word in command]
+        return run_command(words, cwd=cwd, env={"PYTHONPATH": ""})
+
+
+def succeed(*command: str | Path, cwd: Path) -> None:
+    variables = os.environ | {"PYTHONPATH": ""}
+    result = subprocess.run(command, cwd=cwd, env=variables, capture_output=True, text=True, timeout=120)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.fixture(scope="module")
+def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A git repository with the working tree's files, so that uncommitted changes are tested too."""
+    directory = tmp_path_factory.mktemp("repository")
+    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    for name in subprocess.check_output(listing, cwd=ROOT, text=True).split("\0"):
+        if (ROOT / name).is_file():
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, directory / name)
+    git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
+    for arguments in (["init"], ["add", "."], ["commit", "--no-verify", "-m", "Test"]):
+        succeed(*git, *arguments, cwd=directory)
+    return directory
+
+
+@pytest.fixture(scope="module")
+def wheel(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("wheel")
+    options = ["--no-deps", "--no-index", "--no-build-isolation"]
+    succeed(sys.executable, "-m", "pip", "wheel", *options, repository, cwd=directory)
+    (path,) = directory.glob("*.whl")
+    return path
+
+
+@pytest.fixture(scope="module", params=["wheel", "git"])
+def installation(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Installation:
+    if request.param == "wheel":
+        origin = request.getfixturevalue("wheel").as_uri()
+    else:
+        origin = "git+" + request.getfixturevalue("repository").as_uri()
+    prefix = tmp_path_factory.mktemp("environment")
+    venv.create(prefix, symlinks=True)
+    (site_packages,) = prefix.glob("lib/python*/site-packages")
+    for path in Path(sysconfig.get_path("platlib")).iterdir():
+        if "pushreduce" not in path.name and path.name.split("-")[0] not in EXTRA_OF_MODULE:
+            (site_packages / path.name).symlink_to(path)
+    # Horovod and mpi4py look for an MPI from PyPI or conda in the lib directory of their environment.
+    for path in Path(sys.prefix, "lib").iterdir():
+        if not (prefix / "lib" / path.name).exists():
+            (prefix / "lib" / path.name).symlink_to(path)
+    # Without --no-deps, pip also checks that the declared dependencies are satisfied.
+    options = ["--no-index", "--no-build-isolation", "--no-compile"]
+    succeed(prefix / "bin" / "python", "-m", "pip", "install", *options, origin, cwd=prefix)
+    return Installation(prefix, origin)
+
+
+def test_the_wheel_has_the_package_data_and_no_experiments(wheel: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        names = {name for name in archive.namelist() if ".dist-info/" not in name}
+    recipes = {f"pushreduce/recipes/{name}.yaml" for name in ("imagenet", "wmt16-en-de", "language-model")}
+    assert names >= {"pushreduce/py.typed", "pushreduce/simulation/accuracies.csv", *recipes}
+    assert {name.split("/")[0] for name in names} == {"pushreduce"}
+    assert not [name for name in names if {"experiments", "benchmark", "corpora"} & set(Path(name).parts)]
+
+
+def test_the_installed_command_trains_on_two_ranks(installation: Installation, tmp_path: Path) -> None:
+    imported = installation.run(
+        "{bin}/python", "-c", "import pushreduce; print(pushreduce.__file__)", cwd=tmp_path
+    )
+    assert Path(imported.output.strip()).resolve().is_relative_to(installation.prefix.resolve())
+    assert f"{installation.prefix}/bin/python" in (installation.prefix / "bin" / "pushreduce").read_text()
+
+    command = ["mpirun", "-np", "2", "{bin}/pushreduce", "train", "--epochs", "1", "--run-dir", "run"]
+    finished = installation.run(*command, cwd=tmp_path)
+    assert finished.exit_code == 0, finished.output
+    assert json.loads((tmp_path / "run" / "summary.json").read_text())["num_workers"] == 2
+    assert (tmp_path / "run" / "curves.png").exists()
+
+
+def test_a_missing_extra_is_one_line_that_names_the_origin(
+    installation: Installation, tmp_path: Path
+) -> None:
+    (tmp_path / "text").mkdir()
+    (tmp_path / "text" / "a.txt").write_text("Some text.\n")
+    finished = installation.run("{bin}/pushreduce", "prepare-text", "text", cwd=tmp_path)
+    assert finished.exit_code == 2, finished.output
+    (line,) = finished.output.strip().splitlines()
+    assert f"pip install 'pushreduce[text] @ {installation.origin}" in line
