@@ -65,9 +65,8 @@ def test_every_missing_or_repeated_text_is_refused_and_named(source: Path) -> No
 
 def test_gpu_builds_keep_cuda() -> None:
     without, with_gpu = horovod_edits.edits("2.14.1", gpu=False), horovod_edits.edits("2.14.1", gpu=True)
-    assert {edit.path for edit in without} - {edit.path for edit in with_gpu} == {
-        "cmake/Modules/FindPytorch.cmake"
-    }
+    assert set(with_gpu) < set(without)
+    assert set(without) - set(with_gpu) == {edit for edit in without if "CUDA" in edit.old}
 
 
 def test_the_fingerprint_follows_the_replacements_and_not_the_reasons() -> None:

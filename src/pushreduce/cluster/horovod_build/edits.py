@@ -104,14 +104,20 @@ def edits(torch_version: str, gpu: bool) -> list[Edit]:
         ),
     ]
     if not gpu:
-        chosen.append(
+        chosen += [
             Edit(
                 "cmake/Modules/FindPytorch.cmake",
                 'string(TOUPPER "${Pytorch_CUDA}" Pytorch_CUDA)',
                 "set(Pytorch_CUDA FALSE)",
                 "the build would fail if nvcc is on PATH and CUDA's libraries are missing",
-            )
-        )
+            ),
+            Edit(
+                "CMakeLists.txt",
+                "enable_language(CUDA)",
+                'message(STATUS "This build does not use CUDA")',
+                "the build would fail if nvcc is installed and rejects the C++ compiler as too new",
+            ),
+        ]
     return chosen
 
 
