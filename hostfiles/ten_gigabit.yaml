@@ -4,16 +4,16 @@
 # units: src/pushreduce/communication/virtual/cluster/model.py.
 num_hosts: 8
 ranks_per_host: 1
-link_bits_per_second: 9.4e+9           # what TCP makes of 10 Gbit/s
-latency_seconds: 50.0e-6               # a small message, one way
+link_bits_per_second: 9.4e+9           # the TCP throughput of a 10 Gbit/s link
+latency_seconds: 50.0e-6               # the one-way time of a small message
 average_overhead_seconds: 2.0e-3       # Horovod's cycle (1 ms) and negotiation
 average_overhead_seconds_per_doubling: 0.2e-3
-average_seconds_per_byte: 0.2e-9       # copies and sums
+average_seconds_per_byte: 0.2e-9       # the time for copying and summing
 put_overhead_seconds: 1.0e-3
 put_seconds_per_byte: 0.1e-9
 step_seconds: 0.18
 step_jitter: 0.1
-relative_uncertainty:                  # half widths of 95 % intervals: how far the above is to be trusted
+relative_uncertainty:                  # the half-width of the 95 % interval of each value, relative to the value
   link_bits_per_second: 0.1
   latency_seconds: 0.5
   average_overhead_seconds: 0.5
