@@ -1,0 +1,79 @@
+# The documentation site. Preview it with `mkdocs serve`, and build it with `mkdocs build --strict`.
+site_name: pushreduce
+site_description: Decentralised SGD (LASGD, SGP and related algorithms) for PyTorch, on Horovod and MPI
+
+# The site mirrors the repository (see docs/hooks/repository_files.py), so these paths start at the repository root.
+nav:
+  - Overview: README.md
+  - Guide:
+      - Installation: docs/install.md
+      - Your own training loop: docs/your_own_loop.md
+      - Training: docs/training.md
+      - Your own data: docs/own_data.md
+      - Algorithms: docs/algorithms.md
+      - Several hosts: docs/several_hosts.md
+      - Simulating and planning: docs/simulate_and_plan.md
+      - Emulated cluster: docs/emulated_cluster.md
+      - Troubleshooting: docs/troubleshooting.md
+  - Measurements:
+      - Results: docs/results.md
+      - Experiments: experiments/README.md
+  - Reference:
+      - Commands: docs/commands.md
+      - Python API: docs/api.md
+      - Compatibility: docs/compatibility.md
+      - Changelog: CHANGELOG.md
+  - Development:
+      - Contributing: CONTRIBUTING.md
+      - Code tour: docs/code.md
+      - Design: docs/design.md
+      - Extending: docs/extending.md
+
+hooks:
+  - docs/hooks/command_reference.py
+  - docs/hooks/repository_files.py
+watch: [README.md, CONTRIBUTING.md, CHANGELOG.md, experiments, src]
+exclude_docs: /hooks/
+extra_css: [theme/extra.css]
+
+validation:
+  absolute_links: warn
+  anchors: warn
+  unrecognized_links: warn
+  nav:
+    omitted_files: ignore # Experiment pages and source files are reached through links.
+
+theme:
+  name: material
+  font: false # Use the system's fonts, so that the site loads nothing from the network.
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [src]
+          options:
+            docstring_style: google
+            docstring_section_style: list
+            filters: ["!^_"]
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
