@@ -1,34 +1,39 @@
-"""The documents' own commands, example and tables: what they promise is run, in a copy of the tree by links.
+"""Runs the commands and the example of README.md and docs/, in a directory that links to the checkout.
 
-Blocks of README.md and docs/ that follow a mark are run: `<!-- tested: commands -->`, `script` (a program of one's own)
-and `plan`. A command that stands in several blocks runs once, in the first of them. Of `options`, which start training
-as another block does, the settings are read: that they train is held by the tests of the algorithms.
+A mark such as `<!-- tested: commands -->` says how the code block after it is tested:
+
+    commands   The commands are run. A command that appears in several blocks runs only in the first.
+    options    The training options are parsed. The tests of the algorithms show that such settings train.
+    script     The block is run as a Python program.
+    plan       The command is run, and its output must contain the recommendation that the document shows.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import re
 import signal
 import subprocess
 import sys
-from functools import cache
 from pathlib import Path
 
 import pytest
 from warm_start import warm_path
 
+import pushreduce
 from experiments.harness.readme_tables import documents
+from pushreduce.cli.main import COMMANDS, parser_of
 from pushreduce.training.settings import command_line
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = sorted(documents(ROOT), key=lambda path: path.parent == ROOT)
-"""docs/ first: a command there stands among those that it follows from."""
+"""The pages of docs/ come first, because a command there follows the commands that it depends on."""
 TIMEOUT_SECONDS = 420
 
 
 def blocks(kind: str, document: Path) -> list[str]:
-    """The fenced blocks of a document that follow `<!-- tested: KIND -->`."""
+    """Returns the code blocks of a document that follow `<!-- tested: KIND -->`."""
     return re.findall(rf"<!-- tested: {kind} -->\n```\w+\n(.*?)```", document.read_text(), flags=re.DOTALL)
 
 
@@ -38,14 +43,14 @@ def the_only(kind: str) -> str:
 
 
 def commands_of(block: str) -> list[str]:
-    """A block's commands, without remarks, each on one line."""
+    """Returns a block's commands without comments, each on one line."""
     lines = block.replace("\\\n", " ").splitlines()
     commands = (" ".join(re.sub(r"(^|\s)#.*", "", line).split()) for line in lines)
     return [command for command in commands if command]
 
 
 def launches() -> list[tuple[str, str]]:
-    """(name, commands) of every block that has a command which no earlier one has; such commands only."""
+    """Returns the name and the commands of each block, leaving out the commands of earlier blocks."""
     found, seen = [], {ENTER, *commands_of(the_only("plan"))}
     for document in DOCUMENTS:
         for number, block in enumerate(blocks("commands", document), 1):
@@ -56,25 +61,30 @@ def launches() -> list[tuple[str, str]]:
     return found
 
 
-PROGRAMS_WITH_OPTIONS = r"(scripts/(?:launch|calibrate|emulated_cluster \w+))"
-"""Of commands that need other hosts or root, and so are not run here."""
 ENTER = "source .venv/bin/activate"
 LAUNCHES = launches()
 
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    """A folder that looks like the checkout, with runs/ of its own."""
+    """Returns a directory that looks like the checkout, but has its own runs/ and its own `pushreduce`."""
     for name in ("src", "scripts", "hostfiles", "experiments"):
         (tmp_path / name).symlink_to(ROOT / name)
     (tmp_path / ".venv").symlink_to(sys.prefix)  # whichever environment this test runs in
+    # The installed command names its interpreter by path, so it would bypass the warm start.
+    (tmp_path / "warm").mkdir()
+    command = tmp_path / "warm" / "pushreduce"
+    command.write_text(
+        "#!/usr/bin/env python\nfrom pushreduce.cli.main import main\n\nif __name__ == '__main__':\n    main()\n"
+    )
+    command.chmod(0o755)
     return tmp_path
 
 
 def run(commands: str, cwd: Path) -> str:
-    """Runs shell commands, the first that fails ending them; their output. Killed with all they started on timeout.
+    """Runs shell commands until one fails, and returns their output.
 
-    Python starts warm (`warm_start.py`).
+    Python starts warm (see `warm_start.py`). After a timeout, all processes that the commands started are killed.
     """
     process = subprocess.Popen(
         ["bash", "-euo", "pipefail", "-c", commands],
@@ -90,7 +100,7 @@ def run(commands: str, cwd: Path) -> str:
     except subprocess.TimeoutExpired:
         os.killpg(process.pid, signal.SIGKILL)
         output, _ = process.communicate()
-        pytest.fail(f"no end after {TIMEOUT_SECONDS} s:\n{output}")
+        pytest.fail(f"the commands did not finish within {TIMEOUT_SECONDS} s:\n{output}")
     assert process.returncode == 0, output
     return output
 
@@ -108,7 +118,7 @@ def test_a_command_runs_once():
 
 @pytest.mark.parametrize("commands", [block for _, block in LAUNCHES], ids=[name for name, _ in LAUNCHES])
 @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
-def test_commands_work_as_they_stand(commands: str, checkout: Path):
+def test_commands_work_as_written(commands: str, checkout: Path):
     output = run(f"{ENTER}\nPATH={checkout}/warm:$PATH\n{commands}", checkout)
     runs = checkout / "runs"
     for run_directory in runs.iterdir() if runs.exists() else ():
@@ -124,15 +134,15 @@ def test_commands_work_as_they_stand(commands: str, checkout: Path):
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.stem)
-def test_options_are_what_the_program_takes(document: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.chdir(ROOT)  # where the settings files are that they name
+def test_training_options_are_valid(document: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.chdir(ROOT)  # The commands name settings files by relative paths.
     for block in blocks("options", document):
         for command in commands_of(block):
-            _, options = command.split(" src/train.py ")
+            _, options = re.split(" (?:src/train.py|pushreduce train) ", command)
             command_line.parse(options.split())
 
 
-def test_the_plan_says_what_is_shown_of_it(checkout: Path):
+def test_the_plan_prints_the_documented_recommendation(checkout: Path):
     texts = "\n".join(document.read_text() for document in DOCUMENTS)
     (shown,) = re.findall(r"```text\n(- .*?)```", texts, flags=re.DOTALL)
     output = run(the_only("plan"), checkout)
@@ -147,42 +157,78 @@ def test_the_example_trains(num_ranks: int, checkout: Path):
     assert len([line for line in example.splitlines() if line.strip()]) < 30
     (checkout / "mine.py").write_text(example)
     output = run(f"mpirun -np {num_ranks} python mine.py", checkout)
-    (percent,) = re.findall(rf"consensus of {num_ranks} workers: ([\d.]+) % right", output)
+    (percent,) = re.findall(rf"consensus of {num_ranks} workers: ([\d.]+) % accuracy", output)
     assert float(percent) > 95
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.stem)
-def test_files_and_options_that_are_named_exist(document: Path, train_help: str):
+def test_named_files_commands_and_options_exist(document: Path):
+    """Covers the commands that are not run, because they need other hosts, root or data."""
     text = document.read_text()
     for file in re.findall(r"\b(?:scripts|hostfiles)/[\w./]+\w", text):
         assert (ROOT / file).exists(), file
-    commands = "\n".join(re.findall(r"python src/train\.py(?: \\\n|[^\n|`#])*", text))
-    for option in re.findall(r"--[a-z-]+", commands):
-        assert option in train_help, option
 
+    lines = re.findall(r"`(pushreduce [^`]+)`", text)
     for block in re.findall(r"```bash\n(.*?)```", text, flags=re.DOTALL):
-        for command in commands_of(block):
-            for program, rest in re.findall(PROGRAMS_WITH_OPTIONS + "(.*)", command):
-                for option in re.findall(r" (--[a-z-]+)", re.split(" -- | python ", rest)[0]):
-                    assert option in help_of(program), f"{program} {option}"
+        lines += commands_of(block)
+    for line in lines:
+        # A command's options end where another command starts, or at "--".
+        for call in re.split(r"(?:^| )pushreduce ", line.replace("python src/train.py", "pushreduce train"))[
+            1:
+        ]:
+            name, *arguments = re.split(" -- | --$| python ", call)[0].split()
+            if re.fullmatch("[a-z][a-z-]*", name):
+                assert name in COMMANDS, line
+                options = {each for each in arguments if each.startswith("--")}
+                assert options <= visible_options(parser_of(name)), line
+
+
+def visible_options(parser: argparse.ArgumentParser) -> set[str]:
+    """Returns the options that the help of a command and of its subcommands lists."""
+    options = set()
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            options.update(*map(visible_options, action.choices.values()))
+        elif action.help != argparse.SUPPRESS:
+            options.update(action.option_strings)
+    return options
 
 
 @pytest.fixture(scope="module")
-def train_help() -> str:
-    return help_of("src/train.py")
-
-
-@cache
-def help_of(program: str) -> str:
-    """What `--help` says of a program, or of one of its commands ("scripts/emulated_cluster up")."""
-    return subprocess.run(
-        [sys.executable, *program.split(), "--help"],
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Returns the directory of the site. Strict mode fails the build on a broken link or reference."""
+    directory = tmp_path_factory.mktemp("site")
+    build = subprocess.run(
+        [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(directory)],
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=60,
-        check=True,
-    ).stdout
+        timeout=TIMEOUT_SECONDS,
+        check=False,
+    )
+    assert build.returncode == 0, build.stdout + build.stderr
+    return directory
+
+
+def test_the_site_lists_every_option_of_every_command(site: Path):
+    sections = re.split(r'<h2 id="([\w-]+)"', (site / "docs" / "commands" / "index.html").read_text())
+    section_of = dict(zip(sections[1::2], sections[2::2], strict=True))
+    for name in COMMANDS:
+        listed = set(re.findall(r"<code>(--?[\w-]+)", section_of[f"pushreduce-{name}"]))
+        assert visible_options(parser_of(name)) - {"-h", "--help"} <= listed, name
+        assert f"| `pushreduce {name}` |" in (ROOT / "docs" / "commands.md").read_text()
+
+
+def test_the_site_documents_the_public_api(site: Path):
+    page = (site / "docs" / "api" / "index.html").read_text()
+    assert [name for name in pushreduce.__all__ if f"pushreduce.{name}" not in page] == []
+
+
+def test_the_site_loads_nothing_from_the_network(site: Path):
+    remote = re.compile(r'<(?:script|img|link)\b[^>]*\b(?:src|href)="((?:https?:)?//[^"]*)')
+    pages = list(site.rglob("*.html"))
+    assert len(pages) > len(DOCUMENTS)
+    assert [address for page in pages for address in remote.findall(page.read_text())] == []
 
 
 @pytest.mark.parametrize(
@@ -190,7 +236,7 @@ def help_of(program: str) -> str:
     [*DOCUMENTS, *ROOT.glob("experiments/**/README.md")],
     ids=lambda path: str(path.relative_to(ROOT)),
 )
-def test_tables_are_those_of_the_experiments(document: Path):
+def test_tables_match_the_experiments(document: Path):
     for source, table in re.findall(
         r"<!-- table: (\S+) -->\n(.*?)<!-- end of table -->", document.read_text(), flags=re.DOTALL
     ):

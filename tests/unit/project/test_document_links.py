@@ -1,4 +1,4 @@
-"""The documents' words about the tree: links, anchors and names of files exist, and the README stays short."""
+"""Checks that the links, anchors and file names in the documents exist, and that the README stays short."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ ROOT = Path(__file__).resolve().parents[3]
 DOCUMENTS = [
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
+    ROOT / "CHANGELOG.md",
     *sorted(ROOT.glob("docs/*.md")),
     *sorted(ROOT.glob("experiments/**/README.md")),
 ]
@@ -20,7 +21,7 @@ MAX_README_LINES = 200
 
 
 def prose(document: Path) -> str:
-    """The text without fenced blocks and without inline code, which have no links."""
+    """Returns the text without code blocks and inline code, which cannot contain links."""
     return re.sub(r"`[^`\n]*`", "code", without_blocks(document))
 
 
@@ -30,7 +31,7 @@ def without_blocks(document: Path) -> str:
 
 @cache
 def anchors(document: Path) -> set[str]:
-    """What GitHub makes of the headings: lower case, no punctuation, hyphens for spaces, a number where one repeats."""
+    """Returns the anchors that GitHub generates for the headings. It numbers the headings that repeat."""
     found: list[str] = []
     for heading in re.findall(r"^#{1,6} +(.+?) *$", without_blocks(document), flags=re.MULTILINE):
         heading = re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", heading).lower()
@@ -54,7 +55,7 @@ def test_links_and_anchors_exist(document: Path) -> None:
     assert not missing, f"{document.relative_to(ROOT)}: no such file or heading"
 
 
-def test_every_experiment_is_in_their_list() -> None:
+def test_every_experiment_is_listed() -> None:
     experiments = ROOT / "experiments"
     listed = re.findall(r"\]\(([\w/]+)\)", (experiments / "README.md").read_text())
     folders = {str(path.parent.relative_to(experiments)) for path in experiments.glob("*/**/README.md")}
@@ -67,10 +68,10 @@ def test_anchors_are_those_of_github(tmp_path: Path) -> None:
     assert anchors(page) == {"a_bpy-who-when", "start", "start-1"}
 
 
-def test_python_files_named_alone_exist() -> None:
-    """Names in backticks, `algorithm.py` or `algorithms/lasgd/algorithm.py`, in documents and in docstrings of `src/`."""
+def test_named_python_files_exist() -> None:
+    """Covers the file names in backticks, in the documents and in the docstrings of `src/`."""
     sources = [
-        path for room in ("src", "scripts", "tests", "experiments") for path in ROOT.glob(f"{room}/**/*.py")
+        path for top in ("src", "scripts", "tests", "experiments") for path in ROOT.glob(f"{top}/**/*.py")
     ]
     paths = [f"/{path.relative_to(ROOT).as_posix()}" for path in sources]
     texts = {path: without_blocks(path) for path in DOCUMENTS}
@@ -91,6 +92,10 @@ def docstrings(path: Path) -> list[str]:
 
 
 def test_the_readme_is_short() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) <= MAX_README_LINES, (
-        "move what is long to docs/"
-    )
+    assert len((ROOT / "README.md").read_text().splitlines()) <= MAX_README_LINES, "move the details to docs/"
+
+
+def test_every_page_is_in_the_navigation_and_in_the_readme() -> None:
+    pages = {f"docs/{path.name}" for path in ROOT.glob("docs/*.md")}
+    for index in ("mkdocs.yml", "README.md"):
+        assert set(re.findall(r"docs/\w+\.md", (ROOT / index).read_text())) == pages, index
