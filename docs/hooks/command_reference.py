@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import argparse
-import html
+import re
 from collections.abc import Iterator
 from typing import Any
 
 from pushreduce.cli.main import COMMANDS, parser_of
 
 MARK = "<!-- generated: options -->"
+INLINE_TOKEN = re.compile(r"`[^`]*`|--[a-z][a-z-]*|[<>|*&]")
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
@@ -33,11 +34,10 @@ def _describe(command: str, parser: argparse.ArgumentParser, level: str) -> Iter
             if isinstance(action, argparse._SubParsersAction):
                 subcommands.update(action.choices)
             elif action.help != argparse.SUPPRESS and not isinstance(action, argparse._HelpAction):
-                description = html.escape(formatter._expand_help(action), quote=False) if action.help else ""
-                rows.append(f"| {_invocation(action)} | {_one_cell(description)}{_choices(action)} |")
+                rows.append(f"| {_invocation(action)} | {_description(action, formatter)} |")
         if rows:
             if group not in (parser._positionals, parser._optionals):
-                yield f"{level}# {group.title}"
+                yield f"{level}# {INLINE_TOKEN.sub(_escape, group.title or '')}"
                 yield _paragraphs(group.description)
             heading = "Argument" if group is parser._positionals else "Option"
             yield "\n".join([f"| {heading} | Description |", "|---|---|", *rows])
@@ -48,24 +48,37 @@ def _describe(command: str, parser: argparse.ArgumentParser, level: str) -> Iter
 
 def _invocation(action: argparse.Action) -> str:
     """Returns an argument's names, each with a placeholder for its value."""
-    metavar = action.metavar or action.dest.upper()
+    metavar = "NAME" if _choices(action) else action.metavar or action.dest.upper()
     value = " ".join(metavar) if isinstance(metavar, tuple) else metavar
+    if isinstance(action.nargs, int) and isinstance(metavar, str):
+        value = " ".join([metavar] * action.nargs)
+    elif action.nargs in ("*", "+", argparse.REMAINDER):
+        value += " ..."
     if not action.option_strings:
         return f"`{value}`"
-    suffix = "" if action.nargs == 0 or action.choices else f" {value}"
-    if action.nargs in ("*", "+"):
-        suffix += " ..."
-    return " ".join(f"`{option}{suffix}`" for option in action.option_strings)
+    return "<br>".join(f"`{f'{option} {value}'.strip()}`" for option in action.option_strings)
 
 
-def _choices(action: argparse.Action) -> str:
-    if not action.choices:
-        return ""
-    return "<br>Values: " + ", ".join(f"`{choice}`" for choice in action.choices)
+def _choices(action: argparse.Action) -> list[str]:
+    """Returns the allowed values, which are given either as `choices` or as a placeholder such as {a,b}."""
+    if isinstance(action.metavar, str) and action.metavar.startswith("{"):
+        return action.metavar.strip("{}").split(",")
+    return [str(choice) for choice in action.choices or ()]
 
 
-def _one_cell(text: str) -> str:
-    return " ".join(text.split()).replace("|", "&#124;").replace("*", r"\*")
+def _description(action: argparse.Action, formatter: argparse.HelpFormatter) -> str:
+    """Returns an argument's help and its allowed values as one cell of a table."""
+    lines = formatter._expand_help(action).splitlines() if action.help else []
+    if choices := _choices(action):
+        lines.append("Values: " + ", ".join(f"`{choice}`" for choice in choices))
+    return "<br>".join(INLINE_TOKEN.sub(_escape, line) for line in lines)
+
+
+def _escape(match: re.Match[str]) -> str:
+    """Returns an option as inline code, and a special character as an entity. Existing code is kept."""
+    if match[0].startswith("`"):
+        return match[0]
+    return f"`{match[0]}`" if match[0].startswith("--") else f"&#{ord(match[0])};"
 
 
 def _paragraphs(text: str | None) -> str:
