@@ -154,5 +154,7 @@ echo "[3/4] Installing Horovod (the first build takes 3-6 minutes and is cached 
 "$root/scripts/install_horovod.sh" "${horovod[@]}" | sed -u 's/^/      /'
 run "[4/4] Installing pushreduce in editable mode" nothing "${pip[@]}" install --no-deps --no-build-isolation -e "$root"
 cd "$root"
+# Make the package `experiments` importable from any directory, so that its scripts also run by their paths.
+echo "$root" >"$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/experiments_checkout.pth"
 echo "$stamp" >"$venv/setup_stamp"
 echo "Ready. Next: source ${venv#"$PWD"/}/bin/activate"

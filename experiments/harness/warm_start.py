@@ -35,7 +35,7 @@ from typing import Any
 
 IMPORTED = (
     "torch._dynamo torch.utils.tensorboard torch.utils.data torchvision sklearn.datasets scipy.stats matplotlib.pyplot "
-    "tyro tqdm yaml PIL.Image psutil"
+    "tqdm yaml PIL.Image psutil"
 ).split()
 """The modules that the server imports. None of them loads MPI or starts a thread."""
 COLD = "PUSHREDUCE_TEST_COLD"

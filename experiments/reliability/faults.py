@@ -107,7 +107,7 @@ def stopped(algorithm: str, folder: Path) -> None:
         ranks[slow].send_signal(signal.SIGTERM)
         finished = job.finish()
     promise(finished.exit_code == 128 + signal.SIGTERM, f"exit code {finished.exit_code}")
-    warnings = re.findall(r"warning: (rank \d+) on .* works", finished.output)
+    warnings = re.findall(r"warning: (rank \d+) on .* ms per step", finished.output)
     promise(warnings == [f"rank {slow}"], f"rank {slow} was slow, but the warnings name {warnings}")
     check_replay(folder)
 
@@ -221,7 +221,7 @@ def tolerated(algorithm: str, folder: Path) -> None:
     run = folder / "run"
     with running(f"{algorithm} --disk-failure warn", folder) as job:
         with mounted(run, "--bind", "-o", "ro", str(run)):
-            job.wait_until(lambda: "training goes on, but" in job.output)
+            job.wait_until(lambda: "training continues, but" in job.output)
             before = newest_checkpoint(folder)
         job.wait_until(lambda: newest_checkpoint(folder) != before)
         ranks_of(folder)[0].terminate()

@@ -16,7 +16,7 @@ from experiments.harness.checkout import ROOT, TRAIN
 from experiments.harness.emulated_cluster import Emulated
 from experiments.harness.jobs import Job, is_open_mpi, python
 from pushreduce.cluster.emulated.plan import MARK
-from pushreduce.cluster.supervise import checkpoints
+from pushreduce.cluster.supervisor import checkpoints
 from pushreduce.training.checkpointing.checkpoint import damage_of_state
 from pushreduce.training.checkpointing.verified_files import load_state, read_sealed_json
 

@@ -88,7 +88,7 @@ def straggler(factor: int, variant: str, folder: Path) -> tuple[float, float]:
         with started(launched(NUM_RANKS, python(str(TRAIN), *options.split())), own) as job:
             finished = job.finish()
         promise(finished.exit_code == 0, f"exit code {finished.exit_code}: {finished.output[-300:]}")
-        warned = re.findall(r"warning: rank (\d+) on .* works", finished.output)
+        warned = re.findall(r"warning: rank (\d+) on .* ms per step", finished.output)
         expected = [str(SLOW_RANK)] if slowness > 1 else []
         promise(warned == expected, f"the warnings name these ranks as slow: {warned}")
         seconds.append(statistics.mean(map(iteration_seconds, steps_of(own, others))))

@@ -31,7 +31,7 @@ from experiments.harness.checkout import ROOT, TRAIN
 from experiments.harness.jobs import environment
 from experiments.harness.warm_start import warm_path
 from experiments.reliability.jobs import ranks_of
-from pushreduce.cluster.supervise import checkpoints
+from pushreduce.cluster.supervisor import checkpoints
 from pushreduce.training.reporting.metrics import read_records
 
 NUM_RANKS = 8

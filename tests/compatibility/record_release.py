@@ -98,7 +98,10 @@ def record_programs(documents: str, folder: Path) -> None:
 def documented_options(documents: str) -> list[str]:
     """Returns the options of the documented calls of src/train.py that do not need an existing run."""
     blocks = "\n".join(re.findall(r"```bash\n(.*?)```", documents, re.DOTALL)).replace("\\\n", " ")
-    calls = {" ".join(each.split()) for each in re.findall(r"src/train\.py( --[^#\n]*)", blocks)}
+    calls = {
+        " ".join(each.split())
+        for each in re.findall(r"(?:src/train\.py|pushreduce train)( --[^#\n]*)", blocks)
+    }
     return sorted(each for each in calls if not re.search("--resume|--evaluate|--help", each))
 
 

@@ -19,10 +19,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from warm_start import warm_path
 
 import pushreduce
 from experiments.harness.readme_tables import documents
+from experiments.harness.warm_start import warm_path
 from pushreduce.cli.main import COMMANDS, parser_of
 from pushreduce.training.settings import command_line
 

@@ -61,8 +61,8 @@ def test_a_rank_that_exits_while_others_need_it_reports_an_error(name, num_ranks
     finished = run(tmp_path, num_ranks, UNEQUAL_STEPS.format(name=name))
     assert finished.exit_code == 2, finished.output
     assert finished.error_lines == [
-        f"error: rank {num_ranks - 1} ended without finish() after 17 steps: call algorithm.finish() "
-        "(or leave by consensus()) on every rank"
+        f"error: rank {num_ranks - 1} ended without finish() after 17 steps: call finish() "
+        "(or leave by consensus() on every rank"
     ]
     assert "Traceback" not in finished.output
 
@@ -76,7 +76,7 @@ if rank == 0:  # computes for long
     while not Path("has_waited").exists():
         time.sleep(0.01)
 if rank == 1:  # waits for rank 0, not for the last one, which has said that it is at its end
-    communicator.wait_until(lambda: bool(shutdown._meeting._called))
+    communicator.wait_until(lambda: bool(shutdown._exit_barrier._notified))
     Path("has_waited").touch()
 train(algorithm, 1)
 """

@@ -28,7 +28,7 @@ EXAMPLE = ROOT / "hostfiles" / "ten_gigabit.yaml"
         ),
         ("--cluster {example} --model-bytes 1e6 --step-seconds -1", ["step_seconds is -1.0", "at least 0"]),
         ("--cluster {example} --model-bytes 1e6 --step-seconds 0", ["step_seconds is 0", "--step-seconds"]),
-        ("--cluster {example} --model-bytes 1e6 --output no/plan.png", ["no is no directory"]),
+        ("--cluster {example} --model-bytes 1e6 --output no/plan.png", ["no is not a directory"]),
         ("--cluster {example} --model-bytes 1e6 --output plan.pdf", ["plan.pdf", ".png"]),
         ("--cluster {example} --model-bytes 1e6 --seed -1", ["--seed -1", "0 or more"]),
     ],

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 from launch import ROOT, TRAIN, Finished, Job, run, run_command, start, start_command
 from run_files import checkpoints, model, steps
-from warm_start import warm_path
+
+from experiments.harness.warm_start import warm_path
 
 EPOCHS = 8
 ARGUMENTS = (
@@ -29,7 +30,7 @@ def signal_ranks(job: Job, number: int, ranks: list[int]) -> None:
 def resume_command(output: str) -> str:
     """Returns the resume command that a stopped run has printed."""
     lines = output.splitlines()
-    (index,) = (i for i, line in enumerate(lines) if "To go on:" in line)
+    (index,) = (i for i, line in enumerate(lines) if "To resume:" in line)
     return lines[index + 1].strip()
 
 

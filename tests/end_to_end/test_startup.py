@@ -196,14 +196,14 @@ if communicator.rank == 0:
 
 
 def test_a_rank_that_fails_in_the_imports_of_the_program_ends_all(tmp_path: Path) -> None:
-    (tmp_path / "tyro.py").write_text(
+    (tmp_path / "yaml.py").write_text(
         f"""
 import os, sys
 if {ON_RANK_1}:
-    raise ImportError("libtyro.so is not on this host")
+    raise ImportError("libyaml.so is not on this host")
 sys.path.remove({str(tmp_path)!r})
-del sys.modules["tyro"]
-import tyro
+del sys.modules["yaml"]
+import yaml
 """
     )
     body = f"""
@@ -214,7 +214,7 @@ runpy.run_path({str(Path(__file__).parents[2] / "src/train.py")!r}, run_name="__
 """
     code, output = run(tmp_path, body, *ranks(3))
     assert code not in (0, 2), output
-    assert re.search(r"\[rank 1 on .*libtyro.so", output), output
+    assert re.search(r"\[rank 1 on .*libyaml.so", output), output
 
 
 @pytest.mark.parametrize("wait", ["barrier()", "allgather(1)"])

@@ -7,7 +7,8 @@ import json
 import psutil
 import pytest
 from launch import Job, launched, run_command
-from warm_start import are_possible, warm, warm_path
+
+from experiments.harness.warm_start import are_possible, warm, warm_path
 
 pytestmark = pytest.mark.skipif(not are_possible(), reason="all starts are cold here")
 

@@ -37,7 +37,7 @@ def test_faults_are_reported_and_a_healthy_cluster_is_measured(own, tmp_path):
     broken = check(own, tmp_path / "hosts")
 
     assert broken.returncode == 2, broken.stderr
-    table, _, repairs = broken.stdout.partition("to repair")
+    table, _, repairs = broken.stdout.partition("problems to fix")
     marked = {
         line.split()[0]: line.count("WRONG") + line.count("!")
         for line in table.splitlines()
@@ -50,7 +50,7 @@ def test_faults_are_reported_and_a_healthy_cluster_is_measured(own, tmp_path):
         (
             "host node9 (line 4): the name node9 does not resolve",
             "numpy is 1.0.0 on node1, but",
-            "pushreduce/algorithms/lasgd/algorithm.py is another file on node1",
+            "pushreduce/algorithms/lasgd/algorithm.py differs on node1",
             "node2 has 0.0 GB left in /dev/shm",
         ),
         strict=True,
@@ -60,7 +60,7 @@ def test_faults_are_reported_and_a_healthy_cluster_is_measured(own, tmp_path):
     (tmp_path / "hosts").write_text("node0\nnode3\n")
     sound = check(own, tmp_path / "hosts")
     assert sound.returncode == 0, sound.stdout + sound.stderr
-    assert "all is well" in sound.stdout
+    assert "all checks passed" in sound.stdout
     rates = [float(rate) for rate in re.findall(r"([\d.]+) Mbit/s", sound.stdout)]
     assert len(rates) == 2
     assert max(rates) <= 110, "links of 100 Mbit/s, and a full bucket at the beginning"

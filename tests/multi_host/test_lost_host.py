@@ -31,7 +31,7 @@ def test_a_short_outage_passes_and_a_lost_host_ends_the_job(own, tmp_path):
     ended = own.finish(job)
     assert ended.returncode not in (0, 2)
     said = ended.stdout + ended.stderr
-    assert f"ranks 2, 3 on node1 are gone (no sign of life at node0 for {SILENCE_SECONDS} s" in said, said
+    assert f"ranks 2, 3 on node1 are gone (node0 has had no answer for {SILENCE_SECONDS} s" in said, said
     assert said.count(" gone (") == 1
     outage.terminate()
     outage.communicate(timeout=60)

@@ -10,7 +10,7 @@ import psutil
 import pytest
 from emulated import ROOT, TRAIN, processes_in, wait_until
 
-from pushreduce.cluster.supervise import checkpoints
+from pushreduce.cluster.supervisor import checkpoints
 from pushreduce.training.reporting.metrics import read_records
 
 TRAINING = "--model mlp --emulated-step-seconds 0.02 --epochs 1e6 --checkpoint-every-epochs 1 --run-dir run"
@@ -39,7 +39,10 @@ def test_a_lost_host_is_left_out_and_used_again_when_it_is_back(own, tmp_path):
     job = own.start("run", "--", "sh", "-c", logged, cwd=tmp_path)
 
     def wait_for_checkpoint_of(num_ranks: int) -> None:
-        wait_until(lambda: job.poll() is not None or num_saved_ranks(run_dir) == num_ranks, 240)
+        try:
+            wait_until(lambda: job.poll() is not None or num_saved_ranks(run_dir) == num_ranks, 240)
+        except AssertionError:
+            pytest.fail(f"no checkpoint of {num_ranks} ranks appeared:\n{(tmp_path / 'log').read_text()}")
         assert job.poll() is None, (tmp_path / "log").read_text()
 
     wait_for_checkpoint_of(2)

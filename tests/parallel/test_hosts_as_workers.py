@@ -223,7 +223,7 @@ def test_too_little_shared_memory_is_reported_on_all_ranks_and_leaves_no_files(r
         # A directory of its own keeps the files of other jobs on this machine out of the result.
         with tempfile.TemporaryDirectory(dir=host_memory._DIRECTORY) as directory:
             monkeypatch.setattr(host_memory, "_DIRECTORY", directory)
-            with pytest.raises(ValueError, match="no room for another"):
+            with pytest.raises(ValueError, match="no space for another"):
                 host.shared(1 << 50, torch.float32)
             communicator.barrier()
             return list(Path(directory).iterdir())

@@ -46,7 +46,9 @@ def test_a_persistently_different_learning_rate_is_reported_once_on_its_rank(ran
     assert len({message.split(" ")[1] for message in told}) == len(told)  # once per rank
     if not ranks.real:
         mean = (0.01 * bad_rank + 0.001) / ranks.size
-        expected = f"rank {bad_rank} trains at a learning rate of 0.001, the mean of all ranks is {mean:.6g}"
+        expected = (
+            f"rank {bad_rank} trains at a learning rate of 0.001, but the mean of all ranks is {mean:.6g}"
+        )
         assert any(message.startswith(expected) for message in told)
 
 

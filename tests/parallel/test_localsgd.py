@@ -167,7 +167,7 @@ def test_more_fragments_than_weights_are_refused(ranks):
     def body(communicator):
         model = nn.Linear(2, 1, bias=False)
         settings = LocalSGDSettings(local_steps=4, num_fragments=3)
-        with pytest.raises(ValueError, match="2 weights cannot be 3 fragments"):
+        with pytest.raises(ValueError, match="2 weights cannot be split into 3 fragments"):
             LocalSGD(model, torch.optim.SGD(model.parameters(), lr=0.1), communicator, settings)
 
     ranks.run(body)

@@ -180,7 +180,7 @@ def test_an_exception_in_a_change_is_raised_by_wait(ranks):
             raise FloatingPointError("not finite")
 
         change = vectors.change(communicator.rank, fail)
-        with pytest.raises(RuntimeError, match=r"locked vectors of rank \d has failed") as caught:
+        with pytest.raises(RuntimeError, match=r"locked vector has failed on rank \d") as caught:
             communicator.wait_until(change.done)
         assert isinstance(caught.value.__cause__, FloatingPointError)
         communicator.barrier()

@@ -486,7 +486,7 @@ def test_invalid_uses_are_refused(ranks):
             (lambda: DistributedOptimizer(optimizer, model, communicator=communicator), "already"),
             (
                 lambda: DistributedOptimizer(optimizer.wrapped, nn.Linear(1, 1), communicator=communicator),
-                "none of the model's",
+                "not a parameter of the model",
             ),
             (
                 lambda: DistributedOptimizer(

@@ -271,7 +271,7 @@ def test_resuming_with_other_settings_keeps_the_residual_or_is_refused():
         train(other, range(4), 12)
         other.finish()
         for settings in (DAMPED, replace(LOW_RANK, sent_rank=6)):
-            with pytest.raises(ValueError, match="go on with the run's own --sent-rank"):
+            with pytest.raises(ValueError, match="resume with the run's own --compression-rank"):
                 build(communicator, settings).load_state_dict(state)
         algorithm.load_state_dict(state)  # the tensors that are in use
         assert algorithm.state_dict()["rests"][0].any()

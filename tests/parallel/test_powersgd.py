@@ -279,10 +279,10 @@ def test_resuming_with_other_settings_does_not_drop_the_residual():
             states[settings] = algorithm.state_dict()
         algorithm.load_state_dict(states[LATE])
         assert algorithm.state_dict()["rests"][0].equal(states[LATE]["rests"][0])
-        with pytest.raises(ValueError, match="go on with --gradient-rest feedback"):
+        with pytest.raises(ValueError, match="resume with --residual feedback"):
             build(communicator, LATE).load_state_dict(states[FEEDBACK])
         for settings, state in states.items():
-            with pytest.raises(ValueError, match="travel in full at --matrix-rank 6"):
+            with pytest.raises(ValueError, match="sent uncompressed at --compression-rank 6"):
                 build(communicator, replace(settings, matrix_rank=6)).load_state_dict(state)
 
     SimulatedCluster(2).run(body)

@@ -92,7 +92,7 @@ def test_a_state_is_loaded_before_the_first_step_only(ranks):
     def body(communicator):
         algorithm = build(communicator, SGPSettings())
         train(algorithm, 3)
-        with pytest.raises(RuntimeError, match="make another one"):
+        with pytest.raises(RuntimeError, match="load the state into a new instance"):
             algorithm.load_state_dict(algorithm.state_dict())
         train(algorithm, 2)
         algorithm.close()

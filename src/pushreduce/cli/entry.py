@@ -16,6 +16,7 @@ from types import FrameType
 from typing import NoReturn
 
 from pushreduce.settings.error_text import in_one_line
+from pushreduce.settings.extras import MissingExtraError, explain_missing_extras
 from pushreduce.settings.section import BAD_INPUT
 
 CLOSED_PIPE = 128 + signal.SIGPIPE
@@ -27,7 +28,11 @@ def run(main: Callable[[], object]) -> None:
     code: object = 0
     try:
         try:
-            code = main()
+            with explain_missing_extras():
+                code = main()
+        except MissingExtraError as error:
+            print(f"error: {error}", file=sys.stderr)
+            code = BAD_INPUT
         finally:
             sys.stdout.flush()  # At interpreter exit, a failed flush could not be handled.
             # At exit, the garbage collector would spend a second on the objects that torch has imported.

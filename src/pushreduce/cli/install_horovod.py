@@ -12,24 +12,19 @@ from __future__ import annotations
 
 import argparse
 import sys
-from typing import NoReturn
 
-from pushreduce.cli.entry import BAD_INPUT, clean_exit
+from pushreduce.cli.entry import clean_exit
 from pushreduce.cluster.horovod_build import install
 from pushreduce.cluster.horovod_build.toolchain import MPI_WHEELS
 from pushreduce.cluster.horovod_build.wheel import BuildError
+from pushreduce.settings.command_line import Parser
 
 _COMMAND = "pushreduce install-horovod"
 
 
-class _Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        self.exit(BAD_INPUT, f"error: {message}; see `{_COMMAND} --help`\n")
-
-
 def build_parser() -> argparse.ArgumentParser:
     """Returns the parser of this command's options."""
-    parser = _Parser(_COMMAND, description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = Parser(_COMMAND, description=__doc__)
     parser.add_argument(
         "--mpi", choices=MPI_WHEELS, help="install this MPI from PyPI into the environment first"
     )

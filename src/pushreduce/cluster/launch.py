@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import shlex
@@ -109,6 +110,17 @@ def own_names() -> frozenset[str]:
     return frozenset(["localhost", "127.0.0.1", socket.gethostname(), socket.getfqdn()])
 
 
+def _connect_to(name: str, port: int) -> None:
+    """Opens and closes a TCP connection. Raises OSError if the port does not answer."""
+    try:
+        socket.create_connection((name, port), timeout=10).close()
+    except OSError as error:
+        if error.errno != errno.EHOSTUNREACH:
+            raise
+        # The first attempt may have joined an ARP lookup whose last request was sent while the host was still down.
+        socket.create_connection((name, port), timeout=10).close()
+
+
 def why_unreachable(host: Host) -> str | None:
     """Which of name, port, key and checkout is missing; None: all there."""
     where = f"host {host.name} (line {host.line}):"
@@ -127,7 +139,7 @@ def why_unreachable(host: Host) -> str | None:
                 f"{where} the name {name} does not resolve ({error.strerror or error}); see DNS or /etc/hosts"
             )
         try:
-            socket.create_connection((name, port), timeout=10).close()
+            _connect_to(name, port)
         except OSError as error:
             return f"{where} port {port} does not answer ({error}); start sshd there or open the firewall"
     test = f"test -d {shlex.quote(str(Path.cwd()))} && test -x {shlex.quote(sys.executable)}"

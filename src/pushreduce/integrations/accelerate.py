@@ -14,8 +14,12 @@ from typing import Any
 from weakref import WeakSet
 
 import torch
-from accelerate.accelerator import Accelerator
-from accelerate.state import DistributedType, PartialState
+
+from pushreduce.settings.extras import explain_missing_extras
+
+with explain_missing_extras():
+    from accelerate.accelerator import Accelerator
+    from accelerate.state import DistributedType, PartialState
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations import trainers

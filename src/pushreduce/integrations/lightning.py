@@ -12,13 +12,17 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
-from lightning.fabric.plugins import CheckpointIO, ClusterEnvironment
-from lightning.fabric.utilities.rank_zero import rank_zero_only
-from lightning.pytorch.accelerators import CUDAAccelerator
-from lightning.pytorch.callbacks import Callback
-from lightning.pytorch.strategies import ParallelStrategy
-from lightning.pytorch.trainer.states import TrainerFn
 from torch import nn
+
+from pushreduce.settings.extras import explain_missing_extras
+
+with explain_missing_extras():
+    from lightning.fabric.plugins import CheckpointIO, ClusterEnvironment
+    from lightning.fabric.utilities.rank_zero import rank_zero_only
+    from lightning.pytorch.accelerators import CUDAAccelerator
+    from lightning.pytorch.callbacks import Callback
+    from lightning.pytorch.strategies import ParallelStrategy
+    from lightning.pytorch.trainer.states import TrainerFn
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations import process

@@ -20,10 +20,14 @@ from numbers import Real
 from typing import Any
 
 import torch
-import transformers
 from torch import nn
-from transformers.trainer import Trainer
-from transformers.trainer_callback import CallbackHandler
+
+from pushreduce.settings.extras import explain_missing_extras
+
+with explain_missing_extras():
+    import transformers
+    from transformers.trainer import Trainer
+    from transformers.trainer_callback import CallbackHandler
 
 from pushreduce import algorithms
 from pushreduce.communication.interface.errors import UsageError

@@ -19,6 +19,7 @@ from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.settings.atomic_file import write_atomically
+from pushreduce.settings.command_line import program_command
 from pushreduce.settings.section import leaves, option
 from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
 from pushreduce.training.reporting.curves import draw_curves
@@ -252,13 +253,6 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     logger.info("plots:       %s", directory.curves_png)
     logger.info("TensorBoard: tensorboard --logdir %s", shlex.quote(str(directory.path)))
     logger.info("to train for longer, up to N epochs in total:\n  %s --epochs N", resume)
-
-
-def program_command() -> str:
-    """Returns the command that started this process, without its launcher and its options."""
-    # `cli/main.py` replaces the script's path in sys.argv[0] with the words of the command.
-    program = sys.argv[0]
-    return program if _installed_command() else f"python {shlex.quote(program)}"
 
 
 def _installed_command() -> str | None:

@@ -233,8 +233,8 @@ SHARED = nn.Parameter(torch.ones(2))
             nn.ParameterList([nn.Parameter(torch.ones(2)), nn.Parameter(torch.ones(2, device="meta"))]),
             "several devices",
         ),
-        (nn.Linear(2, 1, device="meta"), "have no memory yet"),
-        (nn.ParameterList([SHARED, nn.Parameter(SHARED)]), "in the same memory"),
+        (nn.Linear(2, 1, device="meta"), "are on the meta device"),
+        (nn.ParameterList([SHARED, nn.Parameter(SHARED)]), "share the same memory"),
     ],
 )
 def test_models_that_cannot_be_trained_are_refused(model, message):

@@ -35,7 +35,7 @@ def test_a_rank_that_ends_without_finish_is_named(name, worker):
         SimulatedCluster(NUM_RANKS, ranks_per_host=2).run(body)
     message = str(raised.value)
     assert message.endswith(
-        "; rank 3 ended without finish() after 17 steps: call algorithm.finish() or consensus() on every rank"
+        "; rank 3 ended without finish() after 17 steps: call finish() or consensus() on every rank"
     )
     assert message.count("without finish()") == 1
     assert "rank 0 waits" in message

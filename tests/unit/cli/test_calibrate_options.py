@@ -31,7 +31,7 @@ from pushreduce.workloads.settings import DataSettings
         ("--output a.yaml --step-seconds 1 --step-jitter -1", "--step-jitter is -1.0"),
         ("--output a.yaml --step-seconds 1 --model resnet50", "--model has no effect with --step-seconds"),
         ("--output a.yaml --step-seconds 1 --batch-size-per-rank 8", "--batch-size-per-rank has no effect"),
-        ("--output a.yaml --dataset mnist", "known are digits"),
+        ("--output a.yaml --dataset mnist", "choose one of digits"),
         ("--output a.yaml --dataset digits --image-size 64", "--image-size"),
         ("--output a.yaml --batch-size-per-rank 0", "--batch-size-per-rank"),
     ],

@@ -64,7 +64,7 @@ FAULTS = {
     ),
     "code": (
         {"code": {"pushreduce/a.py": "1", "pushreduce/b.py": "3"}},
-        "pushreduce/b.py is another file on node2",
+        "pushreduce/b.py differs on node2",
     ),
     "/dev/shm": ({"free_bytes": {"/dev/shm": 64 << 20}}, "node2 has 0.1 GB left in /dev/shm"),
     ".": ({"free_bytes": {".": 0}}, "node2 has 0.0 GB left in this directory"),
@@ -95,7 +95,7 @@ def test_a_clock_and_a_host_that_does_not_answer() -> None:
     ssh, clock = findings.about_hosts(answers)
     assert (ssh.hosts, ssh.text) == ({3}, answers[3].problem)
     assert (clock.hosts, clock.column) == ({1}, "clock")
-    assert clock.text.startswith("the clock of node1 is 300 s behind: set it by NTP")
+    assert clock.text.startswith("the clock of node1 is 300 s behind: synchronise it with NTP")
 
 
 @given(

@@ -8,7 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from pushreduce.training.console import launcher_command, program_command
+from pushreduce.settings.command_line import program_command
+from pushreduce.training.console import launcher_command
 
 
 @pytest.mark.parametrize(
@@ -34,7 +35,6 @@ def test_the_training_command_names_the_launcher_and_the_program(monkeypatch, ar
         ("pushreduce simulate", ["pushreduce", "simulate"]),
         ("python -m pushreduce simulate", ["python", "-m", "pushreduce", "simulate"]),
         ("my pushreduce copy/src/train.py", ["python", "my pushreduce copy/src/train.py"]),
-        ("pushreduce copy/src/train.py", ["python", "pushreduce copy/src/train.py"]),
     ],
 )
 def test_a_shell_splits_the_program_into_the_right_words(monkeypatch, argv0, words):

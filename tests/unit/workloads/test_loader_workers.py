@@ -7,8 +7,8 @@ import socket
 
 import pytest
 
-from pushreduce.cli import train
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.training.rank_setup import loader_workers
 
 
 @pytest.mark.parametrize(
@@ -27,6 +27,6 @@ def test_a_host_s_cores_are_shared(cores_of_ranks, expected, monkeypatch) -> Non
         own = set(cores_of_ranks[communicator.rank % len(cores_of_ranks)])
         monkeypatch.setattr(os, "sched_getaffinity", lambda _: own)
         monkeypatch.setattr(socket, "gethostname", lambda: f"host{communicator.rank // len(cores_of_ranks)}")
-        return train.loader_workers(communicator)
+        return loader_workers(communicator)
 
     assert SimulatedCluster(2 * len(cores_of_ranks)).run(body) == [expected] * 2 * len(cores_of_ranks)

@@ -138,7 +138,8 @@ class Algorithm(ABC):
         """
         if num_samples < 1:
             raise ValueError(
-                f"a step needs the gradient of at least one sample, got {num_samples}: call skip_step() instead"
+                f"a step needs the gradient of at least one sample, got {num_samples}: pass a positive number, "
+                "or, if you use an Algorithm directly, call skip_step() instead"
             )
         self._begin_step()
         self._take_divisor(num_samples, loss_divisor)

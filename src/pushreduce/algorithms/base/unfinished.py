@@ -28,4 +28,4 @@ class Unfinished:
         if self._is_finished:
             return ""
         steps = "1 step" if self._num_steps == 1 else f"{self._num_steps} steps"
-        return f"ended without finish() after {steps}: call algorithm.finish() or consensus() on every rank"
+        return f"ended without finish() after {steps}: call finish() or consensus() on every rank"

@@ -27,5 +27,5 @@ VARIANTS = (
         _program(8, 0, is_rounded=True),
         demand=53.0,
     ),
-    Variant("CO2(8)", "--algorithm localsgd --delay-steps 8", _program(8, 8), demand=55.0),
+    Variant("CO2(8)", "--algorithm localsgd --staleness 8", _program(8, 8), demand=55.0),
 )

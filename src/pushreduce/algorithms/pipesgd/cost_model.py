@@ -64,6 +64,8 @@ def _program(sent_rank: int | None) -> Program:
 
 VARIANTS = (
     Variant("Pipe-SGD(1), damped", "--algorithm pipesgd", _program(None), demand=2.5),
-    Variant("Pipe-SGD(1), damped, rank 8", "--algorithm pipesgd --sent-rank 8", _program(8), demand=4.0),
+    Variant(
+        "Pipe-SGD(1), damped, rank 8", "--algorithm pipesgd --compression-rank 8", _program(8), demand=4.0
+    ),
     Variant("Pipe-SGD(1)", "--algorithm pipesgd --damped-rank 0", _program(None), demand=35.0),
 )

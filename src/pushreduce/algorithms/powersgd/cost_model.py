@@ -82,7 +82,7 @@ VARIANTS = (
     Variant("PowerSGD(4)", "--algorithm powersgd", _program(4, is_late=True), demand=2.0),
     Variant(
         "PowerSGD(4), feedback",
-        "--algorithm powersgd --gradient-rest feedback",
+        "--algorithm powersgd --residual feedback",
         _program(4, is_late=False),
         demand=3.0,
     ),

@@ -190,5 +190,5 @@ def _program(group_size: int, group_steps: int) -> Program:
 
 VARIANTS = (
     Variant("P-Reduce(2)", "--algorithm preduce", _program(2, 1), demand=46.0, among_hosts=True),
-    Variant("P-Reduce(2), 2 steps", "--algorithm preduce --group-steps 2", _program(2, 2), demand=54.0),
+    Variant("P-Reduce(2), 2 steps", "--algorithm preduce --staleness 2", _program(2, 2), demand=54.0),
 )

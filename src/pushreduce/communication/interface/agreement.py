@@ -13,6 +13,7 @@ from typing import TypeVar, cast
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.settings.error_text import in_one_line
+from pushreduce.settings.extras import explain_missing_extras
 
 T = TypeVar("T")
 _NO_MEMORY = re.compile("can't allocate memory|out of memory|Storage size calculation overflowed")
@@ -34,7 +35,8 @@ def agree(communicator: Communicator, action: Callable[[], T]) -> list[T]:
     """
     outcome: T | AgreedError
     try:
-        outcome = action()
+        with explain_missing_extras():
+            outcome = action()
     except AgreedError as error:
         outcome = error
     except (ValueError, OSError) as error:

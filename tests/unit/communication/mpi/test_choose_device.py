@@ -8,9 +8,9 @@ import greenlet
 import pytest
 import torch
 
-from pushreduce.cli.train import choose_device
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.training.rank_setup import choose_device
 
 
 def choose(monkeypatch, wanted: str, visible: list[list[str]], ranks_per_host: int) -> list[str]:

@@ -184,7 +184,7 @@ def test_a_compiled_model_trains_like_an_uncompiled_one(tmp_path: Path, monkeypa
 
 
 def test_settings_that_contradict_each_other_are_refused() -> None:
-    with pytest.raises(ValueError, match="--autocast float16 leaves out"):
+    with pytest.raises(ValueError, match="--autocast float16 skips"):
         check(run_settings(trace=True, training=TrainingSettings(autocast="float16")))
     emulation = EmulationSettings(emulated_step_seconds=0.1)
     with pytest.raises(ValueError, match="add --no-compile"):

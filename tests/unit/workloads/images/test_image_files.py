@@ -188,7 +188,7 @@ def test_a_saved_model_is_refused_after_a_class_is_renamed(folders: Path, tmp_pa
     refuse_other_files(open_data(folders), tmp_path)
     for split in ("train", "val"):
         (folders / split / CLASSES[0]).rename(folders / split / "zebra")
-    with pytest.raises(ValueError, match=r"classes\.txt is not that of imagefolder as it is now"):
+    with pytest.raises(ValueError, match=r"classes\.txt does not match the current imagefolder data"):
         refuse_other_files(open_data(folders), tmp_path)
 
 

@@ -17,16 +17,17 @@ from small_loop import build
 
 from pushreduce import algorithms
 from pushreduce.cli import translate
-from pushreduce.cli.train import run_rank
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.mpi.startup.environment import describe_process
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.training.model import load_model
+from pushreduce.training.rank_setup import run_rank
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.settings.command_line import parse
 from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.training.settings.run import Settings, check, run_settings
 from pushreduce.training.settings.training import TrainingSettings
+from pushreduce.training.translator import Translator, cut
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.components.vocabulary import Vocabulary
 from pushreduce.workloads.settings import DataSettings
@@ -116,10 +117,10 @@ def test_a_model_is_not_used_with_another_vocabulary(corpus: Path, run: Path, tm
     assert log.count("BLEU is measured as sacrebleu nrefs:1") == 1
     other = write_corpus(tmp_path, seed=1)
     settings = settings_of(other, run_dir=str(run), resume=True)
-    with pytest.raises(AgreedError, match=r"vocabulary\.model is not that of translation as it is now"):
+    with pytest.raises(AgreedError, match=r"vocabulary\.model does not match the current translation data"):
         train(settings)
     evaluation = replace(settings, run_dir=None, resume=False, evaluate=str(run / "model.pt"))
-    for directory, words in ((other, "give --data-dir"), (corpus, None)):
+    for directory, words in ((other, "use the same --data-dir"), (corpus, None)):
         evaluation = replace(evaluation, data=replace(evaluation.data, data_dir=str(directory)))
         workload = build_workload(evaluation.data, evaluation.of_workload, seed=0, rank=0, size=1)
         if words is None:
@@ -152,7 +153,7 @@ def test_lines_come_back_in_their_order(corpus, run, monkeypatch, capsys, tmp_pa
     assert len(translated) == len(lines)
     assert [bool(line) for line in translated] == [bool(line.strip()) for line in lines]
     assert re.fullmatch(r"BLEU \d+\.\d\d, sacrebleu nrefs:1\|.*\n", captured.err)
-    translator = translate.Translator(run, beam_size=4)
+    translator = Translator(run, beam_size=4)
     for line, expected in list(zip(lines, translated, strict=True))[:5]:
         assert translator.translate([line]) == [expected]
 
@@ -172,7 +173,7 @@ def test_a_translation_is_one_line_whatever_the_model_says(run, monkeypatch, cap
 )
 def test_a_long_line_is_split_at_sentence_boundaries_if_possible(corpus: Path, text: str) -> None:
     vocabulary = Vocabulary(corpus / "tokens.en-de" / "vocabulary.model")
-    parts = translate.cut(text, vocabulary)
+    parts = cut(text, vocabulary)
     assert len(parts) > 1
     assert max(map(len, parts)) <= 200
     texts = vocabulary.decode(parts)

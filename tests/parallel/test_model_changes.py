@@ -38,12 +38,12 @@ def forget(model, optimizer):
 
 
 CHANGES = {
-    unfreeze: "'first.weight' was frozen",
-    replace_layer: "'last.weight' has come into the optimizer",
-    to_double: r"'first.bias' no longer lies.*\.half\(\)",
-    to_half: r"'first.bias' no longer lies.*\.half\(\)",
-    clone: "'last.weight' no longer lies",
-    forget: "'last.bias' has left",
+    unfreeze: "'first.weight' has been unfrozen",
+    replace_layer: "'last.weight' has been added to the optimizer",
+    to_double: r"'first.bias' is no longer a view.*\.half\(\)",
+    to_half: r"'first.bias' is no longer a view.*\.half\(\)",
+    clone: "'last.weight' is no longer a view",
+    forget: "'last.bias' has been removed",
 }
 
 
@@ -90,7 +90,7 @@ def test_a_change_on_one_rank_ends_all(algorithm):
             step(made)
         made.finish()
 
-    with pytest.raises(ValueError, match=r"'last\.weight' no longer") as caught:
+    with pytest.raises(ValueError, match=r"'last\.weight' is no longer") as caught:
         SimulatedCluster(3).run(body)
     assert "rank 1" in " ".join(caught.value.__notes__)
 
@@ -116,5 +116,5 @@ def test_a_layer_may_be_frozen_and_the_algorithm_rebuilt(ranks, algorithm):
 def test_a_parameter_outside_the_model_is_refused():
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD([*model.parameters(), nn.Parameter(torch.ones(3))], lr=0.1)
-    with pytest.raises(ValueError, match=r"shape \(3,\).* none of the model's"):
+    with pytest.raises(ValueError, match=r"shape \(3,\).* not a parameter of the model"):
         SimulatedCluster(2).run(lambda c: LASGD(model, optimizer, c))
