@@ -28,7 +28,7 @@ from experiments.tables.point_labels import Named, name_points
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 from pushreduce.training.reporting.intervals import half_width_95
 from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.reporting.view import FAR_APART
+from pushreduce.training.reporting.view import CONSENSUS_DISTANCE_LIMIT
 
 FOLDER = Path(__file__).resolve().parent
 OPTIONS = "--epochs 1 --evaluate-every-epochs 0.5"
@@ -135,7 +135,7 @@ def draw(rows: Sequence[Row], png: Path) -> None:
                 Named(row.variant, row.updates_apart, row.points, row.half_width, colour) for row in own
             ]
         axes.axhline(0, color="black", linewidth=0.8)
-        axes.axvline(FAR_APART, color="black", linestyle=":", label="warning threshold")
+        axes.axvline(CONSENSUS_DISTANCE_LIMIT, color="black", linestyle=":", label="warning threshold")
         axes.set_xscale("log")
         axes.set_xlabel("Consensus distance after one epoch (in updates of the mean model)")
         axes.set_ylabel(f"Final top-1 minus {BASELINE}'s (points, with 95 % interval)")

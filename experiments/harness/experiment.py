@@ -43,7 +43,7 @@ from pushreduce._compat.formats.results import migrate_summary
 from pushreduce._compat.formats.version import FormatError
 from pushreduce.settings.section import SettingsError
 from pushreduce.training.reporting.curves import draw_curves
-from pushreduce.training.reporting.intervals import show_interval
+from pushreduce.training.reporting.intervals import format_interval
 from pushreduce.training.settings.run import load
 from pushreduce.workloads.metric import Metric
 
@@ -272,7 +272,7 @@ def table(rows: list[dict[str, Any]], baseline: str | None, headline: Metric) ->
             for name, factor, num_digits in ((headline.name, 1, 2), ("validation_loss", 1000, 1)):
                 differences = [factor * (float(a[name]) - float(b[name])) for a, b in pairs if b is not None]
                 cells += [
-                    show_interval(differences, num_digits) if variant != baseline and differences else ""
+                    format_interval(differences, num_digits) if variant != baseline and differences else ""
                 ]
         milliseconds = [float(row[iteration]) for row in own if row.get(iteration)]
         cells += [

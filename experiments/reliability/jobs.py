@@ -17,7 +17,7 @@ from experiments.harness.emulated_cluster import Emulated
 from experiments.harness.jobs import Job, is_open_mpi, python
 from pushreduce.cluster.emulated.plan import MARK
 from pushreduce.cluster.supervisor import checkpoints
-from pushreduce.training.checkpointing.checkpoint import damage_of_state
+from pushreduce.training.checkpointing.checkpoint import find_state_damage
 from pushreduce.training.checkpointing.verified_files import load_state, read_sealed_json
 
 FOLDER = Path(__file__).resolve().parent
@@ -61,7 +61,7 @@ def check_checkpoint(folder: Path) -> None:
     promise(manifest, f"the newest checkpoint is damaged: {damage}")
     names = ["consensus", *(f"rank{rank}" for rank in range(len(manifest["facts"]["steps_by_rank"])))]
     for state in (checkpoint / f"{name}.pt" for name in names):
-        damage = damage_of_state(state, manifest)
+        damage = find_state_damage(state, manifest)
         promise(not damage, f"the newest checkpoint is damaged: {damage}")
         numbers = [each for each in tree_leaves(load_state(state)) if torch.is_tensor(each)]
         promise(

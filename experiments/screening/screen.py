@@ -21,7 +21,7 @@ from experiments.benchmark.machine import describe_machine
 from experiments.harness.table_files import read_rows, write_table
 from experiments.screening.batched_rules import RULES
 from experiments.screening.batched_training import fashion_mnist, perceptron, train
-from pushreduce.training.reporting.intervals import show_interval
+from pushreduce.training.reporting.intervals import format_interval
 from pushreduce.training.settings.command_line import parse
 
 FOLDER = Path(__file__).resolve().parent
@@ -96,7 +96,7 @@ def table(curves: Curves) -> str:
     for (group, variant), by_seed in curves.items():
         mean = statistics.mean(curve[-1] for curve in by_seed.values())
         differences = [curve[-1] - curves[group, BASELINE][seed][-1] for seed, curve in by_seed.items()]
-        title, interval = (f"**{group}**", "") if variant == BASELINE else ("", show_interval(differences))
+        title, interval = (f"**{group}**", "") if variant == BASELINE else ("", format_interval(differences))
         lines.append(f"| {title} | {variant} | {len(by_seed)} | {mean:.2f} | {interval} |")
     return "\n".join(lines) + "\n"
 

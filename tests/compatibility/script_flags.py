@@ -42,9 +42,8 @@ def flags_of(root: Path, command: str) -> list[str]:
     format_help = argparse.ArgumentParser.format_help
 
     def note_hidden_flags(parser: argparse.ArgumentParser) -> str:
-        hidden.extend(
-            flag for each in parser._actions if each.help == argparse.SUPPRESS for flag in each.option_strings
-        )
+        actions = [each for each in parser._actions if each.help == argparse.SUPPRESS]
+        hidden.extend(flag for each in actions for flag in each.option_strings)
         return format_help(parser)
 
     # Earlier releases print their help with tyro, which separates its columns only in UTF-8.

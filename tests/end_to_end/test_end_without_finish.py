@@ -22,7 +22,7 @@ import torch
 from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 
-shutdown._SECONDS_TO_COME = 0.5
+shutdown._EXIT_PATIENCE_SECONDS = 0.5
 rank = communicator.rank
 is_last = rank == communicator.size - 1
 
@@ -94,7 +94,7 @@ import torch
 import pushreduce
 from pushreduce.communication.mpi.health import shutdown
 
-shutdown._SECONDS_TO_COME = 0.5
+shutdown._EXIT_PATIENCE_SECONDS = 0.5
 pushreduce.init()
 model = torch.nn.Linear(10, 1)
 optimizer = pushreduce.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)

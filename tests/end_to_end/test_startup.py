@@ -176,16 +176,16 @@ def test_a_rank_that_is_late_at_the_end_is_no_error(tmp_path: Path) -> None:
         tmp_path,
         """
 communicator = connection.connect()
-shutdown._SECONDS_TO_COME = 0.1
+shutdown._EXIT_PATIENCE_SECONDS = 0.1
 communicator.barrier()
 if communicator.rank == 1:
     from mpi4py import MPI
     MPI.COMM_WORLD.isend("its own", 0)
-    while not shutdown.has_lost_a_rank(): time.sleep(0.01)  # until the others are at the exit barrier
+    while not shutdown.has_exiting_rank(): time.sleep(0.01)  # until the others are at the exit barrier
     say("late")
 if communicator.rank == 0:
     from mpi4py import MPI
-    assert not shutdown.has_lost_a_rank()
+    assert not shutdown.has_exiting_rank()
     MPI.COMM_WORLD.recv(source=1)
 """,
         *ranks(3),
@@ -224,7 +224,7 @@ def test_a_rank_that_exits_alone_ends_the_ranks_that_wait_for_it(tmp_path: Path,
         tmp_path,
         f"""
 communicator = connection.connect()
-shutdown._SECONDS_TO_COME = 0.5
+shutdown._EXIT_PATIENCE_SECONDS = 0.5
 if communicator.rank == 1:
     sys.exit(3)
 communicator.{wait}

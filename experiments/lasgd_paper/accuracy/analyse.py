@@ -23,7 +23,7 @@ matplotlib.use("Agg")
 import matplotlib.pyplot as plt
 
 from pushreduce.training.reporting.curves import use_logarithmic_scale
-from pushreduce.training.reporting.intervals import half_width_95, show_interval
+from pushreduce.training.reporting.intervals import half_width_95, format_interval
 from pushreduce.training.reporting.metrics import read_records
 
 FOLDER = Path(__file__).resolve().parent
@@ -90,7 +90,7 @@ def verdict(values: list[float]) -> str:
     if not values:
         return "-"
     resolved = abs(statistics.mean(values)) > half_width_95(values)
-    return f"{show_interval(values)}, n = {len(values)}" + ("" if resolved else ", not significant")
+    return f"{format_interval(values)}, n = {len(values)}" + ("" if resolved else ", not significant")
 
 
 def update_curves(rows: list[dict[str, str]]) -> list[dict[str, str]]:

@@ -24,24 +24,26 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.dpsgd": {"algorithms.dpsgd": "ROOM=SPEC"},
     "algorithms.easgd": {"algorithms.easgd": "ROOM=SPEC"},
     "algorithms.lasgd": {"algorithms.lasgd.algorithm": "LASGD", "algorithms.lasgd": "ROOM=SPEC"},
+    "algorithms.local_update": {"_compat.adapters.base_classes": "LocalUpdate"},
     "algorithms.localsgd": {"algorithms.localsgd": "ROOM=SPEC"},
     "algorithms.parameter_server": {"algorithms.parameter_server": "ROOM=SPEC"},
-    "algorithms.local_update": {"_compat.adapters.base_classes": "LocalUpdate"},
-    "algorithms.parts.loosely_coupled": {"_compat.adapters.base_classes": "LooselyCoupled"},
-    "algorithms.parts.weight_averaging": {"_compat.adapters.base_classes": "WeightAveraging"},
     "algorithms.parts.at_own_pace": {
         "_compat.adapters.base_classes": "Exchanging",
         "algorithms.families.asynchronous": "AtOwnPace=AsyncAlgorithm",
     },
+    "algorithms.parts.loosely_coupled": {"_compat.adapters.base_classes": "LooselyCoupled"},
+    "algorithms.parts.matrices": {"compression.matrices": "places_of=matrix_positions"},
     "algorithms.parts.rate_watch": {
         "algorithms.components.learning_rate_check": "RateWatch=LearningRateCheck"
     },
     "algorithms.parts.round_tally": {"algorithms.components.round_counters": "RoundTally=RoundCounters"},
     "algorithms.parts.tally": {"algorithms.components.control_counters": "Tally=ControlCounters"},
+    "algorithms.parts.weight_averaging": {"_compat.adapters.base_classes": "WeightAveraging"},
     "algorithms.pipesgd": {"algorithms.pipesgd": "ROOM=SPEC"},
     "algorithms.pipesgd.factors": {
         "algorithms.pipesgd.low_rank": "FactorPayload=LowRankPayload KeptGradients=ErrorFeedback"
     },
+    "algorithms.pipesgd.stacks": {"compression.stacks": "where_they_fit=restore_factors"},
     "algorithms.powersgd": {"algorithms.powersgd": "ROOM=SPEC"},
     "algorithms.preduce": {"algorithms.preduce": "ROOM=SPEC"},
     "algorithms.room": {"algorithms.base.spec": "AlgorithmRoom=AlgorithmSpec"},
@@ -49,20 +51,35 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.several": {"algorithms.base.group": "Company=AlgorithmGroup company_of=group_of"},
     "algorithms.sgp": {"algorithms.sgp.algorithm": "SGP", "algorithms.sgp": "ROOM=SPEC"},
     "algorithms.tally": {"algorithms.components.control_counters": "Tally=ControlCounters"},
+    "algorithms.waiting": {"algorithms.base.waiting": "Questions=PollSchedule"},
     "command_line": {"_compat.adapters.settings": "parse"},
     "communication.base": {"_compat.adapters.communicator": "Communicator"},
+    "communication.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
     "communication.mpi_settings": {"communication.interface.averages": "RING_THRESHOLD_BYTES SEGMENT_BYTES"},
+    "communication.real.ending": {
+        "communication.mpi.health.shutdown": "meet_at_end=install_exit_barrier "
+        "end_before_horovod=register_exit_handler "
+        "seconds_to_come=exit_patience_seconds has_lost_a_rank=has_exiting_rank"
+        " call_lost_ranks=report_blocked call_off=report_unblocked"
+    },
     "communication.real.heartbeat": {"communication.mpi.health.heartbeat": "say_farewell=announce_exit"},
+    "communication.real.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
     "communication.real.last_meeting": {"communication.mpi.health.exit_barrier": "LastMeeting=ExitBarrier"},
+    "communication.real.mpi_start": {
+        "communication.mpi.startup.mpi_start": "SET_UP=INSTALL_COMMAND forget_shared_memory=unlink_shared_memory"
+    },
+    "communication.real.publisher": {"communication.mpi.rma.publisher": "Owed=PendingCounter"},
     "communication.real.windows": {"communication.mpi.rma.windows": "NoRoomError=OutOfWindowMemoryError"},
     "communication.simulated": {
         "communication.simulated.communicator": "Aborted SimulatedCluster SimulatedCommunicator SimulatedDevices "
         "SimulatedHost",
         "communication.simulated.scheduler": "Deadlock",
     },
+    "communication.simulated_exchange": {"communication.simulated.exchange": "Meeting=CollectiveOperation"},
     "communication.startup": {
-        "communication.mpi.health.shutdown": "BAD_INPUT abort before_shut_down exit_with_bad_input has_lost_a_rank "
-        "install_exception_hook seconds_to_come shut_down",
+        "communication.mpi.health.shutdown": "BAD_INPUT abort before_shut_down exit_with_bad_input "
+        "has_lost_a_rank=has_exiting_rank install_exception_hook "
+        "seconds_to_come=exit_patience_seconds shut_down",
         "communication.mpi.startup.mpi_start": "StartupError mpi_library num_cores rank_without_horovod settings_made",
     },
     "communication.virtual.cluster.locked_vectors": {
@@ -74,13 +91,14 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "communication.virtual.cluster.weight_averages": {
         "communication.simulated.cluster.weight_averages": "TALLY_BYTES=CONTROL_COUNTER_BYTES"
     },
+    "communication.virtual.exchange": {"communication.simulated.exchange": "Meeting=CollectiveOperation"},
     "integrations.optimizer": {"integrations.optimizer": "apart_from_gradients=without_autograd"},
     "main": {"training.rank_setup": "choose_device run_rank"},
     "programs.calibrate": {"simulation.calibration_run": "Progress build_step"},
     "programs.check_cluster.main": {"cluster.check.report": "say"},
     "programs.compare": {
-        "training.reporting.comparison": "IGNORED_SETTINGS RESULTS declared_results definitions differing_settings "
-        "print_table show"
+        "training.reporting.comparison": "IGNORED_SETTINGS RESULTS declared_results definitions "
+        "differing_settings print_table show"
     },
     "programs.emulated_cluster.main": {"settings.command_line": "OneLineParser=Parser"},
     "programs.entry": {"cli.entry": "ending_cleanly=clean_exit"},
@@ -105,23 +123,42 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "algorithms.lasgd.oracle": "replay_lasgd",
         "_compat.adapters.simulation": "mean_drift",
     },
-    "simulation.measurement": {"simulation.repetition": "T format_bytes"},
+    "simulation.measurement": {
+        "simulation.repetition": "T format_bytes",
+        "simulation.measurement": "BelowTheCommunicator=LowLevelTimers",
+    },
     "simulation.planning": {
-        "simulation.recommendation": "MAX_LOCAL_STEPS WORTH_IT choose recommend",
+        "simulation.recommendation": "MAX_LOCAL_STEPS WORTH_IT=MIN_SPEED_UP choose recommend",
         "_compat.adapters.simulation": "AS_FAST SGD_AR VARIANTS",
     },
     "simulation.push_timing": {"communication.simulated.cluster.gossip": "sgp=gossip"},
+    "simulation.recommendation": {"simulation.recommendation": "WORTH_IT=MIN_SPEED_UP"},
     "simulation.replay": {"cli.replay": "TOLERANCES main", "simulation.traces": "read_num_ranks read_trace"},
     "simulation.time_line": {"communication.simulated.cluster.timeline": "TimeLine=Timeline"},
     "simulation.timing": {
         "algorithms.allreduce.cost_model": "allreduce overlapped_allreduce",
         "algorithms.lasgd.cost_model": "lasgd",
     },
-    "training.checkpoint": {"training.checkpointing.names": "NAME=_NAME"},
+    "training.checkpoint": {
+        "training.checkpointing.names": "NAME=_NAME",
+        "training.checkpointing.checkpoint": "damage_of_state=find_state_damage",
+    },
+    "training.checkpoint_draft": {"training.checkpointing.draft": "seal_of=checksum_path"},
+    "training.console": {
+        "training.console": "about_emulated_hosts=emulated_host_notes about_warm_up=warm_up_warnings"
+    },
     "training.declared": {"training.reporting.run_metadata": "Declared=RunMetadata"},
-    "training.growing_file": {"training.reporting.append_only_file": "GrowingFile=AppendOnlyFile"},
+    "training.growing_file": {
+        "training.reporting.append_only_file": "GrowingFile=AppendOnlyFile on_failure_of=disk_failure_handler"
+    },
+    "training.intervals": {"training.reporting.intervals": "show_interval=format_interval"},
     "training.metrics": {"training.reporting.metrics": "read_declared=read_metadata"},
+    "training.model": {
+        "training.model": "refuse_batch_of_one=check_batch_of_one refuse_other_files=check_model_files"
+    },
     "training.straggler": {"training.reporting.straggler": "StragglerWatch=StragglerDetector"},
+    "training.verified_files": {"training.checkpointing.verified_files": "damage_of=find_file_damage"},
+    "training.view": {"training.reporting.view": "FAR_APART=CONSENSUS_DISTANCE_LIMIT"},
     "workloads": {
         "workloads": "room=spec rooms=specs",
         "workloads.batches": "Batch TrainBatches",
@@ -137,6 +174,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "workloads.images.workload": "ImageClassification deal_images=partition_images",
         "workloads.images": "ROOM=SPEC",
     },
+    "workloads.images.dataset": {"workloads.images.dataset": "drawing_from=seeded_transforms"},
     "workloads.images.workload": {"workloads.images.workload": "deal_images=partition_images"},
     "workloads.language": {"workloads.language": "ROOM=SPEC"},
     "workloads.language.workload": {"workloads.language.workload": "deal_text=partition_text"},
@@ -145,6 +183,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "workloads.room": {"workloads.workload_spec": "WorkloadRoom=WorkloadSpec"},
     "workloads.translation": {"workloads.translation": "ROOM=SPEC"},
+    "workloads.translation.batches": {"workloads.translation.batches": "alike_in_length=batch_by_length"},
     "workloads.translation.workload": {
         "workloads.translation.workload": "deal_translation=partition_translation deal_corpus=partition_corpus"
     },

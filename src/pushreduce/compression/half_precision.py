@@ -36,14 +36,14 @@ class RoundedWeights:
 
     def __init__(self, communicator: Communicator, wire_dtype: str, common: torch.Tensor) -> None:
         self._communicator, self._dtype, self.common = communicator, HALF_TYPES[wire_dtype], common
-        self.in_full = True
+        self.full_precision = True
         """Whether the next all-reduce uses full precision, because c is not known yet or no residual may remain.
         It must be the same on all ranks.
         """
 
     def num_bytes(self, message: torch.Tensor) -> int:
         """Returns the number of bytes that the next all-reduce of `message` sends."""
-        if self.in_full:
+        if self.full_precision:
             return message.nbytes
         return message[len(self.common) :].nbytes + self._dtype.itemsize * len(self.common)
 
@@ -54,7 +54,7 @@ class RoundedWeights:
         FloatingPointError on all ranks if a difference does not fit float16.
         """
         num_elements = len(self.common)
-        if self.in_full:
+        if self.full_precision:
             handle = self._communicator.average_async(message, name, out=out)
             return _CombinedHandle([handle], lambda: self._remember(handle.wait()))
         weights, mean = message[:num_elements], out[:num_elements]
@@ -105,13 +105,13 @@ class RoundedGradients:
         )
         self._size, self._stride = parameter.size(), parameter.stride()
         wide = torch.promote_types(parameter.dtype, torch.float32)
-        self.rest = torch.zeros(parameter.numel(), dtype=wide, device=parameter.device)
+        self.residual = torch.zeros(parameter.numel(), dtype=wide, device=parameter.device)
         """The residual [num_elements], in the parameter's memory order."""
 
     @property
     def num_bytes(self) -> int:
         """The number of bytes that are sent per gradient."""
-        return self._dtype.itemsize * len(self.rest)
+        return self._dtype.itemsize * len(self.residual)
 
     def average_async(self, gradient: torch.Tensor | None, name: str, *, out: torch.Tensor) -> Handle:
         """Works like `Communicator.average_async`, except that `gradient` may be changed at once.
@@ -120,18 +120,18 @@ class RoundedGradients:
         discarded.
         """
         if gradient is None:
-            sent = torch.zeros_like(self.rest)
+            sent = torch.zeros_like(self.residual)
         else:
-            sent = self.rest
+            sent = self.residual
             self._shaped(sent).add_(gradient)
         handle = self._communicator.average_rounded_async(sent, name, self._dtype)
 
         def complete() -> torch.Tensor:
             out.copy_(self._shaped(handle.wait()))
-            if sent is not self.rest:
-                self.rest.add_(sent)
+            if sent is not self.residual:
+                self.residual.add_(sent)
             if self._may_overflow:
-                self.rest.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
+                self.residual.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
             return out
 
         return _CombinedHandle([handle], complete)

@@ -28,9 +28,9 @@ class Matrix:
     """
 
     def __init__(
-        self, parameter: nn.Parameter, index: int, rest: torch.Tensor, first_right: torch.Tensor
+        self, parameter: nn.Parameter, index: int, residual: torch.Tensor, first_right: torch.Tensor
     ) -> None:
-        self.parameter, self.index, self.rest = parameter, index, rest
+        self.parameter, self.index, self.residual = parameter, index, residual
         self.right = self._first_right = first_right
         """The Q of the last round, which is the same on all workers."""
 
@@ -121,14 +121,17 @@ def find_matrices(
     residuals = torch.zeros(sum(sizes), dtype=dtype, device=parameters[0].device)
     matrices = [
         Matrix(
-            parameters[index], index, rest.view(shape), first_right(index, shape[1], rank, seed).to(residuals)
+            parameters[index],
+            index,
+            residual.view(shape),
+            first_right(index, shape[1], rank, seed).to(residuals),
         )
-        for (index, shape), rest in zip(shapes.items(), residuals.split(sizes), strict=True)
+        for (index, shape), residual in zip(shapes.items(), residuals.split(sizes), strict=True)
     ]
     return matrices, residuals
 
 
-def places_of(indices: Iterable[int], parameters: Sequence[nn.Parameter]) -> list[list[int]]:
+def matrix_positions(indices: Iterable[int], parameters: Sequence[nn.Parameter]) -> list[list[int]]:
     """Returns [index, offset in the flattened parameters, rows, columns] for each of these matrices."""
     begins = list(accumulate((parameter.numel() for parameter in parameters), initial=0))
     shapes = matrix_shapes(parameters)

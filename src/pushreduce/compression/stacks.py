@@ -45,7 +45,7 @@ def times(matrices: torch.Tensor, factors: torch.Tensor) -> torch.Tensor:
     return (factors.mT @ matrices.mT).mT
 
 
-def where_they_fit(saved: Sequence[torch.Tensor], first: list[torch.Tensor]) -> list[torch.Tensor]:
+def restore_factors(saved: Sequence[torch.Tensor], first: list[torch.Tensor]) -> list[torch.Tensor]:
     """Returns the saved factors on the device of `first`, or `first` itself if they were saved with a different r."""
     if [each.shape for each in saved] != [each.shape for each in first]:
         return first

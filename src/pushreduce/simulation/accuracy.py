@@ -148,7 +148,7 @@ class Accuracies:
         decisive = self.evidence(variant, num_workers)
         return None if decisive is None else decisive.verdict(self.tolerance)
 
-    def kept_with(self, variant: Variant) -> int:
+    def max_workers_kept(self, variant: Variant) -> int:
         """Returns the largest number of workers with which the variant kept the accuracy, or 0 if it never did."""
         kept = [each for each in self.of(variant) if each.verdict(self.tolerance) == "kept"]
         return max((each.num_workers for each in kept), default=0)

@@ -2,7 +2,7 @@
 
 This module decides what is timed and between which ranks. `repetition.py` decides how often, and `calibration.py` fits
 a model to the results. The measurements use the same communicator as training. Lower-level operations (plain messages,
-all-reduces without Horovod and sums within a host) go through a `BelowTheCommunicator`, so that the same measurements
+all-reduces without Horovod and sums within a host) go through a `LowLevelTimers`, so that the same measurements
 also run in virtual time.
 
 The clocks of two ranks are never compared, because every interval starts and ends on the same rank. An all-reduce is
@@ -36,7 +36,7 @@ _STEPS_SHARE = 0.2
 """The fraction of the time budget for timing training steps."""
 
 
-class BelowTheCommunicator(Protocol):
+class LowLevelTimers(Protocol):
     """Timers for operations below the level of the communicator. All ranks must call each method together.
 
     `communication/mpi/collectives/plain_mpi.py` implements it for real clusters.
@@ -70,7 +70,7 @@ class Measurer:
     def __init__(
         self,
         communicator: Communicator,
-        plain: BelowTheCommunicator,
+        plain: LowLevelTimers,
         *,
         budget_seconds: float,
         say: Callable[[str], None],

@@ -17,7 +17,7 @@ from itertools import groupby
 from pushreduce.simulation.accuracy import Accuracies, find_caveat
 from pushreduce.simulation.planning import Prediction, baseline
 
-WORTH_IT = 1.05
+MIN_SPEED_UP = 1.05
 """The minimum speed-up for recommending a variant over the baseline, or over a less demanding variant."""
 
 MAX_LOCAL_STEPS = 6.0
@@ -33,11 +33,11 @@ def choose(predictions: Sequence[Prediction], accuracies: Accuracies) -> Predict
     and are within 5 % of the best, the first in the order of `variants()` wins.
     """
     gains = [(each, speed_up_to_accuracy(each, accuracies)) for each in _faster(predictions)]
-    rivals = [(each, gain) for each, gain in gains if gain > WORTH_IT]
+    rivals = [(each, gain) for each, gain in gains if gain > MIN_SPEED_UP]
     if not rivals:
         return _baseline_prediction(predictions)
     most = max(gain for _, gain in rivals)
-    return next(each for each, gain in rivals if gain * WORTH_IT >= most)
+    return next(each for each, gain in rivals if gain * MIN_SPEED_UP >= most)
 
 
 def speed_up_to_accuracy(each: Prediction, accuracies: Accuracies) -> float:
@@ -53,9 +53,11 @@ def _baseline_prediction(predictions: Sequence[Prediction]) -> Prediction:
 
 
 def _faster(predictions: Sequence[Prediction], than: float = 1.0) -> list[Prediction]:
-    """Returns the recommendable variants whose speed-up exceeds `than` by the factor `WORTH_IT`."""
+    """Returns the recommendable variants whose speed-up exceeds `than` by the factor `MIN_SPEED_UP`."""
     return [
-        each for each in predictions if _may_be_recommended(each) and each.speed_up.value > WORTH_IT * than
+        each
+        for each in predictions
+        if _may_be_recommended(each) and each.speed_up.value > MIN_SPEED_UP * than
     ]
 
 
@@ -112,13 +114,13 @@ def _advice(chosen: Sequence[Prediction], others: Sequence[Prediction], accuraci
         f"With {last.num_ranks} ranks, it is predicted to be {last.speed_up:.2f} times as fast, because it waits "
         f"{_waiting(last)} per iteration where {reference.variant.name} waits {_waiting(reference)}.",
     ]
-    if charged.epochs_factor > WORTH_IT:
+    if charged.epochs_factor > MIN_SPEED_UP:
         sentences.append(
             f"Counting the extra epochs needed to recover {-charged.points:.2f} points {_ON_CLASSIFIERS}, it is "
             f"{speed_up_to_accuracy(last, accuracies):.2f} times as fast."
         )
     least = last.speed_up.low / charged.epochs_factor
-    if least <= WORTH_IT:
+    if least <= MIN_SPEED_UP:
         sentences.append(f"The gain is uncertain, since it may be only {least:.2f} times as fast.")
     if caveat:
         sentences.append(f"Compare it with all-reduce on your own model first: {caveat.details}.")
@@ -132,7 +134,7 @@ def _advice_for_baseline(chosen: Prediction, others: Sequence[Prediction], accur
     waits = f"With {chosen.num_ranks} ranks, {chosen.variant.name} waits {_waiting(chosen)} per iteration."
     rivals = _faster(others)
     if not rivals:
-        return f"{use}, because no other algorithm is predicted to be {WORTH_IT - 1:.0%} faster. {waits}"
+        return f"{use}, because no other algorithm is predicted to be {MIN_SPEED_UP - 1:.0%} faster. {waits}"
     unsettled = [each for each in rivals if _may_be_sooner(each, accuracies)]
     if not unsettled:
         return (
@@ -159,13 +161,13 @@ def _may_be_sooner(each: Prediction, accuracies: Accuracies) -> bool:
     if charged is None or charged.num_workers > each.num_workers:
         return True
     at_best = replace(charged, points=charged.points_at_best)
-    return each.speed_up.value > WORTH_IT * at_best.epochs_factor
+    return each.speed_up.value > MIN_SPEED_UP * at_best.epochs_factor
 
 
 def _trial_priority(each: Prediction, accuracies: Accuracies) -> tuple[int, bool, float]:
     """Returns a sort key: the most workers with which it kept the accuracy, whether it has evidence, and its speed."""
     is_measured = accuracies.evidence(each.variant, each.num_workers) is not None
-    return accuracies.kept_with(each.variant), is_measured, each.speed_up.value
+    return accuracies.max_workers_kept(each.variant), is_measured, each.speed_up.value
 
 
 def _speed(each: Prediction) -> float:
@@ -184,7 +186,7 @@ def _describe(each: Prediction, accuracies: Accuracies) -> str:
         evidence = accuracies.charged(each.variant, each.num_workers)
     if evidence is not None:
         known = f"top-1 {evidence} points {_ON_CLASSIFIERS} with {evidence.num_workers} workers"
-    elif num_workers := accuracies.kept_with(each.variant):
+    elif num_workers := accuracies.max_workers_kept(each.variant):
         known = f"it kept the accuracy {_ON_CLASSIFIERS} with {num_workers} workers and was not measured with more"
     else:
         known = "its accuracy was not measured"

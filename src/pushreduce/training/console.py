@@ -128,7 +128,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
             "the run evaluates and saves a moving average of the consensus model over about %.3g epochs",
             samples / workload.num_train_samples,
         )
-    for line in (*about_warm_up(run), *about_emulated_hosts(settings, environment)):
+    for line in (*warm_up_warnings(run), *emulated_host_notes(settings, environment)):
         logger.warning(line)
     for metric in workload.metrics:
         if metric.definition:
@@ -139,7 +139,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
     logger.info("to watch it:   tensorboard --logdir %s", shlex.quote(str(run_directory.path)))
 
 
-def about_warm_up(run: Run) -> list[str]:
+def warm_up_warnings(run: Run) -> list[str]:
     """Returns a warning if the run ends before the learning rate reaches its peak.
 
     This is not an error, because a short run is the usual way to try out a recipe.
@@ -176,7 +176,7 @@ def model_sizes(settings: Settings, algorithm: Algorithm) -> tuple[float, float]
     return spec.payload_model_sizes(own, shapes), spec.memory_model_sizes(own) + has_average
 
 
-def about_emulated_hosts(settings: Settings, by_rank: list[dict[str, Any]]) -> list[str]:
+def emulated_host_notes(settings: Settings, by_rank: list[dict[str, Any]]) -> list[str]:
     """Returns a note on how to read the timings of a run on an emulated cluster, or an empty list on real hosts."""
     time_stretch = by_rank[0]["time_stretch"]
     slowness = {each["host"]["name"]: each["host"]["slowness"] for each in by_rank}

@@ -46,7 +46,7 @@ def compile_model(model: nn.Module) -> None:
     model.compile()
 
 
-def refuse_batch_of_one(model: nn.Module, workload: Workload) -> None:
+def check_batch_of_one(model: nn.Module, workload: Workload) -> None:
     """Checks that `model` can be trained if the batch size per rank is 1. The model is not modified.
 
     BatchNorm cannot compute statistics if the single sample gives it only one value per channel.
@@ -68,7 +68,7 @@ def refuse_batch_of_one(model: nn.Module, workload: Workload) -> None:
         ) from error
 
 
-def refuse_other_files(workload: Workload, directory: Path) -> None:
+def check_model_files(workload: Workload, directory: Path) -> None:
     """Checks that the files the model depends on, such as its vocabulary, match any copies saved in `directory`.
 
     Raises:
@@ -87,10 +87,10 @@ def load_model(settings: Settings, workload: Workload, device: torch.device) -> 
     """Returns the workload's model with the weights from the file `settings.evaluate`.
 
     Raises:
-        ValueError: See `load_weights` and `refuse_other_files`.
+        ValueError: See `load_weights` and `check_model_files`.
     """
     path = Path(settings.evaluate or "")
-    refuse_other_files(workload, path.parent)
+    check_model_files(workload, path.parent)
     model = initial_model(settings, workload, device)
     load_weights(model, path, f"{settings.data.model} on {settings.data.dataset}")
     return model

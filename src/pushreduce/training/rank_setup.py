@@ -20,8 +20,8 @@ from pushreduce.communication.mpi.startup.environment import describe_environmen
 from pushreduce.training import console
 from pushreduce.training.evaluate import score_together
 from pushreduce.training.loop import TrainingLoop
-from pushreduce.training.model import initial_model, load_model, refuse_batch_of_one, refuse_other_files
-from pushreduce.training.reporting.append_only_file import on_failure_of
+from pushreduce.training.model import initial_model, load_model, check_batch_of_one, check_model_files
+from pushreduce.training.reporting.append_only_file import disk_failure_handler
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
@@ -93,13 +93,13 @@ def run_rank(
     """
     settings = replace(settings, data=workloads.resolve(settings.data))
     model = build_on_all(communicator, lambda: initial_model(settings, workload, device))
-    agree(communicator, lambda: refuse_batch_of_one(model, workload))
+    agree(communicator, lambda: check_batch_of_one(model, workload))
     batch_size = workload.batch_size_per_rank
     settings = replace(settings, data=replace(settings.data, batch_size_per_rank=batch_size))
     run_directory = build_on_all(communicator, lambda: RunDirectory.create(settings, communicator))
     if settings.resume:
-        agree_with_root(communicator, lambda: refuse_other_files(workload, run_directory.path))
-    on_failure = on_failure_of(settings.training.disk_failure)
+        agree_with_root(communicator, lambda: check_model_files(workload, run_directory.path))
+    on_failure = disk_failure_handler(settings.training.disk_failure)
     open_log = partial(console.open_log, run_directory, communicator, on_failure)
     if in_own_process:
         build_on_all(communicator, open_log)

@@ -20,7 +20,7 @@ from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.milestones import Milestones
 from pushreduce.training.model import compile_model
 from pushreduce.training.moving_average import MovingAverage
-from pushreduce.training.reporting.append_only_file import on_failure_of
+from pushreduce.training.reporting.append_only_file import disk_failure_handler
 from pushreduce.training.reporting.run_metadata import RunMetadata
 from pushreduce.training.reporting.trace import Trace
 from pushreduce.training.reporting.view import RunView
@@ -62,7 +62,7 @@ class Run:
         self.run_directory = run_directory
         self.device, self.dtype = device, next(model.parameters()).dtype
         self.view: RunView | None = None  # Only rank 0 has a view.
-        self.on_disk_failure = on_failure_of(settings.training.disk_failure)
+        self.on_disk_failure = disk_failure_handler(settings.training.disk_failure)
         self.recorded_ranks = range(communicator.size) if recorded_ranks is None else recorded_ranks
 
         self.model = model

@@ -15,7 +15,7 @@ from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import load
 from pushreduce.workloads.components.vocabulary import VOCABULARY, Vocabulary
 from pushreduce.workloads.translation import SPEC
-from pushreduce.workloads.translation.batches import alike_in_length, pad
+from pushreduce.workloads.translation.batches import batch_by_length, pad
 from pushreduce.workloads.translation.beam_search import beam_search
 from pushreduce.workloads.translation.model import Transformer, find_size
 
@@ -61,7 +61,7 @@ class Translator:
         lengths = np.array([len(part) + 1 for part in parts], dtype=np.int64)
         translated = [""] * len(parts)
         tokens_at_a_time = _TOKENS_AT_A_TIME // self._beam_size
-        for batch in alike_in_length(lengths, _QUEUE_FACTOR * tokens_at_a_time):
+        for batch in batch_by_length(lengths, _QUEUE_FACTOR * tokens_at_a_time):
             batch = batch[::-1]  # A long sentence that started last would be searched alone.
             found = beam_search(
                 self._model,

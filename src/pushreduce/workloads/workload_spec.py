@@ -21,7 +21,7 @@ class WorkloadSpec:
     """The values of `--dataset` that select this workload."""
     summary: str
     """A description of its data sets for `--help`."""
-    deal: str
+    builder: str
     """The function that opens and partitions the data set, given as "module:name" and imported on first use.
 
     It takes (DataSettings, the workload's own settings, seed=, size=) and returns a function from a rank to its
@@ -40,7 +40,7 @@ class WorkloadSpec:
 
     def load_builder(self) -> Any:
         """Imports and returns the function that opens and partitions the data set."""
-        return resolve_name(self.deal)
+        return resolve_name(self.builder)
 
     def __hash__(self) -> int:
         return hash((self.name, self.datasets))

@@ -31,7 +31,7 @@ MODEL = ClusterModel(
 
 
 class VirtualMPI:
-    """A `BelowTheCommunicator` that returns the model's times. All ranks must make every call."""
+    """A `LowLevelTimers` that returns the model's times. All ranks must make every call."""
 
     def __init__(self, communicator, model: ClusterModel) -> None:
         self._communicator, self._model = communicator, model

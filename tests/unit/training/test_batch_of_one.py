@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from pushreduce.training.model import refuse_batch_of_one
+from pushreduce.training.model import check_batch_of_one
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings
@@ -30,7 +30,7 @@ def test_a_trainable_model_is_accepted_and_unchanged(model, image_size, batch_si
     workload = workload_of(model, image_size, batch_size)
     built = workload.build_model()
     before = {name: tensor.clone() for name, tensor in built.state_dict().items()}
-    refuse_batch_of_one(built, workload)
+    check_batch_of_one(built, workload)
     assert all(torch.equal(tensor, before[name]) for name, tensor in built.state_dict().items())
     workload.loss(built.train(), next(workload.train_batches())).backward()
 
@@ -44,4 +44,4 @@ def test_an_untrainable_model_is_refused(batch_size, num_samples):
     with pytest.raises(ValueError, match="more than 1 value per channel"):
         workload.loss(built.train(), next(workload.train_batches()))
     with pytest.raises(ValueError, match="use --batch-size-per-rank 2"):
-        refuse_batch_of_one(built, workload)
+        check_batch_of_one(built, workload)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from small_loop import SETTINGS, build
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.console import about_emulated_hosts, conclude
+from pushreduce.training.console import emulated_host_notes, conclude
 from pushreduce.training.settings.emulation import EmulationSettings
 from pushreduce.training.settings.run import run_settings
 
@@ -21,7 +21,7 @@ def note_for(slowness: list[float], time_stretch: float = 1.0, step_seconds: flo
         for index in range(2 * len(slowness))  # two ranks per host
     ]
     settings = run_settings(emulation=EmulationSettings(emulated_step_seconds=step_seconds))
-    lines = about_emulated_hosts(settings, environment)
+    lines = emulated_host_notes(settings, environment)
     assert len(lines) <= 1
     assert all("\n" not in line for line in lines)
     return "".join(lines)

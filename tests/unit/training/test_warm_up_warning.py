@@ -9,13 +9,13 @@ import pytest
 from small_loop import SETTINGS, build
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.console import about_warm_up
+from pushreduce.training.console import warm_up_warnings
 
 
 @pytest.mark.parametrize(("warmup_steps", "has_warning"), [(50, False), (51, True)])
 def test_a_run_that_ends_in_its_warm_up_says_so(tmp_path: Path, warmup_steps: int, has_warning: bool) -> None:
     settings = replace(SETTINGS, optimizer=replace(SETTINGS.optimizer, warmup_steps=warmup_steps))
     (lines,) = SimulatedCluster(1).run(
-        lambda communicator: about_warm_up(build(settings, communicator, tmp_path))
+        lambda communicator: warm_up_warnings(build(settings, communicator, tmp_path))
     )
     assert any("lower --warmup-steps" in line for line in lines) == has_warning

@@ -321,19 +321,19 @@ class AllReduceSGD(Algorithm):
     def _state(self) -> dict[str, Any]:
         return {
             "round": self._round,
-            "rests": {index: each.rest for index, each in self._rounded.items()},
+            "rests": {index: each.residual for index, each in self._rounded.items()},
         }
 
     def _restore(self, state: dict[str, Any]) -> None:
         self._round = state["round"]
         for index, residual in state["rests"].items():  # There are none if the run used full precision.
             if index in self._rounded:
-                self._rounded[index].rest.copy_(residual)
+                self._rounded[index].residual.copy_(residual)
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)
         for rounded in self._rounded.values():
-            rounded.rest.zero_()
+            rounded.residual.zero_()
 
     def close(self) -> None:
         super().close()

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
-from pushreduce.algorithms.base.waiting import Questions, Wait, Waits, run, run_together
+from pushreduce.algorithms.base.waiting import PollSchedule, Wait, Waits, run, run_together
 from pushreduce.communication.interface.communicator import Communicator, HostSplit
 
 T = TypeVar("T")
@@ -125,7 +125,7 @@ def _answering(communicator: Communicator, waits: Waits[T], others: Sequence[Mem
         while True:
             begin = clock.now()
             condition, deadline = wait.condition, begin + wait.timeout_seconds
-            questions = Questions(begin, shortest_seconds=1e-3)
+            questions = PollSchedule(begin, shortest_seconds=1e-3)
 
             def should_wake(condition: Callable[[], bool] = condition) -> bool:
                 return condition() or any(other._has_news() for other in others)

@@ -30,12 +30,12 @@ class TrainableSet:
     """
 
     def __init__(
-        self, model: nn.Module, optimizer: torch.optim.Optimizer, travelling: FlatParameters
+        self, model: nn.Module, optimizer: torch.optim.Optimizer, synchronised: FlatParameters
     ) -> None:
         self._model, self._optimizer = model, optimizer
         self._in_optimizer = self._find_in_optimizer()
         self._ids = list(map(id, self._in_optimizer))
-        synchronised_ids = set(map(id, travelling.parameters))
+        synchronised_ids = set(map(id, synchronised.parameters))
         self._others = [
             parameter for parameter in self._in_optimizer if id(parameter) not in synchronised_ids
         ]
@@ -46,17 +46,17 @@ class TrainableSet:
                     "would differ between ranks: add it to the model"
                 )
 
-    def check(self, travelling: FlatParameters) -> None:
+    def check(self, synchronised: FlatParameters) -> None:
         """Raises a ValueError that names the tensor if the set has changed or a parameter has left the flat buffer."""
         if (
-            list(map(torch.Tensor.data_ptr, travelling.parameters)) != travelling.addresses
+            list(map(torch.Tensor.data_ptr, synchronised.parameters)) != synchronised.addresses
             or list(map(id, self._find_in_optimizer())) != self._ids
             or any(parameter.requires_grad for parameter in self._others)
         ):
-            self._refuse(travelling)
+            self._refuse(synchronised)
 
-    def _refuse(self, travelling: FlatParameters) -> NoReturn:
-        for moved, address in zip(travelling.parameters, travelling.addresses, strict=True):
+    def _refuse(self, synchronised: FlatParameters) -> NoReturn:
+        for moved, address in zip(synchronised.parameters, synchronised.addresses, strict=True):
             if moved.data_ptr() != address:
                 raise UsageError(
                     f"{self.name(moved)} is no longer a view of the flat communication buffer (after model.to(), "

@@ -26,7 +26,7 @@ class Wait(NamedTuple):
 Waits = Generator[Wait, bool, T]
 
 
-class Questions:
+class PollSchedule:
     """The back-off schedule on which a waiting rank polls the others. Each pause is a tenth of the time waited so far.
 
     Args:

@@ -45,16 +45,20 @@ class Contributions:
     Args:
         parameters: the trained parameters.
         optimizer: the optimizer. On a rank without samples, its learning rates are set to those of the other ranks.
-        rate_watch: the check that compares the ranks' learning rates, or None if they are compared elsewhere.
+        learning_rate_check: the check that compares the ranks' learning rates, or None if they are compared elsewhere.
     """
 
     def __init__(
         self,
         parameters: Sequence[nn.Parameter],
         optimizer: torch.optim.Optimizer,
-        rate_watch: LearningRateCheck | None = None,
+        learning_rate_check: LearningRateCheck | None = None,
     ) -> None:
-        self._parameters, self._optimizer, self._learning_rate_check = parameters, optimizer, rate_watch
+        self._parameters, self._optimizer, self._learning_rate_check = (
+            parameters,
+            optimizer,
+            learning_rate_check,
+        )
         self._num_rounds = 0
 
     @property
@@ -67,7 +71,9 @@ class Contributions:
         learning_rates = [float(group["lr"]) for group in self._optimizer.param_groups]
         return [num_samples * value for value in (*present, *learning_rates, 1.0)]
 
-    def place(self, gradients: Sequence[torch.Tensor | None], told: torch.Tensor, num_samples: int) -> None:
+    def place(
+        self, gradients: Sequence[torch.Tensor | None], reduced: torch.Tensor, num_samples: int
+    ) -> None:
         """Puts the mean gradients in `.grad`. A rank without samples also adopts the other ranks' learning rates.
 
         A parameter for which no rank had a gradient gets None, because optimizers treat None (no update) and zero
@@ -79,7 +85,7 @@ class Contributions:
             told: the sum or the mean of all ranks' `own` [num_elements].
             num_samples: this rank's b.
         """
-        *totals, samples = told.tolist()
+        *totals, samples = reduced.tolist()
         num_parameters = len(self._parameters)
         for parameter, gradient, is_present in zip(
             self._parameters, gradients, totals[:num_parameters], strict=True
@@ -92,19 +98,19 @@ class Contributions:
             self._learning_rate_check.look(sum(own), sum(means), self._num_rounds)
         if num_samples == 0 and samples > 0:  # This rank's own schedule is not advancing.
             # The mean of equal learning rates may differ from them in the last bits.
-            tolerance = 4 * torch.finfo(told.dtype).eps
+            tolerance = 4 * torch.finfo(reduced.dtype).eps
             for group, total in zip(self._optimizer.param_groups, totals[num_parameters:], strict=True):
                 if not math.isclose(group["lr"], total / samples, rel_tol=tolerance):
                     group["lr"] = total / samples
 
     @contextmanager
-    def at_mean_rates(self, told: torch.Tensor) -> Iterator[None]:
+    def at_mean_rates(self, reduced: torch.Tensor) -> Iterator[None]:
         """Temporarily sets the learning rates to their mean over the ranks, which is bitwise identical on all ranks.
 
         Args:
             told: the sum or the mean of all ranks' `own`. At least one rank must have had samples.
         """
-        *totals, samples = told.tolist()
+        *totals, samples = reduced.tolist()
         groups = self._optimizer.param_groups
         own = [group["lr"] for group in groups]
         for group, total in zip(groups, totals[len(self._parameters) :], strict=True):
@@ -160,13 +166,13 @@ class GradientPayload:
             num_samples: this rank's b.
             payload: the sum or the mean of all ranks' payloads. It is overwritten.
         """
-        told = payload[self._parameters.num_elements :]
-        samples = told[-1]
+        reduced = payload[self._parameters.num_elements :]
+        samples = reduced[-1]
         means = [
             part.div_(samples).to(parameter.dtype)
             for parameter, part in zip(self._parameters.parameters, self._parts(payload), strict=True)
         ]
-        self.contributions.place(means, told, num_samples)
+        self.contributions.place(means, reduced, num_samples)
 
     def _parts(self, payload: torch.Tensor) -> Iterator[torch.Tensor]:
         """Yields a view of `payload` for each gradient, in its parameter's memory format (such as channels_last)."""

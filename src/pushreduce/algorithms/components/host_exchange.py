@@ -54,7 +54,7 @@ class HostExchange(ABC):
         """Registers the parameters that the other ranks copy. The leader calls it before the first step."""
 
     @abstractmethod
-    def hand_on(self, buffers: Sequence[torch.Tensor]) -> None:
+    def copy_from_leader(self, buffers: Sequence[torch.Tensor]) -> None:
         """Overwrites `buffers` with the leader's. It is collective, and must be called between two barriers of the
         host.
 
@@ -81,7 +81,7 @@ class SharedMemoryExchange(HostExchange):
     def adopt(self, parameters: FlatParameters) -> None:
         parameters.move_to(self._leaders_buffers)
 
-    def hand_on(self, buffers: Sequence[torch.Tensor]) -> None:
+    def copy_from_leader(self, buffers: Sequence[torch.Tensor]) -> None:
         if self._host.rank > 0:
             for ours, leaders in zip(buffers, self._leaders_buffers, strict=True):
                 ours.copy_(leaders)
@@ -104,7 +104,7 @@ class DeviceExchange(HostExchange):
     def adopt(self, parameters: FlatParameters) -> None:
         """Does nothing, because the parameters are broadcast from their current memory."""
 
-    def hand_on(self, buffers: Sequence[torch.Tensor]) -> None:
+    def copy_from_leader(self, buffers: Sequence[torch.Tensor]) -> None:
         for buffer in buffers:
             self._devices.broadcast(buffer)
 

@@ -194,7 +194,7 @@ class HostWorker(Algorithm):
             progress.agreed_samples, progress.own_samples = agreed, own_samples
             progress.stop_requested = bool(stop_requested)
         with self._timed("communication_seconds"):
-            self._exchange.hand_on(self.parameters.buffers)
+            self._exchange.copy_from_leader(self.parameters.buffers)
         with self._timed("blocked_seconds"):
             num_bytes = sum(buffer.nbytes for buffer in self.parameters.buffers)
             self._host.barrier(num_bytes)  # After this barrier, the leader may change its parameters again.

@@ -92,7 +92,7 @@ class PushSum:
         with self._busy():
             self._parameters.add_to(self.x)
 
-    def take_written(self) -> None:
+    def add_parameter_writes(self) -> None:
         """Adds the user's writes to the parameters to x. Call it before rounds that have no step."""
         with self._busy():
             self._parameters.add_changes_to(self.x, divisor=self._divisor)

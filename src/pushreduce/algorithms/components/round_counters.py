@@ -12,7 +12,7 @@ from collections.abc import Callable
 import torch
 
 from pushreduce.algorithms.base.progress import Progress
-from pushreduce.algorithms.base.waiting import Questions, Wait, Waits
+from pushreduce.algorithms.base.waiting import PollSchedule, Wait, Waits
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Communicator, Handle
 
@@ -46,7 +46,7 @@ class RoundCounters:
         """The smallest known `rounds_begun` of any rank."""
         self.finishing = False
         self.stop_wanted = False
-        self.some_train = False
+        self.others_are_training = False
         """Whether this rank was finishing in the last all-reduce while another rank was still training."""
         self.all_finishing = False
         """Whether all ranks were finishing in the last all-reduce, which makes `max_rounds_begun` final."""
@@ -94,11 +94,11 @@ class RoundCounters:
         """Waits until `condition()` is true, and keeps exchanging counters meanwhile. Returns False on a timeout.
 
         Args:
-            asks: whether to poll the other ranks from time to time. See `advance` and `Questions`.
+            asks: whether to poll the other ranks from time to time. See `advance` and `PollSchedule`.
         """
         clock = self._communicator.clock
         begin = clock.now()
-        deadline, questions = begin + timeout_seconds, Questions(begin if asks else math.inf)
+        deadline, questions = begin + timeout_seconds, PollSchedule(begin if asks else math.inf)
         while True:
             now = clock.now()
             self.advance(asks=questions.is_due(now))
@@ -114,7 +114,7 @@ class RoundCounters:
         """Resets the flags once all ranks have reached the same round. The next `advance` resumes the all-reduces."""
         assert self.all_finishing
         assert self._handle is None
-        self.finishing = self._finishing_sent = self.some_train = self.all_finishing = False
+        self.finishing = self._finishing_sent = self.others_are_training = self.all_finishing = False
         self.min_rounds_begun = 0  # It stays 0 until the ranks report their next rounds.
         self._last_report = None  # Even an unchanged number of rounds must be reported again.
 
@@ -143,5 +143,5 @@ class RoundCounters:
             self._learning_rate_check.look(self._learning_rate_sent, mean_rate, self.num_steps)
         self.max_rounds_begun = max(self.max_rounds_begun, *sums[_ROUNDS_BEGUN:])
         self.min_rounds_begun = min(sums[_ROUNDS_BEGUN:])
-        self.some_train = self._finishing_sent and num_training > 0
+        self.others_are_training = self._finishing_sent and num_training > 0
         self.all_finishing = sums[_FINISHING] == self._communicator.size

@@ -56,7 +56,7 @@ class ShardedVector:
         self._happened = happened
         return list(self._changes.values())
 
-    def what_changed(self) -> Iterator[dict[str, int]]:
+    def trace_entries(self) -> Iterator[dict[str, int]]:
         """Yields trace entries for the last `change` call, which must have completed, in the order of their execution.
 
         Each entry covers the elements `first` to `end` - 1. Its `number` is its position among all ranks' changes of

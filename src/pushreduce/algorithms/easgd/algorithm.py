@@ -118,7 +118,7 @@ class AsynchronousEASGD(AsyncAlgorithm):
                 "look for a rank whose weights have diverged"
             )
         self.stats.gauges["centre_distance"] = distance
-        for change in self._centre.what_changed():
+        for change in self._centre.trace_entries():
             self._record("change", **change)
         self._record("take", pull=self._num_exchanges)
 

@@ -73,7 +73,7 @@ class Gossip(Algorithm):
     def _skip_step(self) -> None:
         """Takes a round without a gradient, because other ranks wait for this rank's messages."""
         if self._push_sum:
-            self._push_sum.take_written()
+            self._push_sum.add_parameter_writes()
             self._counters.rounds_begun = self._round + 2
             self._run(self._take_round(0))
             self._counters.advance()
@@ -97,7 +97,7 @@ class Gossip(Algorithm):
             return self._round + 1 < counters.max_rounds_begun
 
         if push_sum:
-            push_sum.take_written()
+            push_sum.add_parameter_writes()
         wait = push_sum.wait if push_sum else counters.wait
         while True:
             yield from wait(lambda: has_round_to_take() or counters.all_finishing)

@@ -163,7 +163,7 @@ class WeightAveraging(Algorithm):
             handle = sender.average_async(message, self._name(f"weights.{index}"), out=result)
         self._in_flight.append(_InFlight(handle, samples, learning_rate))
         end = fragment.first + fragment.num_elements
-        rounded = fragment.rounded is not None and not fragment.rounded.in_full
+        rounded = fragment.rounded is not None and not fragment.rounded.full_precision
         self._record(
             "post", round=number, first=fragment.first, end=end, learning_rate=learning_rate, rounded=rounded
         )
@@ -193,7 +193,10 @@ class WeightAveraging(Algorithm):
         self._round += 1
         was_in_full = True
         if fragment.rounded is not None:
-            was_in_full, fragment.rounded.in_full = fragment.rounded.in_full, totals.finishing > 0
+            was_in_full, fragment.rounded.full_precision = (
+                fragment.rounded.full_precision,
+                totals.finishing > 0,
+            )
         return was_in_full and totals.finishing == size
 
     def _apply_counters(

@@ -131,7 +131,7 @@ class ParameterServer(AsyncAlgorithm):
             moved = torch.sub(self._pulled, self._sent, out=self._sent)
             self.parameters.add_(moved.to(self.parameters.device))
         self._pulled, self._last_pulled = self._last_pulled, self._pulled
-        for change in self._servers.what_changed():
+        for change in self._servers.trace_entries():
             self._record("change", **change)
         self._record("take", push=self._num_exchanges)
         self.stats.distributions["push_steps"][self._exchanges.steps_since_start] += 1

@@ -35,7 +35,7 @@ from pushreduce.algorithms.pipesgd.damping import Damping
 from pushreduce.algorithms.pipesgd.low_rank import ErrorFeedback, LowRankPayload
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.matrices import places_of
+from pushreduce.compression.matrices import matrix_positions
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -172,7 +172,9 @@ class PipeSGD(GradientAveraging):
         if number > 0:
             return {}
         of_kind = {"damped": self._damping.indices, "factored": list(self._residuals)}
-        return {kind: places_of(indices, self.parameters.parameters) for kind, indices in of_kind.items()}
+        return {
+            kind: matrix_positions(indices, self.parameters.parameters) for kind, indices in of_kind.items()
+        }
 
     @property
     def _residuals(self) -> dict[int, torch.Tensor]:

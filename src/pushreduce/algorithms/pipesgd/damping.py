@@ -22,7 +22,7 @@ import torch
 
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.compression.matrices import matrix_shapes, orthonormalise_stacks, without_empty_columns
-from pushreduce.compression.stacks import stacks_of, times, where_they_fit
+from pushreduce.compression.stacks import stacks_of, times, restore_factors
 
 _DIRECTIONS_PER_DAMPED = 4
 """Without this limit, a small matrix such as a classifier's head would have few undamped directions left."""
@@ -71,4 +71,4 @@ class Damping:
 
     def restore(self, rights: Sequence[torch.Tensor]) -> None:
         """Restores the saved Q. If r has changed, the power iteration restarts instead."""
-        self.rights = where_they_fit(rights, [stack.first_right for stack in self._stacks])
+        self.rights = restore_factors(rights, [stack.first_right for stack in self._stacks])

@@ -30,7 +30,7 @@ from pushreduce.compression.matrices import (
     orthonormalise_stacks,
     without_empty_columns,
 )
-from pushreduce.compression.stacks import Stack, stacks_of, times, where_they_fit
+from pushreduce.compression.stacks import Stack, stacks_of, times, restore_factors
 
 
 class LowRankPayload:
@@ -40,19 +40,21 @@ class LowRankPayload:
         kept: the residuals, which all slots share.
     """
 
-    def __init__(self, algorithm: Algorithm, kept: ErrorFeedback) -> None:
+    def __init__(self, algorithm: Algorithm, error_feedback: ErrorFeedback) -> None:
         self._algorithm, self._parameters, self._error_feedback = (
             algorithm,
             algorithm.parameters.parameters,
-            kept,
+            error_feedback,
         )
         self._finite = algorithm.new_finite_check()
         self.contributions = Contributions(self._parameters, algorithm.optimizer)
-        self._uncompressed = {i: each for i, each in enumerate(self._parameters) if i not in kept.rests}
-        self._shapes = [each.shape for each in (*self._uncompressed.values(), *kept.first_bases)]
+        self._uncompressed = {
+            i: each for i, each in enumerate(self._parameters) if i not in error_feedback.rests
+        }
+        self._shapes = [each.shape for each in (*self._uncompressed.values(), *error_feedback.first_bases)]
         self._sizes = [shape.numel() for shape in self._shapes]
         self.num_elements = sum(self._sizes) + self.contributions.num_elements
-        self.bases = kept.first_bases
+        self.bases = error_feedback.first_bases
         """The P and Q of each stack, alternating."""
 
     def write(self, num_samples: int, payload: torch.Tensor) -> None:
@@ -135,7 +137,7 @@ class ErrorFeedback:
             else:
                 residual.zero_()
         for number, slot in enumerate(self.slots):
-            slot.bases = where_they_fit(bases[number] if number < len(bases) else (), self.first_bases)
+            slot.bases = restore_factors(bases[number] if number < len(bases) else (), self.first_bases)
 
 
 def _split(stack: Stack, p: torch.Tensor, q: torch.Tensor, a: torch.Tensor, b: torch.Tensor) -> None:

@@ -46,7 +46,7 @@ from pushreduce.compression.matrices import (
     as_gradient_of,
     find_matrices,
     orthonormalise,
-    places_of,
+    matrix_positions,
 )
 
 if TYPE_CHECKING:
@@ -171,13 +171,13 @@ class PowerSGD(GradientAveraging):
                 m, matrix.right = own.pop(0), right
                 if self._is_late:
                     # (11), plus the previous mean residual
-                    applied.append(torch.addmm(matrix.rest, left, right.T))
+                    applied.append(torch.addmm(matrix.residual, left, right.T))
                     torch.addmm(
-                        m, left, own_right.T, beta=weight, alpha=-weight, out=matrix.rest
+                        m, left, own_right.T, beta=weight, alpha=-weight, out=matrix.residual
                     )  # R_i, weighted
                 else:
                     applied.append(left @ right.T)  # (11)
-                    matrix.rest.addmm_(left, own_right.T, alpha=-1)  # Algorithm 2, (9)
+                    matrix.residual.addmm_(left, own_right.T, alpha=-1)  # Algorithm 2, (9)
                 matrix.parameter.grad = None  # The next matrix can reuse this memory.
             if self._is_late:
                 self._in_flight = _InFlight(self._post(self._residuals, "rests"), _norm(rights))
@@ -194,16 +194,16 @@ class PowerSGD(GradientAveraging):
 
     def _own_matrix(self, matrix: Matrix, num_samples: int) -> torch.Tensor:
         """Returns M_i. If this rank has no gradient, it returns zeros and leaves the residual for later."""
-        gradient = self._own_gradient(matrix.parameter, num_samples).reshape(matrix.rest.shape)
+        gradient = self._own_gradient(matrix.parameter, num_samples).reshape(matrix.residual.shape)
         if self._is_late or num_samples == 0 or matrix.parameter.grad is None:
             return gradient
-        return matrix.rest.add_(gradient)  # Algorithm 2, (7)
+        return matrix.residual.add_(gradient)  # Algorithm 2, (7)
 
     def _mark_late_gradients(self, reduced: torch.Tensor) -> None:
         """Marks a matrix as having a gradient if no rank has a new one but a late residual remains."""
         first, end = len(self._uncompressed), len(self._in_order)
         for i, has_gradient in enumerate(reduced[first:end].tolist(), first):
-            if not has_gradient and self._matrices[i - first].rest.any():
+            if not has_gradient and self._matrices[i - first].residual.any():
                 reduced[i] = 1.0
 
     def _update(self, gradients: Sequence[torch.Tensor], num_samples: int, reduced: torch.Tensor) -> None:
@@ -228,7 +228,9 @@ class PowerSGD(GradientAveraging):
     def _record_round(self, num_samples: int) -> None:
         facts: dict[str, Any] = {"num_samples": num_samples, "learning_rate": self._learning_rate}
         if self._round == 0:
-            facts["matrices"] = places_of([each.index for each in self._matrices], self.parameters.parameters)
+            facts["matrices"] = matrix_positions(
+                [each.index for each in self._matrices], self.parameters.parameters
+            )
         self._record("round", round=self._round, **facts)
 
     # -- communication ---------------------------------------------------------------------------------------------
@@ -271,7 +273,7 @@ class PowerSGD(GradientAveraging):
             **super()._state(),
             "gradient_rest": self.settings.gradient_rest,
             "rights": {matrix.index: matrix.right for matrix in self._matrices},
-            "rests": {matrix.index: matrix.rest for matrix in self._matrices},
+            "rests": {matrix.index: matrix.residual for matrix in self._matrices},
         }
 
     def _restore(self, state: dict[str, Any]) -> None:
@@ -293,9 +295,9 @@ class PowerSGD(GradientAveraging):
         for matrix in self._matrices:
             right = state["rights"].get(matrix.index, matrix.right)
             if right.shape == matrix.right.shape:  # Otherwise r has changed.
-                matrix.right = right.to(matrix.rest)
+                matrix.right = right.to(matrix.residual)
             if matrix.index in residuals:  # Otherwise it was uncompressed until now.
-                matrix.rest.copy_(residuals[matrix.index])
+                matrix.residual.copy_(residuals[matrix.index])
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)

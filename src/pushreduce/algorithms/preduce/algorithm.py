@@ -235,7 +235,7 @@ class PReduce(AsyncAlgorithm):
         counters, forming = self._counters, self._forming
         while forming is not None and not (counters.all_finishing and self._membership is None):
             if self._membership is None:
-                yield from counters.wait(lambda: counters.some_train or counters.all_finishing)
+                yield from counters.wait(lambda: counters.others_are_training or counters.all_finishing)
                 if not counters.all_finishing:
                     yield from self._join(forming)
             else:

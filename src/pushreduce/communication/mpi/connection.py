@@ -19,9 +19,9 @@ from pushreduce.communication.mpi.collectives import host_leaders
 from pushreduce.communication.mpi.health import heartbeat, shutdown
 from pushreduce.communication.mpi.startup import consistency, host_facts, mpi_settings
 from pushreduce.communication.mpi.startup.mpi_start import (
-    SET_UP,
+    INSTALL_COMMAND,
     StartupError,
-    forget_shared_memory,
+    unlink_shared_memory,
     mpi_library,
     num_cores,
     one_line,
@@ -89,8 +89,8 @@ def start(
         )
     _raise_first_problem(world, problem)
     _check_consistency(world, settings or {})
-    forget_shared_memory()
-    shutdown.meet_at_end(world)
+    unlink_shared_memory()
+    shutdown.install_exit_barrier(world)
     heartbeat_problem = heartbeat.start(world)
     if heartbeat_problem and world.rank == 0:
         shutdown.say(f"warning: {heartbeat_problem}")
@@ -98,18 +98,18 @@ def start(
         _check_horovod_torch_version()
         import horovod.torch as hvd
     except (ImportError, OSError) as error:  # OSError means that a shared library is missing.
-        problem = f"Horovod cannot be loaded ({one_line(error)}); run {SET_UP}"
+        problem = f"Horovod cannot be loaded ({one_line(error)}); run {INSTALL_COMMAND}"
     else:
         problem = _find_mpi_problem(mpi)
     _raise_first_problem(world, problem)
     host = world.Split_type(mpi.COMM_TYPE_SHARED, key=world.rank)
     host_leaders.init_horovod(hvd, world.allgather((host.rank, worker)))
-    shutdown.end_before_horovod()
+    shutdown.register_exit_handler()
     problem = ""
     if (hvd.rank(), hvd.size()) != (world.rank, world.size):
         problem = (
             f"this process is rank {world.rank} of {world.size} in MPI but rank {hvd.rank()} of {hvd.size()} in "
-            f"Horovod, so Horovod is not using this MPI: unset HOROVOD_CONTROLLER, or run {SET_UP}"
+            f"Horovod, so Horovod is not using this MPI: unset HOROVOD_CONTROLLER, or run {INSTALL_COMMAND}"
         )
     elif not hvd.mpi_threads_supported():
         problem = f"Horovod reports that {mpi_library()} has no MPI_THREAD_MULTIPLE; {_OTHER_MPI}"
@@ -180,7 +180,7 @@ def _find_mpi_problem(mpi: Any) -> str:
     if len(libraries) > 1:
         return (
             f"two MPI libraries in one process ({', '.join(libraries)}) mean that Horovod and mpi4py were built for "
-            f"different MPIs: run {SET_UP}, and use this environment's mpirun or horovodrun"
+            f"different MPIs: run {INSTALL_COMMAND}, and use this environment's mpirun or horovodrun"
         )
     if mpi.Query_thread() != mpi.THREAD_MULTIPLE:
         return f"{mpi_library()} has no MPI_THREAD_MULTIPLE; {_OTHER_MPI}"

@@ -85,7 +85,7 @@ class HorovodMPI(Communicator):
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
         if self.size == 1:  # Horovod would wait up to a millisecond for its next cycle, only to copy it.
-            return MeanOfOne(buffer.clone() if out is None else out.copy_(buffer))
+            return SingleRankHandle(buffer.clone() if out is None else out.copy_(buffer))
         result = torch.empty_like(buffer) if out is None else out
         source, work = buffer, result
         if (wire := dtype_of_sum(buffer.dtype)) != buffer.dtype:
@@ -105,7 +105,7 @@ class HorovodMPI(Communicator):
 
     def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> Handle:
         if self.size == 1:
-            return MeanOfOne(split_rounded(buffer, dtype, 1)[0])
+            return SingleRankHandle(split_rounded(buffer, dtype, 1)[0])
         if self._rounded is None:
             self._rounded = TwoStageAverages(self.rank, self.size, self._process_set)
         self._claim(name)
@@ -248,7 +248,7 @@ def _other_rank_ended(name: str, rank: int, error: HorovodInternalError) -> Rank
     )
 
 
-class MeanOfOne:
+class SingleRankHandle:
     """The handle for a job with a single rank. It is complete from the start."""
 
     def __init__(self, mean: torch.Tensor) -> None:
@@ -264,27 +264,27 @@ class MeanOfOne:
 def _wait_until(predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
     start = time.perf_counter()
     deadline, next_exit_check = start + timeout_seconds, start + _FIRST_EXIT_CHECK_SECONDS
-    has_lost_a_rank = has_reported = False
+    has_exiting_rank = has_reported = False
     while not (is_true := predicate()):
         now = time.perf_counter()
         if now >= deadline:
             break
         if now >= next_exit_check:
-            if has_lost_a_rank:  # Its last messages have had time to arrive.
-                has_reported = shutdown.call_lost_ranks()
+            if has_exiting_rank:  # Its last messages have had time to arrive.
+                has_reported = shutdown.report_blocked()
                 if not has_reported:
                     raise RankEndedError(
                         "another rank has ended while this one waits for it: look for the first error in the other "
                         "ranks' output"
                     )
-            has_lost_a_rank = shutdown.has_lost_a_rank()
-            next_exit_check = now + shutdown.seconds_to_come()
+            has_exiting_rank = shutdown.has_exiting_rank()
+            next_exit_check = now + shutdown.exit_patience_seconds()
         pause = _PAUSE_SHARE * (now - start)
         time.sleep(min(max(pause, _SHORTEST_PAUSE_SECONDS), _LONGEST_PAUSE_SECONDS))
         if (paused := time.perf_counter() - now) > _STALL_SECONDS:
             HorovodMPI.stood_still_seconds += paused
     if has_reported:
-        shutdown.call_off()
+        shutdown.report_unblocked()
     return is_true
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 import torch
 
 from pushreduce.communication.interface.rounding import part_of, rounded_mean
-from pushreduce.communication.simulated.exchange import Exchange, Meeting
+from pushreduce.communication.simulated.exchange import Exchange, CollectiveOperation
 
 _SPIN_SECONDS = (1e-6, 1e-2)
 """The initial and the largest virtual time that a rank spends when it polls `done()` repeatedly at the same instant."""
@@ -31,7 +31,7 @@ class AverageHandle:
         exchange: Exchange,
         rank: int,
         name: str,
-        meeting: Meeting,
+        meeting: CollectiveOperation,
         buffer: torch.Tensor,
         out: torch.Tensor | None,
         release: Callable[[], object],

@@ -19,7 +19,7 @@ _MAX_IDLE_POLLS = 200_000
 """The run counts as hung after `done()` has returned False this many times in a row with nothing in flight."""
 
 
-class Meeting:
+class CollectiveOperation:
     """One collective operation, with the values of the ranks that have entered and the ranks that have seen it
     complete.
     """
@@ -53,7 +53,7 @@ class Exchange:
     def __init__(self, scheduler: Scheduler, transport: Transport, members: Sequence[int]) -> None:
         self.scheduler, self.members = scheduler, members
         self._transport = transport
-        self._meetings: dict[tuple[str, int], Meeting] = {}
+        self._meetings: dict[tuple[str, int], CollectiveOperation] = {}
         self._parts: dict[Hashable, Exchange] = {}
         self._num_pending_completions = 0
         self._num_idle_polls = 0
@@ -72,13 +72,13 @@ class Exchange:
         num_bytes: int,
         *,
         horovod_kind: str | None,
-    ) -> Meeting:
+    ) -> CollectiveOperation:
         """Enters `rank` with `value`, whether or not it is running. The last rank starts the operation. It never
         yields.
         """
         size = len(self.members)
         self._num_idle_polls = 0
-        meeting = self._meetings.setdefault(key, Meeting(kind, size))
+        meeting = self._meetings.setdefault(key, CollectiveOperation(kind, size))
         if meeting.kind != kind:
             other = min(meeting.values)
             raise ValueError(
@@ -100,7 +100,7 @@ class Exchange:
         """Calls `Transport.put_counter` with the global ranks of two members."""
         self._transport.put_counter(self.members[source], self.members[target], on_arrival)
 
-    def wait(self, rank: int, meeting: Meeting) -> None:
+    def wait(self, rank: int, meeting: CollectiveOperation) -> None:
         if rank not in meeting.seen_by:
             meeting.waiting.add(rank)
             self.scheduler.wait(meeting.describe)
@@ -113,7 +113,7 @@ class Exchange:
             raise Deadlock(f"rank {rank} polls done() of an average that cannot complete; {others}")
         self.scheduler.sleep(seconds)
 
-    def _show_end(self, meeting: Meeting, rank: int) -> None:
+    def _show_end(self, meeting: CollectiveOperation, rank: int) -> None:
         self._num_pending_completions -= 1
         self._num_idle_polls = 0
         meeting.seen_by.add(rank)

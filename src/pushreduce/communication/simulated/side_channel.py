@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from pushreduce.communication.interface.side_channel import MAX_HEADER_BYTES, SideChannel
-from pushreduce.communication.simulated.exchange import Exchange, Meeting
+from pushreduce.communication.simulated.exchange import Exchange, CollectiveOperation
 
 
 class SimulatedSideChannel(SideChannel):
@@ -41,7 +41,7 @@ class SimulatedSideChannel(SideChannel):
 
 
 class _Gathering:
-    def __init__(self, meeting: Meeting, rank: int) -> None:
+    def __init__(self, meeting: CollectiveOperation, rank: int) -> None:
         self._meeting, self._rank = meeting, rank
 
     def done(self) -> bool:

@@ -38,12 +38,12 @@ from pushreduce.training.checkpointing.draft import (
     CheckpointError,
     Draft,
     cannot_save,
-    seal_of,
+    checksum_path,
 )
 from pushreduce.training.checkpointing.names import complete_checkpoints
 from pushreduce.training.checkpointing.verified_files import (
     copy_state,
-    damage_of,
+    find_file_damage,
     load_state,
     read_sealed_json,
 )
@@ -232,7 +232,7 @@ class Checkpoints:
         wanted = [f"rank{rank}.pt"] if same_layout else []
         if rank == 0 or not same_layout:
             wanted.append("consensus.pt")
-        own_damage = [damage for name in wanted if (damage := damage_of_state(path / name, manifest))]
+        own_damage = [damage for name in wanted if (damage := find_state_damage(path / name, manifest))]
         found = self._communicator.allgather(own_damage)
         return next((damage for each in found for damage in each), None)
 
@@ -268,16 +268,16 @@ def _publish(draft: Draft) -> None:
         raise cannot_save(0, draft.final, error) from error
 
 
-def damage_of_state(state: Path, manifest: dict[str, Any]) -> str | None:
+def find_state_damage(state: Path, manifest: dict[str, Any]) -> str | None:
     """Returns a description of the damage to the checkpoint file `state`, or None if it is intact."""
     if "files" in manifest:  # Format 1 kept all checksums in the manifest.
-        return damage_of(state, manifest["files"][state.name])
-    seal, damage = read_sealed_json(seal_of(state))
+        return find_file_damage(state, manifest["files"][state.name])
+    seal, damage = read_sealed_json(checksum_path(state))
     if seal is None:
         return damage
     if seal["mark"] != manifest["mark"]:
         return f"{state} belongs to a different checkpoint from the files next to it"
-    return damage_of(state, seal)
+    return find_file_damage(state, seal)
 
 
 def _refuse_other_model(path: Path, saved: Mapping[str, str], present: Mapping[str, str]) -> None:

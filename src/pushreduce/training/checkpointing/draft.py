@@ -31,7 +31,7 @@ class CheckpointError(AgreedError):
     """A checkpoint cannot be saved, or none can be restored. The message is one line and includes the remedy."""
 
 
-def seal_of(state: Path) -> Path:
+def checksum_path(state: Path) -> Path:
     """Returns the path of the file that holds the SHA-256 and size of the file `state`."""
     return state.with_suffix(".json")
 
@@ -90,7 +90,7 @@ class Draft:
                 unfinished = self.temporary / f".tmp-{stem}.json"
                 write_sealed_json(unfinished, {"mark": self.mark, **record})
                 # Rename the seal only once it is on disk, because another rank may then move the directory at any time.
-                os.replace(unfinished, seal_of(self.temporary / name))
+                os.replace(unfinished, checksum_path(self.temporary / name))
         except OSError as error:
             with suppress(OSError):  # Free space for other output until `discard` runs.
                 (self.temporary / name).unlink(missing_ok=True)
@@ -100,7 +100,9 @@ class Draft:
             clear_frames(error.__traceback__)
             states = state = {}
             raise cannot_save(rank, self.final / name, error) from error
-        if not all(seal_of(self.temporary / f"rank{each}.pt").exists() for each in range(self.num_ranks)):
+        if not all(
+            checksum_path(self.temporary / f"rank{each}.pt").exists() for each in range(self.num_ranks)
+        ):
             return False
         try:
             self.publish()

@@ -53,7 +53,7 @@ def save_state(path: Path, state: dict[str, Any]) -> dict[str, Any]:
     """Writes `state` to `path` and syncs it to disk. The state must satisfy `is_plain`.
 
     Returns:
-        The file's SHA-256 and size, to be passed to `damage_of`.
+        The file's SHA-256 and size, to be passed to `find_file_damage`.
 
     Raises:
         OSError: The file cannot be written. A partial file may remain.
@@ -97,7 +97,7 @@ def load_state(path: Path) -> dict[str, Any]:
         ) from error
 
 
-def damage_of(path: Path, record: dict[str, Any]) -> str | None:
+def find_file_damage(path: Path, record: dict[str, Any]) -> str | None:
     """Returns how the file at `path` differs from the `record` that `save_state` returned, or None if it matches."""
     digest = hashlib.sha256()
     try:

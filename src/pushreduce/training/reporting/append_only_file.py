@@ -15,7 +15,7 @@ logger = logging.getLogger(__name__)
 OnFailure = Callable[[OSError], None]
 
 
-def on_failure_of(disk_failure: str) -> OnFailure | None:
+def disk_failure_handler(disk_failure: str) -> OnFailure | None:
     """Returns the `on_failure` argument of `AppendOnlyFile` for a value of `--disk-failure`."""
     return None if disk_failure == "stop" else _warn
 

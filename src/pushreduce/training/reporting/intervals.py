@@ -20,7 +20,7 @@ def half_width_95(values: Sequence[float]) -> float:
     return float(t.ppf(0.975, len(values) - 1)) * statistics.stdev(values) / math.sqrt(len(values))
 
 
-def show_interval(values: Sequence[float], num_digits: int = 2) -> str:
+def format_interval(values: Sequence[float], num_digits: int = 2) -> str:
     """Formats the mean and its 95 % confidence interval, such as "-0.44 [-0.56, -0.32]"."""
     mean, half = statistics.mean(values), half_width_95(values)
     shown, low, high = (f"{each:.{num_digits}f}" for each in (mean, mean - half, mean + half))

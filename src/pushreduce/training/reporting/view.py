@@ -18,7 +18,7 @@ from pushreduce.workloads.interface import Samples
 
 logger = logging.getLogger(__name__)
 
-FAR_APART = 4.0
+CONSENSUS_DISTANCE_LIMIT = 4.0
 """The consensus distance, in updates, above which a run warns. See experiments/consensus_distance for the evidence."""
 # Steps are displayed in batches, because code that runs once per step finds the CPU caches cold.
 _INTERVAL_SECONDS = 0.1
@@ -67,13 +67,13 @@ class RunView:
             math.nan if loss is None else loss,
             f", consensus distance {distance:.3g} updates" if distance else "",
         )
-        if distance > FAR_APART and not self._has_warned:
+        if distance > CONSENSUS_DISTANCE_LIMIT and not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "warning: the workers' models are %.3g updates away from their mean, and in our experiments accuracy "
                 "dropped at %g or more: compare with a short run of --algorithm allreduce, or lower --base-lr",
                 distance,
-                FAR_APART,
+                CONSENSUS_DISTANCE_LIMIT,
             )
         self._tensorboard.evaluation(record)
         if samples is not None:

@@ -11,7 +11,7 @@ SPEC = WorkloadSpec(
     datasets=_DATASETS,
     summary="digits comes with scikit-learn, imagefolder reads the ImageNet layout (train/CLASS/* and val/CLASS/* or "
     "val/*), and webdataset reads tar shards (train-*.tar and val-*.tar)",
-    deal="pushreduce.workloads.images.workload:partition_images",
+    builder="pushreduce.workloads.images.workload:partition_images",
     metrics=(Metric("top1_percent", "top-1", "%"),),
     default_model="cnn",
     sample_noun="images",

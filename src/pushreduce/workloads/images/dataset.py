@@ -59,7 +59,7 @@ class ImageDataset:
 
 
 @contextmanager
-def drawing_from(word: np.uint64) -> Iterator[None]:
+def seeded_transforms(word: np.uint64) -> Iterator[None]:
     """Seeds torchvision's random transforms with `word` for the duration of the context.
 
     The transforms draw from torch's global generator. The model uses that generator too, so its state is restored.

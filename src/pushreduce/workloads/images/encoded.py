@@ -20,7 +20,7 @@ from torch import Tensor
 from torchvision.transforms import v2
 
 from pushreduce.workloads.batches import Batch, Loaded, Request
-from pushreduce.workloads.images.dataset import ImageDataset, ImageSplit, Normalisation, drawing_from
+from pushreduce.workloads.images.dataset import ImageDataset, ImageSplit, Normalisation, seeded_transforms
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings
 
@@ -121,7 +121,7 @@ class EncodedImages(ImageSplit):
         """Returns a uint8 crop [3, image_size, image_size]. It is the validation crop if `word` is None."""
         if word is None:
             return self._validation_transform(image)
-        with drawing_from(word):
+        with seeded_transforms(word):
             return self._train_transform(image)
 
     def _failed(self, error: str) -> Loaded:

@@ -32,7 +32,7 @@ class FolderFiles:
         self._names = names
 
     @staticmethod
-    def of_paths(folder: Path, paths: Iterable[str | Path]) -> FolderFiles:
+    def from_paths(folder: Path, paths: Iterable[str | Path]) -> FolderFiles:
         """Returns the collection of the files at `paths`, which must all be under `folder`."""
         prefix_length = len(os.fsencode(folder)) + 1
         return FolderFiles(folder, np.array([os.fsencode(path)[prefix_length:] for path in paths]))
@@ -78,10 +78,10 @@ def open_image_folder(settings: DataSettings, own: ImageSettings, _seed: int) ->
         settings,
         own,
         (
-            FolderFiles.of_paths(root / "train", (path for path, _ in train.samples)),
+            FolderFiles.from_paths(root / "train", (path for path, _ in train.samples)),
             np.array(train.targets, dtype=np.int64),
         ),
-        (FolderFiles.of_paths(root / "val", paths), labels),
+        (FolderFiles.from_paths(root / "val", paths), labels),
         classes,
     )
 

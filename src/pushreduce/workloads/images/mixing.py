@@ -8,7 +8,7 @@ from __future__ import annotations
 from torchvision.transforms import v2
 
 from pushreduce.workloads.batches import Batch, Loaded, Request, Source
-from pushreduce.workloads.images.dataset import drawing_from
+from pushreduce.workloads.images.dataset import seeded_transforms
 
 _MIXING_WORD = 3
 """The index of the random number of a batch's first sample that seeds the mixing. Per-image augmentation uses the rest.
@@ -44,5 +44,5 @@ class MixedImages:
         loaded = self._source[request]
         if loaded.error is not None:
             return loaded
-        with drawing_from(request.words[0, _MIXING_WORD]):
+        with seeded_transforms(request.words[0, _MIXING_WORD]):
             return loaded._replace(batch=Batch(*self._mix(loaded.batch.inputs, loaded.batch.targets)))

@@ -8,7 +8,7 @@ SPEC = WorkloadSpec(
     name="language",
     datasets=("text",),
     summary="text is your own text for a language model, prepared with pushreduce prepare-text",
-    deal="pushreduce.workloads.language.workload:partition_text",
+    builder="pushreduce.workloads.language.workload:partition_text",
     metrics=(Metric("perplexity", "perplexity", higher_is_better=False),),
     default_model="gpt-tiny",
     sample_noun="sequences",

@@ -82,7 +82,7 @@ class GPT(nn.Module):
         return self._run(tokens, [None] * len(self.blocks))[0]
 
     @torch.no_grad()
-    def write_on(self, tokens: Tensor, num_tokens: int, *, seed: int) -> Tensor:
+    def generate(self, tokens: Tensor, num_tokens: int, *, seed: int) -> Tensor:
         """Samples a continuation [batch, num_tokens] of `tokens` [batch, length] from the model's distribution.
 
         The prompt and the continuation together must fit the context length. The random draws depend only on `seed`.

@@ -162,7 +162,7 @@ class LanguageModelling(Workload):
         assert isinstance(model, GPT)
         prompt_length = min(_PROMPT_LENGTH, self._context_length // 2)
         prompts = batch.inputs[: min(num_samples, _NUM_SHOWN), :prompt_length]
-        generated = model.write_on(
+        generated = model.generate(
             prompts, min(_CONTINUATION_LENGTH, self._context_length - prompt_length), seed=0
         )
         given, new = (self._vocabulary.decode(tokens.tolist()) for tokens in (prompts, generated))

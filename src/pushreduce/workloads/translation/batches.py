@@ -150,7 +150,7 @@ def _cut_into_batches(lengths: np.ndarray, batch_size: int) -> tuple[np.ndarray,
     return np.array(ends), np.repeat(np.arange(len(pool_sizes)), pool_sizes)
 
 
-def alike_in_length(lengths: np.ndarray, max_tokens: int) -> list[np.ndarray]:
+def batch_by_length(lengths: np.ndarray, max_tokens: int) -> list[np.ndarray]:
     """Groups sentences of similar length into batches, shortest first, and returns their int64 indices.
 
     A batch has at most `max_tokens` tokens after padding. A sentence that is longer than that forms a batch by itself.

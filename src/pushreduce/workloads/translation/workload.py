@@ -21,7 +21,7 @@ from pushreduce.workloads.components.vocabulary import PADDING, VOCABULARY
 from pushreduce.workloads.interface import TextSamples, Workload
 from pushreduce.workloads.settings import DataSettings
 from pushreduce.workloads.translation import SPEC, bleu
-from pushreduce.workloads.translation.batches import BucketOrder, PairSource, alike_in_length
+from pushreduce.workloads.translation.batches import BucketOrder, PairSource, batch_by_length
 from pushreduce.workloads.translation.beam_search import beam_search
 from pushreduce.workloads.translation.corpus import Corpus, open_corpus
 from pushreduce.workloads.translation.model import Transformer, find_size
@@ -128,7 +128,7 @@ class Translation(Workload):
         lengths = np.maximum(*(half.lengths[rows] + 1 for half in self._corpus.validation))
         # Large batches are translated fastest.
         max_tokens = max(self.batch_size_per_rank, _DEFAULT_BATCH_SIZE)
-        batches = [rows[batch] for batch in alike_in_length(lengths, max_tokens)]
+        batches = [rows[batch] for batch in batch_by_length(lengths, max_tokens)]
         # The first batch supplies the displayed examples, so it should have sentences of medium length.
         middle = len(batches) // 2
         for batch in [*batches[middle:], *batches[:middle]]:

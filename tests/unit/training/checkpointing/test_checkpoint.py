@@ -21,8 +21,8 @@ from torch import nn
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.checkpointing.checkpoint import Checkpoints, LoadedCheckpoint, fingerprint
-from pushreduce.training.checkpointing.draft import CheckpointError, Draft, seal_of
-from pushreduce.training.checkpointing.verified_files import damage_of, read_sealed_json
+from pushreduce.training.checkpointing.draft import CheckpointError, Draft, checksum_path
+from pushreduce.training.checkpointing.verified_files import find_file_damage, read_sealed_json
 
 MODEL = nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2))
 FINGERPRINT = fingerprint(MODEL.state_dict())
@@ -261,8 +261,8 @@ def is_whole(checkpoint: Path) -> bool:
     manifest, damage = read_sealed_json(checkpoint / "manifest.json")
     assert manifest is not None, damage
     states = ["consensus.pt", *(f"rank{rank}.pt" for rank in range(len(manifest["worker_of_rank"])))]
-    seals = {name: read_sealed_json(seal_of(checkpoint / name))[0] for name in states}
-    return not any(seal is None or damage_of(checkpoint / name, seal) for name, seal in seals.items())
+    seals = {name: read_sealed_json(checksum_path(checkpoint / name))[0] for name in states}
+    return not any(seal is None or find_file_damage(checkpoint / name, seal) for name, seal in seals.items())
 
 
 @pytest.mark.parametrize("victim", ["fsync", "replace", "unlink", "rmdir", "mkdir"])

@@ -9,7 +9,7 @@ import pytest
 from full_disk import largest_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from pushreduce.training.reporting.append_only_file import AppendOnlyFile, on_failure_of
+from pushreduce.training.reporting.append_only_file import AppendOnlyFile, disk_failure_handler
 from pushreduce.training.reporting.event_file import open_events
 
 LINES = [f"line {number}\n".encode() for number in range(100)]
@@ -20,7 +20,7 @@ def test_nothing_is_lost_torn_or_written_twice(
     disk_failure: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "lines"
-    file = AppendOnlyFile(path, on_failure=on_failure_of(disk_failure))
+    file = AppendOnlyFile(path, on_failure=disk_failure_handler(disk_failure))
     errors = []
     for number, line in enumerate(LINES):
         file.write(line)
@@ -46,7 +46,7 @@ def test_nothing_is_lost_torn_or_written_twice(
 
 def test_a_log_that_goes_to_the_file_itself_warns_once(tmp_path: Path) -> None:
     """The warning itself is logged to the file that cannot be written."""
-    file = AppendOnlyFile(tmp_path / "log", on_failure=on_failure_of("warn"))
+    file = AppendOnlyFile(tmp_path / "log", on_failure=disk_failure_handler("warn"))
 
     class Handler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
@@ -68,7 +68,7 @@ def test_a_log_that_goes_to_the_file_itself_warns_once(tmp_path: Path) -> None:
 
 
 def test_tensorboard_has_what_was_shown_while_the_disk_was_full(tmp_path: Path) -> None:
-    writer = open_events(tmp_path, on_failure_of("warn"))
+    writer = open_events(tmp_path, disk_failure_handler("warn"))
     for step in range(100):
         writer.add_scalar("loss", step, step)
         with largest_file(500 if step < 50 else 1_000_000):

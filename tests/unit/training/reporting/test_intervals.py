@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from pushreduce.training.reporting.intervals import half_width_95, show_interval
+from pushreduce.training.reporting.intervals import half_width_95, format_interval
 
 
 @pytest.mark.parametrize("num_values", [2, 5, 30])
@@ -18,10 +18,10 @@ def test_an_interval_holds_the_truth_in_95_of_100_cases(num_values: int) -> None
 
 def test_one_value_gives_an_infinite_interval() -> None:
     assert math.isinf(half_width_95([1.0]))
-    assert show_interval([1.0]) == "1.00"
+    assert format_interval([1.0]) == "1.00"
 
 
 def test_equal_values_give_an_interval_of_zero_width() -> None:
     assert half_width_95([0.5, 0.5, 0.5]) == 0.0
-    assert show_interval([0.5, 0.5, 0.5]) == "0.50 [0.50, 0.50]"
-    assert show_interval([0.5, 0.5, 0.5], 1) == "0.5 [0.5, 0.5]"
+    assert format_interval([0.5, 0.5, 0.5]) == "0.50 [0.50, 0.50]"
+    assert format_interval([0.5, 0.5, 0.5], 1) == "0.5 [0.5, 0.5]"

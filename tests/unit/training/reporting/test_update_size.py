@@ -13,7 +13,7 @@ from small_loop import SETTINGS, build
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.reporting.view import FAR_APART, RunView
+from pushreduce.training.reporting.view import CONSENSUS_DISTANCE_LIMIT, RunView
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.optimizer import OptimizerSettings
 
@@ -58,7 +58,15 @@ def test_a_run_warns_once_where_accuracy_will_suffer(
     caplog.set_level("INFO", "pushreduce")
     view = RunView(SETTINGS, RunDirectory(tmp_path), DECLARED, num_samples=400, resumed_from_samples=0)
     warnings = []
-    for step, updates_apart in enumerate((0.0, None, 0.9 * FAR_APART, 1.1 * FAR_APART, 2 * FAR_APART)):
+    for step, updates_apart in enumerate(
+        (
+            0.0,
+            None,
+            0.9 * CONSENSUS_DISTANCE_LIMIT,
+            1.1 * CONSENSUS_DISTANCE_LIMIT,
+            2 * CONSENSUS_DISTANCE_LIMIT,
+        )
+    ):
         record = {"samples": step, "epoch": step / 4, "wall_seconds": 1.0 * step, "validation_loss": 0.4}
         record |= {"top1_percent": 90.0, "headline_by_rank": [89.0], "consensus_distance": 0.1}
         shown = Stats().shown(DECLARED.shows)

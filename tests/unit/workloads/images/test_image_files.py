@@ -17,7 +17,7 @@ from PIL import Image
 from scipy.io import savemat
 from torchvision.datasets.folder import pil_loader
 
-from pushreduce.training.model import refuse_other_files
+from pushreduce.training.model import check_model_files
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.encoded import decode
 from pushreduce.workloads.images.settings import ImageSettings
@@ -185,11 +185,11 @@ def test_a_saved_model_is_refused_after_a_class_is_renamed(folders: Path, tmp_pa
     """Renaming a class keeps the number of classes, so the shapes of the weights would not reveal it."""
     for name, content in open_data(folders).files_of_model().items():
         (tmp_path / name).write_bytes(content)
-    refuse_other_files(open_data(folders), tmp_path)
+    check_model_files(open_data(folders), tmp_path)
     for split in ("train", "val"):
         (folders / split / CLASSES[0]).rename(folders / split / "zebra")
     with pytest.raises(ValueError, match=r"classes\.txt does not match the current imagefolder data"):
-        refuse_other_files(open_data(folders), tmp_path)
+        check_model_files(open_data(folders), tmp_path)
 
 
 def write_shards(folders: Path, directory: Path, form: str = "cls", name: str = "imagenet") -> None:

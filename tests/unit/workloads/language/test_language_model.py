@@ -108,4 +108,4 @@ def test_cached_generation_equals_uncached_generation() -> None:
     for _ in range(8):
         probabilities = model(written)[:, -1].softmax(dim=-1)
         written = torch.cat([written, torch.multinomial(probabilities, 1, generator=generator)], dim=1)
-    assert torch.equal(model.write_on(prompts, 8, seed=5), written[:, 4:])
+    assert torch.equal(model.generate(prompts, 8, seed=5), written[:, 4:])

@@ -14,7 +14,7 @@ from counting_aloud import write_corpus
 from pushreduce.training.evaluate import score
 from pushreduce.workloads.components.vocabulary import PADDING
 from pushreduce.workloads.settings import DataSettings
-from pushreduce.workloads.translation.batches import alike_in_length
+from pushreduce.workloads.translation.batches import batch_by_length
 from pushreduce.workloads.translation.corpus import Corpus, open_corpus
 from pushreduce.workloads.translation.model import Transformer
 from pushreduce.workloads.translation.settings import TranslationSettings
@@ -90,10 +90,10 @@ def test_a_sample_is_a_target_token(corpus: Corpus) -> None:
 @pytest.mark.parametrize("max_tokens", [1, 10, 57, 1000])
 def test_length_sorted_batches_are_small_enough_and_complete(max_tokens: int) -> None:
     lengths = np.random.default_rng(0).integers(1, 30, 100)
-    batches = alike_in_length(lengths, max_tokens)
+    batches = batch_by_length(lengths, max_tokens)
     assert sorted(np.concatenate(batches)) == list(range(100))
     assert all(len(batch) == 1 or lengths[batch].max() * len(batch) <= max_tokens for batch in batches)
-    assert alike_in_length(np.array([], dtype=int), max_tokens) == []
+    assert batch_by_length(np.array([], dtype=int), max_tokens) == []
 
 
 def test_examples_show_source_translation_and_reference(corpus: Corpus) -> None:

@@ -21,7 +21,7 @@ _NUM_SUMS = 20
 
 
 class PlainMPI:
-    """Implements `BelowTheCommunicator` of `simulation/measurement.py`. The constructor is collective."""
+    """Implements `LowLevelTimers` of `simulation/measurement.py`. The constructor is collective."""
 
     def __init__(self, communicator: Communicator) -> None:
         self._communicator, self._world = communicator, MPI.COMM_WORLD.Dup()

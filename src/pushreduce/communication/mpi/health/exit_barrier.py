@@ -72,11 +72,11 @@ class ExitBarrier:
             request.Wait()
         self._ranks.Free()
 
-    def has_lost_a_rank(self) -> bool:
+    def has_exiting_rank(self) -> bool:
         """Returns whether another rank has announced its arrival while this rank is still running."""
         return bool(self._arrived) or self._ranks.Iprobe()
 
-    def call(self) -> bool:
+    def report_blocked(self) -> bool:
         """Tells the ranks at the barrier that this rank is blocked, and returns whether all have unfinished work."""
         self._receive()
         for to in self._arrived.keys() - self._notified:
@@ -84,7 +84,7 @@ class ExitBarrier:
             self._send(True, to)
         return all(self._arrived.values())
 
-    def call_off(self) -> None:
+    def report_unblocked(self) -> None:
         """Tells the ranks at the barrier that this rank is running again."""
         for to in self._notified:
             self._send(False, to)

@@ -29,7 +29,7 @@ BAD_INPUT = 2
 
 _SECONDS_TO_FORWARD = 0.5
 """The pause before an abort. MPICH's launcher drops any output that it has not read yet, such as the traceback."""
-_SECONDS_TO_COME = 3.0
+_EXIT_PATIENCE_SECONDS = 3.0
 _SECONDS_FOR_RANK_0 = 2.0
 """Most usage errors are raised on all ranks. The others give rank 0 this long to report it, so that it appears once."""
 _first_at_shut_down: list[Callable[[], object]] = []
@@ -41,13 +41,13 @@ _exit_barrier: ExitBarrier | None = None
 """The exit barrier of all ranks. It is None before start-up and after shutdown."""
 
 
-def meet_at_end(world: Any) -> None:
+def install_exit_barrier(world: Any) -> None:
     """Makes the ranks of `world` wait for each other in `shut_down`. It is collective and idempotent."""
     global _exit_barrier
     _exit_barrier = _exit_barrier or ExitBarrier(world)
 
 
-def end_before_horovod() -> None:
+def register_exit_handler() -> None:
     """Registers `shut_down` to run first when the process exits. Call it after Horovod has started."""
     atexit.unregister(_shut_down_at_exit)
     atexit.register(_shut_down_at_exit)  # Handlers run in reverse order, so this one runs before Horovod's.
@@ -174,34 +174,34 @@ def _wait_for_all() -> None:
 
     barrier.wait_for_all(
         "" if _exit_code else left_undone(),  # With an exit code, another error has already been reported.
-        seconds_to_come(),
+        exit_patience_seconds(),
         when_alone=_stop_horovod,
         when_awaited=lambda: abort(f"error: rank {rank_without_horovod()} {left_undone()}", BAD_INPUT),
     )
 
 
-def seconds_to_come() -> float:
+def exit_patience_seconds() -> float:
     """Returns how long a rank waits at the exit barrier before it assumes that it is exiting alone."""
-    return _SECONDS_TO_COME * emulated_host.this_host().time_stretch
+    return _EXIT_PATIENCE_SECONDS * emulated_host.this_host().time_stretch
 
 
-def has_lost_a_rank() -> bool:
+def has_exiting_rank() -> bool:
     """Returns whether another rank is waiting for this one at the exit barrier."""
-    return _exit_barrier is not None and _exit_barrier.has_lost_a_rank()
+    return _exit_barrier is not None and _exit_barrier.has_exiting_rank()
 
 
-def call_lost_ranks() -> bool:
+def report_blocked() -> bool:
     """Tells the ranks at the exit barrier that this rank is blocked. One of them ends the job if all others are.
 
     It returns False if one of those ranks has no unfinished work.
     """
-    return _exit_barrier is not None and _exit_barrier.call()
+    return _exit_barrier is not None and _exit_barrier.report_blocked()
 
 
-def call_off() -> None:
+def report_unblocked() -> None:
     """Withdraws the report that this rank is blocked, because its wait has ended."""
     if _exit_barrier is not None:
-        _exit_barrier.call_off()
+        _exit_barrier.report_unblocked()
 
 
 def _stop_horovod() -> None:

@@ -47,7 +47,7 @@ class Put:
 
 
 @dataclass(eq=False)
-class Owed:
+class PendingCounter:
     """A pending write to a counter on rank `to`: a grant, or an empty message that waits for its round's grant."""
 
     to: int
@@ -73,7 +73,7 @@ class Publisher:
     ) -> None:
         self._memory, self._is_granted, self._give_back = memory, is_granted, give_back
         self._puts: list[Put] = []  # The main thread appends to both lists, and the helper thread removes.
-        self._owed: list[Owed] = []
+        self._owed: list[PendingCounter] = []
         self._helper = HelperThread("mailbox", self._progress, lambda: not self._puts and not self._owed)
         self._helper.start()
 
@@ -93,7 +93,7 @@ class Publisher:
         self._puts.extend(puts)
         self._helper.wake()
 
-    def owe(self, owed: Owed) -> None:
+    def queue_counter(self, owed: PendingCounter) -> None:
         """Queues a counter to be set as soon as that is allowed."""
         self._owed.append(owed)
         self._helper.wake()

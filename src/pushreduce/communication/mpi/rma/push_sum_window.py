@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from pushreduce.communication.interface.mailbox import Bytes, Mailbox, MailboxError, WaitUntil
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.mpi.rma.publisher import Owed, Publisher, Put
+from pushreduce.communication.mpi.rma.publisher import PendingCounter, Publisher, Put
 from pushreduce.communication.mpi.rma.window_memory import WindowMemory, aligned
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
@@ -135,14 +135,14 @@ class PushSumWindow(Mailbox):
 
     def _publish_empty(self, round_number: int, to: int, slot: tuple[int, int]) -> None:
         index = self._memory.arrived_index(slot)
-        self._publisher.owe(Owed(to, index, -(round_number + 1), round_number))
+        self._publisher.queue_counter(PendingCounter(to, index, -(round_number + 1), round_number))
 
     def _grant(self, round_number: int, to: int, s: int) -> None:
         index, value = self._memory.granted_index(s), round_number + 1
         if self._memory.is_shared:
             self._memory.set_counter(to, index, value)
         else:
-            self._publisher.owe(Owed(to, index, value))
+            self._publisher.queue_counter(PendingCounter(to, index, value))
 
     def _read_arrived(self) -> NDArray[np.int64]:
         self._check_failure()

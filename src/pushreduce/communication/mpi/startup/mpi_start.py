@@ -17,7 +17,7 @@ from pushreduce.communication.mpi.startup import emulated_host, host_facts, mpi_
 settings_made: dict[str, str] = {}
 """The environment variables that were set before MPI started."""
 
-SET_UP = "`pushreduce install-horovod --replace`"
+INSTALL_COMMAND = "`pushreduce install-horovod --replace`"
 """The command that installs matching builds of mpi4py and Horovod."""
 
 
@@ -34,7 +34,7 @@ def start_mpi() -> Any:
         mpi4py.rc.finalize = True
         from mpi4py import MPI
     except (ImportError, RuntimeError) as error:
-        raise StartupError(f"MPI cannot be loaded ({one_line(error)}); run {SET_UP}") from error
+        raise StartupError(f"MPI cannot be loaded ({one_line(error)}); run {INSTALL_COMMAND}") from error
     if not MPI.Is_initialized():
         import psutil
 
@@ -65,7 +65,7 @@ def start_mpi() -> Any:
     return MPI
 
 
-def forget_shared_memory() -> None:
+def unlink_shared_memory() -> None:
     """Unlinks MPICH's shared-memory file for this host. Call it once all ranks have opened that file.
 
     The system then frees the memory when the last rank exits. Otherwise, killed ranks would leave the file in /dev/shm.
