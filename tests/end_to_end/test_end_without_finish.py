@@ -62,7 +62,7 @@ def test_a_rank_that_exits_while_others_need_it_reports_an_error(name, num_ranks
     assert finished.exit_code == 2, finished.output
     assert finished.error_lines == [
         f"error: rank {num_ranks - 1} ended without finish() after 17 steps: call finish() "
-        "(or leave by consensus() on every rank"
+        "or consensus() on every rank"
     ]
     assert "Traceback" not in finished.output
 

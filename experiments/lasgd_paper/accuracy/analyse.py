@@ -23,7 +23,7 @@ matplotlib.use("Agg")
 import matplotlib.pyplot as plt
 
 from pushreduce.training.reporting.curves import use_logarithmic_scale
-from pushreduce.training.reporting.intervals import half_width_95, format_interval
+from pushreduce.training.reporting.intervals import format_interval, half_width_95
 from pushreduce.training.reporting.metrics import read_records
 
 FOLDER = Path(__file__).resolve().parent

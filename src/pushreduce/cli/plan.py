@@ -34,7 +34,7 @@ NUM_EQUAL_PARAMETERS = 160
 
 def build_parser() -> Parser:
     """Returns the argument parser of the command."""
-    parser = Parser("pushreduce plan", description=__doc__)
+    parser = Parser("pushreduce plan", description=__doc__, allow_abbrev=True)
     parser.add_argument(
         "--cluster",
         type=Path,

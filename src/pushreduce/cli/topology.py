@@ -20,7 +20,7 @@ MAX_SIZE = 4096  # For more ranks, a matrix takes gigabytes and a product takes 
 
 def build_parser() -> Parser:
     """Returns the argument parser of the command."""
-    parser = Parser("pushreduce topology", description=__doc__)
+    parser = Parser("pushreduce topology", description=__doc__, allow_abbrev=True)
     parser.add_argument("graph", metavar="GRAPH", help=f"One of {', '.join(GRAPHS)}.")
     parser.add_argument("size", type=int, metavar="SIZE", help="The number of ranks.")
     parser.add_argument(

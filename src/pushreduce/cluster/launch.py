@@ -122,7 +122,7 @@ def _connect_to(name: str, port: int) -> None:
 
 
 def why_unreachable(host: Host) -> str | None:
-    """Which of name, port, key and checkout is missing; None: all there."""
+    """Checks a host's name, ssh port, ssh key and files. Returns the first problem, or None if there is none."""
     where = f"host {host.name} (line {host.line}):"
     try:
         # ssh's own configuration may give the host another name, port or a jump host.

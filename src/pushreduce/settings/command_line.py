@@ -28,7 +28,10 @@ _METAVARS = {int: "N", float: "X", str: "TEXT", Path: "PATH"}
 
 
 class Parser(argparse.ArgumentParser):
-    """An argument parser that accepts no abbreviations and reports every mistake in one line."""
+    """An argument parser that reports every mistake in one line.
+
+    It accepts no abbreviated options by default. Only commands that were released with them pass `allow_abbrev=True`.
+    """
 
     def __init__(self, prog: str | None = None, **options: Any) -> None:
         super().__init__(prog, **{"allow_abbrev": False, "formatter_class": _Formatter, **options})

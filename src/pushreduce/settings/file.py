@@ -193,10 +193,13 @@ def _suggestion(name: str, root: type) -> str:
     """Returns the end of the message about an unknown name. It suggests the most similar setting of any section."""
     types_by_name = _types_by_name(root)
     full_names = {
-        inner.name: f"{own_name}.{inner.name}"
+        inner: f"{own_name}.{inner}"
         for own_name, annotation in types_by_name.items()
         if isinstance(annotation, type) and is_dataclass(annotation)
-        for inner in (*fields(annotation), *(alias.shared for alias in _aliases(annotation).values()))
+        for inner in (
+            *(each.name for each in fields(annotation)),
+            *(alias.shared.name for alias in _aliases(annotation).values()),
+        )
     } | {own_name: own_name for own_name in types_by_name}
     users = [own_name for own_name, annotation in types_by_name.items() if name in _aliases(annotation)]
     if users:

@@ -20,7 +20,7 @@ from pushreduce.communication.mpi.startup.environment import describe_environmen
 from pushreduce.training import console
 from pushreduce.training.evaluate import score_together
 from pushreduce.training.loop import TrainingLoop
-from pushreduce.training.model import initial_model, load_model, check_batch_of_one, check_model_files
+from pushreduce.training.model import check_batch_of_one, check_model_files, initial_model, load_model
 from pushreduce.training.reporting.append_only_file import disk_failure_handler
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import socket
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+
+from pushreduce.cluster.launch import why_unreachable
+from pushreduce.communication.mpi.startup.hostfile import Host
 
 ROOT = Path(__file__).parents[3]
 VERSIONS = {
@@ -97,6 +102,17 @@ def test_mistakes_are_one_line(launch, arguments: list[str], hosts: str | None, 
 
 def ssh_to(address: str, port: int, otherwise: str) -> str:
     return f'[ "$1" = -G ] && {{ echo "hostname {address}"; echo "port {port}"; exit; }}; {otherwise}'
+
+
+@pytest.mark.parametrize("num_failures", [1, 2])
+def test_a_host_that_has_just_come_back_is_reachable(num_failures: int, tmp_path: Path, monkeypatch) -> None:
+    """The kernel fails a connection that joins an ARP lookup from before the host's return."""
+    program(tmp_path, "ssh", ssh_to("127.0.0.1", 22, "exit 0"))
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    no_route = OSError(errno.EHOSTUNREACH, "No route to host")
+    monkeypatch.setattr(socket, "create_connection", Mock(side_effect=[no_route] * num_failures + [Mock()]))
+    problem = why_unreachable(Host("far", 1, 1))
+    assert problem is None if num_failures == 1 else "No route to host" in problem
 
 
 def test_ssh_tells_name_port_key_and_checkout_apart(launch) -> None:  # type: ignore[no-untyped-def]

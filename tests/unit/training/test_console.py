@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from small_loop import SETTINGS, build
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.console import emulated_host_notes, conclude
+from pushreduce.training.console import conclude, emulated_host_notes
 from pushreduce.training.settings.emulation import EmulationSettings
 from pushreduce.training.settings.run import run_settings
 

@@ -22,7 +22,7 @@ import torch
 
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.compression.matrices import matrix_shapes, orthonormalise_stacks, without_empty_columns
-from pushreduce.compression.stacks import stacks_of, times, restore_factors
+from pushreduce.compression.stacks import restore_factors, stacks_of, times
 
 _DIRECTIONS_PER_DAMPED = 4
 """Without this limit, a small matrix such as a classifier's head would have few undamped directions left."""

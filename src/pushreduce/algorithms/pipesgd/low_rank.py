@@ -30,7 +30,7 @@ from pushreduce.compression.matrices import (
     orthonormalise_stacks,
     without_empty_columns,
 )
-from pushreduce.compression.stacks import Stack, stacks_of, times, restore_factors
+from pushreduce.compression.stacks import Stack, restore_factors, stacks_of, times
 
 
 class LowRankPayload:

@@ -45,8 +45,8 @@ from pushreduce.compression.matrices import (
     Matrix,
     as_gradient_of,
     find_matrices,
-    orthonormalise,
     matrix_positions,
+    orthonormalise,
 )
 
 if TYPE_CHECKING:

@@ -21,12 +21,12 @@ from pushreduce.communication.mpi.startup import consistency, host_facts, mpi_se
 from pushreduce.communication.mpi.startup.mpi_start import (
     INSTALL_COMMAND,
     StartupError,
-    unlink_shared_memory,
     mpi_library,
     num_cores,
     one_line,
     read_launch,
     start_mpi,
+    unlink_shared_memory,
 )
 
 if TYPE_CHECKING:  # This import needs torch, and reporting bad settings should not have to load torch.

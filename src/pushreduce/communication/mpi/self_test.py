@@ -44,7 +44,7 @@ def main() -> None:
 
     world = MPI.COMM_WORLD
     window = MPI.Win.Allocate(8, 8, comm=world)
-    received = np.frombuffer(window.tomemory(), dtype=np.int64)
+    received = np.frombuffer(memoryview(window.tomemory()), dtype=np.int64)
     received[0] = -1
     world.Barrier()
     window.Lock_all()

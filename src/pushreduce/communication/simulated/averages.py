@@ -10,7 +10,7 @@ from collections.abc import Callable
 import torch
 
 from pushreduce.communication.interface.rounding import part_of, rounded_mean
-from pushreduce.communication.simulated.exchange import Exchange, CollectiveOperation
+from pushreduce.communication.simulated.exchange import CollectiveOperation, Exchange
 
 _SPIN_SECONDS = (1e-6, 1e-2)
 """The initial and the largest virtual time that a rank spends when it polls `done()` repeatedly at the same instant."""

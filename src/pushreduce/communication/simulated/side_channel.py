@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from pushreduce.communication.interface.side_channel import MAX_HEADER_BYTES, SideChannel
-from pushreduce.communication.simulated.exchange import Exchange, CollectiveOperation
+from pushreduce.communication.simulated.exchange import CollectiveOperation, Exchange
 
 
 class SimulatedSideChannel(SideChannel):
