@@ -1,1 +1,1 @@
-"""How the consensus distance relates to the final accuracy."""
+"""The relation between the consensus distance and the final accuracy."""

@@ -10,4 +10,4 @@ variants:
   SGP: --algorithm sgp
   DiLoCo(20): --algorithm localsgd --local-steps 20 --outer nesterov --outer-lr 0.7 --outer-momentum 0.9
   PowerSGD(4): --algorithm powersgd
-  PowerSGD(4), feedback: --algorithm powersgd --gradient-rest feedback
+  PowerSGD(4), feedback: --algorithm powersgd --residual feedback

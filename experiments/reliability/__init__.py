@@ -1,1 +1,1 @@
-"""How real runs behave under faults."""
+"""The behaviour of real runs under faults."""

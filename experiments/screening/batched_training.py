@@ -79,7 +79,7 @@ def take_gradients(rule: AveragedGradients, inputs: Tensor, targets: Tensor) -> 
 
 
 def _batches(settings: Settings, num_workers: int, labels: Tensor) -> Iterator[Tensor]:
-    """Yields the sample indices of each step, ordered by worker. Each pass over a shard is shuffled anew."""
+    """Yields the sample indices of each step, ordered by worker. Each pass over a shard is reshuffled."""
     data, sizes = settings.data, compute_shard_sizes(len(labels), num_workers)
     if data.shards == "dirichlet":
         shards = partition_dirichlet(labels.numpy(), sizes, data.dirichlet_alpha, settings.seed)

@@ -16,10 +16,10 @@ variants:
   SGP, corrected: --algorithm sgp --momentum 0.95 --base-lr 0.003125 --momentum-correction 0.4
   SGP, gradient tracking: {options: --algorithm sgp, rule: tracking sgp}
   PowerSGD(4): --algorithm powersgd
-  PowerSGD(2), feedback: &rank2 --algorithm powersgd --gradient-rest feedback --matrix-rank 2
-  PowerSGD(4), feedback: &rank4 --algorithm powersgd --gradient-rest feedback
-  PowerSGD(8), feedback: &rank8 --algorithm powersgd --gradient-rest feedback --matrix-rank 8
-  PowerSGD(4), feedback, half the rate: --algorithm powersgd --gradient-rest feedback --base-lr 0.003125
+  PowerSGD(2), feedback: &rank2 --algorithm powersgd --residual feedback --compression-rank 2
+  PowerSGD(4), feedback: &rank4 --algorithm powersgd --residual feedback
+  PowerSGD(8), feedback: &rank8 --algorithm powersgd --residual feedback --compression-rank 8
+  PowerSGD(4), feedback, half the rate: --algorithm powersgd --residual feedback --base-lr 0.003125
   PowerSGD(4), alternating: {options: *rank4, rule: alternating powersgd}
   DDP, PowerSGD(2): {options: *rank2, rule: pytorch's powersgd}
   DDP, PowerSGD(4): {options: *rank4, rule: pytorch's powersgd}
@@ -34,9 +34,9 @@ variants:
   Pipe-SGD(1), damped in 2 directions: --algorithm pipesgd --damped-rank 2
   Pipe-SGD(1), damped in 8 directions: --algorithm pipesgd --damped-rank 8
   Pipe-SGD(1), damped to a fifth: --algorithm pipesgd --damped-share 0.2
-  Pipe-SGD(1), damped, rank 4: --algorithm pipesgd --sent-rank 4
-  Pipe-SGD(1), damped, rank 8: --algorithm pipesgd --sent-rank 8
-  Pipe-SGD(2), damped to a twentieth: --algorithm pipesgd --pipeline-steps 2 --damped-share 0.05
+  Pipe-SGD(1), damped, rank 4: --algorithm pipesgd --compression-rank 4
+  Pipe-SGD(1), damped, rank 8: --algorithm pipesgd --compression-rank 8
+  Pipe-SGD(2), damped to a twentieth: --algorithm pipesgd --staleness 2 --damped-share 0.05
   SGD-AR, damped: {options: --algorithm pipesgd, is_late: false}
 groups:
   16 workers:

@@ -34,7 +34,7 @@ def measure(wire_dtype: str, step_size: float, seed: int) -> tuple[float, float]
         algorithm = SGP(model, torch.optim.SGD(model.parameters(), lr=1.0), communicator, settings)
         expected = model.weight.detach().double().clone()
         for index in range(NUM_ROUNDS):
-            # The first step moves the workers apart.
+            # The first step makes the workers' models differ.
             size = 0.1 * DEVIATION if index == 0 else step_size
             model.weight.grad = size * torch.randn(model.weight.shape, generator=generator)
             expected -= model.weight.grad.double()

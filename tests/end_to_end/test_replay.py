@@ -27,7 +27,8 @@ RUNS = {  # Each run has a number of ranks and its options.
     ),
     "sgp": (
         2,
-        "--algorithm sgp --tau 1 --average-rounds 3 --no-decay-norms-and-biases --mixup-alpha 0.2 --cutmix-alpha 1",
+        "--algorithm sgp --tau 1 --allreduce-warmup-steps 3 --no-decay-norms-and-biases "
+        "--mixup-alpha 0.2 --cutmix-alpha 1",
     ),
     "one worker, float32": (1, "--algorithm allreduce --warmup-epochs 0.5"),
     "hosts as workers": (2, "--algorithm lasgd --worker host"),

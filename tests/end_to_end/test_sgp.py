@@ -16,7 +16,7 @@ NUM_RANKS = 4
 COMMON = "--algorithm sgp --epochs 3 --evaluate-every-epochs 3 --run-dir run".split()
 RUNS = {
     "overlap-bfloat16": ("horovodrun", "--tau 1 --wire-dtype bfloat16"),
-    "hybrid": ("mpirun", "--average-rounds 9 --graph bipartite-exponential"),
+    "hybrid": ("mpirun", "--allreduce-warmup-steps 9 --graph bipartite-exponential"),
 }
 TAU = {"overlap-bfloat16": 1, "hybrid": 0}
 

@@ -102,7 +102,7 @@ def on_all_hosts(cluster, launcher: str) -> list[str]:
 def test_two_hosts_as_workers_match_the_oracle(cluster, tmp_path):
     """The hosts' leaders first average gradients through Horovod, and then exchange messages through their windows."""
     command = ["horovodrun", "-np", "4", "-H", "node0:2,node1:2", *warm_training(*TRAINING)]
-    options = "--worker host --algorithm sgp --tau 1 --average-rounds 2"
+    options = "--worker host --algorithm sgp --tau 1 --allreduce-warmup-steps 2"
     machines = train_and_replay(cluster, [*command, *options.split()], tmp_path)
     assert [machine["ranks"] for machine in machines] == [[0, 1], [2, 3]]
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())

@@ -1,4 +1,4 @@
-"""A run under scripts/supervise on hosts that go and come back."""
+"""Tests a supervised run on hosts that fail and recover."""
 
 from __future__ import annotations
 

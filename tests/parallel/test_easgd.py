@@ -34,20 +34,20 @@ def test_all_ranks_hold_the_same_centre_and_restore_it_from_the_state(ranks, set
         second.model.load_state_dict(model_state)
         second.load_state_dict(state)
         centres = [centre, centre_of(second)]
-        owns = [own, least_squares.vector(second.model)]
+        own_weights = [own, least_squares.vector(second.model)]
         step_along(second, 1.0)
         second.finish()
         total = least_squares.vector(second.model), centre_of(second)
         first.close()
         second.close()
-        return centres, owns, total
+        return centres, own_weights, total
 
     results = ranks.run(body)
-    for centres, owns, _ in results:
+    for centres, own_weights, _ in results:
         for centre in centres:
             np.testing.assert_array_equal(centre, results[0][0][0])
-        np.testing.assert_array_equal(*owns)
-    before = sum(owns[0] for _, owns, _ in results) + results[0][0][0]
+        np.testing.assert_array_equal(*own_weights)
+    before = sum(own_weights[0] for _, own_weights, _ in results) + results[0][0][0]
     after = sum(own for *_, (own, _) in results) + results[0][2][1]
     np.testing.assert_allclose(after, before - 0.25 * ranks.size, rtol=1e-11)
 

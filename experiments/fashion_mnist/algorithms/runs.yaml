@@ -22,8 +22,8 @@ variants:
   SlowMo(8): --algorithm localsgd --outer slowmo
   # The outer momentum of 0.9 in DiLoCo's paper assumes AdamW inside and hundreds of local steps.
   DiLoCo(8): --algorithm localsgd --outer nesterov --outer-lr 0.7 --outer-momentum 0.5
-  CO2(8): --algorithm localsgd --delay-steps 8
-  post-local SGD(8): --algorithm localsgd --averaged-steps 470
+  CO2(8): --algorithm localsgd --staleness 8
+  post-local SGD(8): --algorithm localsgd --allreduce-warmup-steps 470
   Pipe-SGD(1): --algorithm pipesgd --damped-rank 0
   EASGD(4): --algorithm easgd
   EASGD(4), synchronous: --algorithm easgd --centre-update synchronous
@@ -33,6 +33,6 @@ variants:
   parameter server: --algorithm parameter-server
   P-Reduce(2): --algorithm preduce
   PowerSGD(4): --algorithm powersgd
-  PowerSGD(4), feedback: --algorithm powersgd --gradient-rest feedback
+  PowerSGD(4), feedback: --algorithm powersgd --residual feedback
   Pipe-SGD(1), damped: --algorithm pipesgd
-  Pipe-SGD(1), damped, rank 8: --algorithm pipesgd --sent-rank 8
+  Pipe-SGD(1), damped, rank 8: --algorithm pipesgd --compression-rank 8

@@ -13,8 +13,8 @@ variants:
   sgp-2-peers: --algorithm sgp --num-peers 2
   osgp-tau1: --algorithm sgp --tau 1
   osgp-tau1-biased: --algorithm sgp --tau 1 --biased
-  hybrid: --algorithm sgp --average-rounds 100
+  hybrid: --algorithm sgp --allreduce-warmup-steps 100
   # All-reduce for three quarters of the first epoch, then SGP with momentum correction (docs/algorithms.md).
   hybrid-corrected: >-
-    --algorithm sgp --average-rounds 176 --momentum-correction 0.4 --momentum 0.95 --base-lr 0.05
+    --algorithm sgp --allreduce-warmup-steps 176 --momentum-correction 0.4 --momentum 0.95 --base-lr 0.05
   pipesgd-damped: --algorithm pipesgd

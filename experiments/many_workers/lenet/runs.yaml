@@ -13,7 +13,7 @@ variants:
   SGD-AR: --algorithm allreduce
   LASGD, point 1: --algorithm lasgd --gradient-point 1
   LASGD, point 0.65: --algorithm lasgd --gradient-point 0.65
-  PowerSGD(4), feedback: --algorithm powersgd --gradient-rest feedback
+  PowerSGD(4), feedback: --algorithm powersgd --residual feedback
   LASGD, default point, not clipped: --algorithm lasgd --max-grad-norm None
   Pipe-SGD(1), damped: --algorithm pipesgd
-  Pipe-SGD(1), damped, rank 8: --algorithm pipesgd --sent-rank 8
+  Pipe-SGD(1), damped, rank 8: --algorithm pipesgd --compression-rank 8

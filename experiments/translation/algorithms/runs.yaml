@@ -17,7 +17,7 @@ variants:
   P-Reduce(2): --algorithm preduce --base-lr 0.006
   Parameter server, 2 ranks: --algorithm parameter-server --servers 2 --base-lr 0.006
   PowerSGD(4): --algorithm powersgd
-  PowerSGD(4), feedback: --algorithm powersgd --gradient-rest feedback
-  PowerSGD(16): --algorithm powersgd --matrix-rank 16
+  PowerSGD(4), feedback: --algorithm powersgd --residual feedback
+  PowerSGD(16): --algorithm powersgd --compression-rank 16
   Pipe-SGD(1), damped: --algorithm pipesgd
   Pipe-SGD(1), damped, rate 0.005: --algorithm pipesgd --base-lr 0.005

@@ -84,7 +84,7 @@ class _RemovedModuleLoader:
 
 
 class _ExtendingLoader:
-    """Loads an existing module with its own loader, and then adds what earlier releases offered."""
+    """Loads an existing module with its own loader, and then adds the interface of earlier releases."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader

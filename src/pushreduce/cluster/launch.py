@@ -128,16 +128,14 @@ def why_unreachable(host: Host) -> str | None:
         # ssh's own configuration may give the host another name, port or a jump host.
         lines = subprocess.run(["ssh", "-G", host.name], capture_output=True, text=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError) as error:
-        return f"{where} ssh does not run here ({error}); install an ssh client"
+        return f"{where} ssh cannot be run on this machine ({error}); install an ssh client"
     config = dict(line.split(" ", 1) for line in lines.splitlines() if " " in line)
     name, port = config.get("hostname", host.name), int(config.get("port", "22"))
     if "proxyjump" not in config and "proxycommand" not in config:
         try:
             socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
         except OSError as error:
-            return (
-                f"{where} the name {name} does not resolve ({error.strerror or error}); see DNS or /etc/hosts"
-            )
+            return f"{where} the name {name} does not resolve ({error.strerror or error}); check DNS or /etc/hosts"
         try:
             _connect_to(name, port)
         except OSError as error:
@@ -150,13 +148,15 @@ def why_unreachable(host: Host) -> str | None:
         )
     except subprocess.TimeoutExpired:
         return (
-            f"{where} ssh does not end in {_ANSWERS_WITHIN_SECONDS:g} s: see whether {Path.cwd()} hangs there"
+            f"{where} ssh timed out after {_ANSWERS_WITHIN_SECONDS:g} s; "
+            f"check whether the file system of {Path.cwd()} hangs there"
         )
     if ssh.returncode == 255:
         reason = (ssh.stderr.strip().splitlines() or ["no reason given"])[-1]
-        return f"{where} ssh does not let in without a password ({reason}); try: ssh-copy-id {host.name}"
+        return f"{where} ssh cannot log in without a password ({reason}); try: ssh-copy-id {host.name}"
     if ssh.returncode != 0:
         return (
-            f"{where} lacks {Path.cwd()} or {sys.executable}; put the checkout at the same path on all hosts"
+            f"{where} {Path.cwd()} or {sys.executable} is missing there; "
+            "put the checkout at the same path on all hosts"
         )
     return None

@@ -135,7 +135,7 @@ def test_ranks_differ_exactly_where_their_facts_do(versions: list[str], code: li
     for kind, values in (("versions", versions), ("code", code)):
         if kind in found:
             usual = {values[rank] for rank in range(size) if rank not in found[kind].ranks}
-            assert len(usual) == 1, "all others are alike"
+            assert len(usual) == 1, "all other hosts give the same answer"
             assert not usual & {values[rank] for rank in found[kind].ranks}
 
 

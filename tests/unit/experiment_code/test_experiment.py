@@ -42,7 +42,7 @@ def test_a_table_without_an_end_is_refused_before_anything_is_lost(tmp_path: Pat
 
 def test_documents_are_the_readme_and_docs(tmp_path: Path) -> None:
     (tmp_path / "docs").mkdir()
-    for name in ("b.md", "a.md", "picture.png"):
+    for name in ("b.md", "a.md", "plot.png"):
         (tmp_path / "docs" / name).touch()
     assert [path.name for path in documents(tmp_path)] == ["README.md", "a.md", "b.md"]
 

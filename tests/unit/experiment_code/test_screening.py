@@ -45,9 +45,9 @@ def screened(settings: Settings) -> AveragedGradients:
             for options in (
                 "allreduce",
                 "powersgd",
-                "powersgd --gradient-rest feedback --matrix-rank 2",
+                "powersgd --residual feedback --compression-rank 2",
                 "pipesgd",
-                "pipesgd --pipeline-steps 2 --damped-share 0.2 --sent-rank 2",
+                "pipesgd --staleness 2 --damped-share 0.2 --compression-rank 2",
                 "lasgd --gradient-point 1",
                 "lasgd --gradient-point 0.5",
                 "sgp --momentum-correction 0.2",
@@ -118,7 +118,7 @@ def no_process_group_left() -> Iterator[None]:
 @pytest.mark.usefixtures("no_process_group_left")
 @pytest.mark.parametrize("name", ["pytorch's powersgd", "alternating powersgd"])
 def test_the_other_forms_of_powersgd_apply_a_low_rank_and_drop_nothing(name: str) -> None:
-    options = "--algorithm powersgd --gradient-rest feedback --matrix-rank 2"
+    options = "--algorithm powersgd --residual feedback --compression-rank 2"
     settings = parse(f"{options} --momentum 0 --no-nesterov --weight-decay 0".split())
     rule = RULES[name]([torch.zeros(WIDTH, NUM_INPUTS)], NUM_WORKERS, settings)
     gradient = INPUTS[:WIDTH, 0, 0].float()

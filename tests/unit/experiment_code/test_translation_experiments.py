@@ -12,13 +12,13 @@ from pushreduce.training.schedule import LearningRate
 from pushreduce.training.settings.command_line import parse
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "experiments" / "wmt16_en_de" / "README.md").read_text()
-BLOCKS = re.findall(r"<!-- parsed: (\d+) -->\n```bash\n(.*?)```", PAGE, re.DOTALL)
+README = (ROOT / "experiments" / "wmt16_en_de" / "README.md").read_text()
+BLOCKS = re.findall(r"<!-- parsed: (\d+) -->\n```bash\n(.*?)```", README, re.DOTALL)
 COMMANDS = [(int(size), shlex.split(line)) for size, block in BLOCKS for line in block.splitlines()]
 
 
 @pytest.mark.parametrize(("global_batch", "command"), COMMANDS, ids=lambda value: str(value).split("/")[-1])
-def test_a_command_is_as_the_page_says(
+def test_a_command_matches_the_readme(
     global_batch: int, command: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(ROOT)

@@ -148,14 +148,14 @@ def text(directory: Path) -> tuple[DataSettings, object]:
 
 
 def shards(directory: Path) -> tuple[DataSettings, object]:
-    picture = io.BytesIO()
-    Image.new("RGB", (8, 8), "red").save(picture, "PNG")
+    image_file = io.BytesIO()
+    Image.new("RGB", (8, 8), "red").save(image_file, "PNG")
     for split in ("train", "val"):
         with tarfile.open(directory / f"{split}-0.tar", "w") as archive:
             for name, content in (
-                ("a.png", picture.getvalue()),
+                ("a.png", image_file.getvalue()),
                 ("a.cls", b"0"),
-                ("b.png", picture.getvalue()),
+                ("b.png", image_file.getvalue()),
                 ("b.cls", b"1"),
             ):
                 member = tarfile.TarInfo(name)

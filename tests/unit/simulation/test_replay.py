@@ -21,8 +21,8 @@ COMMON = (
 )
 OPTIONS = {  # These options enable features that the defaults would leave untested.
     "dpsgd": "--mixing after --correction d2",
-    "localsgd": "--local-steps 4 --delay-steps 4 --num-fragments 3 --outer nesterov --averaged-steps 3",
-    "pipesgd": "--pipeline-steps 2 --sent-rank 4",
+    "localsgd": "--local-steps 4 --staleness 4 --num-fragments 3 --outer nesterov --allreduce-warmup-steps 3",
+    "pipesgd": "--staleness 2 --compression-rank 4",
 }
 
 

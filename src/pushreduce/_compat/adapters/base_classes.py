@@ -1,4 +1,4 @@
-"""The base classes that commit 0a30a58 offered to authors of algorithms, built from today's components."""
+"""The base classes that commit 0a30a58 offered to authors of algorithms, built from the current components."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ class LooselyCoupled(Algorithm):
 
 
 class Exchanging(AsyncAlgorithm):
-    """The former base class of algorithms that have an `ExchangeLoop` today."""
+    """The former base class of the algorithms that use an `ExchangeLoop`."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

@@ -105,7 +105,7 @@ class Settings(_RunSettings):
 
 
 def parse(argv: list[str]) -> Settings:
-    """Returns the checked settings that a command line asks for."""
+    """Parses a command line and returns the validated settings."""
     return _in_old_layout(command_line.parse(argv))
 
 
@@ -121,7 +121,7 @@ def from_yaml(text: str, *, source: str) -> Settings:
 
 
 def _in_old_layout(settings: Any) -> Settings:
-    """Converts current settings. Values that are left open get the defaults of commit fa42fe1."""
+    """Converts current settings. Unset values get the defaults of commit fa42fe1."""
     data, images = settings.data, settings.images
     return _convert(
         settings,

@@ -71,7 +71,7 @@ def init_prediction(
 
 
 def with_accuracies(current: Callable[..., Any], predictions: Sequence[Prediction]) -> Any:
-    """Supplies the measured accuracies that `scripts/plan` uses by default."""
+    """Supplies the measured accuracies that `pushreduce plan` uses by default."""
     return current(predictions, Accuracies())
 
 

@@ -1,4 +1,4 @@
-"""Traces of commit fa42fe1, whose events lack facts that the oracles require today."""
+"""Traces of commit fa42fe1, whose events lack facts that the current oracles require."""
 
 from __future__ import annotations
 

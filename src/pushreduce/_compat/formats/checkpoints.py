@@ -34,7 +34,7 @@ def _manifest_from_format_1(manifest: Content) -> Content:
 
 
 def _manifest_from_format_2(manifest: Content) -> Content:
-    """Format 3 requires two facts that were optional. A run that lacks them had no option to change them."""
+    """Fills in two entries that format 3 requires. A run that lacks them had no option to change them."""
     facts = {"channels_last": False, "decay_norms_and_biases": True, **manifest["facts"]}
     return {**manifest, "facts": facts}
 

@@ -49,7 +49,7 @@ def _from_format_1(content: Content) -> Content:
             if name in content[new]:
                 raise FormatError(f"{old}.{name} and {new}.{name} are the same setting: remove {old}.{name}")
             content[new][name] = content[old].pop(name)
-    # Format 1 always took gradients at the worker's own weights. Today's default depends on the number of workers.
+    # Format 1 always took gradients at the worker's own weights. The current default depends on the number of workers.
     if isinstance(content.setdefault("lasgd", {}), dict):
         content["lasgd"].setdefault("gradient_point", 1.0)
     return content

@@ -34,7 +34,7 @@ _NUM_SAMPLED_TENSORS, _NUM_SAMPLED_ELEMENTS = 16, 1024
 
 
 class _Vote(NamedTuple):
-    """What a rank is doing in a round. A finishing rank neither averages nor steps."""
+    """A rank's activity in a round. A finishing rank neither averages nor steps."""
 
     averages: float = 0.0
     steps: float = 0.0

@@ -23,7 +23,7 @@ class TrainableSet:
     Args:
         model: the model, which supplies the parameters' names.
         optimizer: an optimizer over parameters of the model.
-        travelling: the model's trainable parameters.
+        synchronised: the model's trainable parameters.
 
     Raises:
         ValueError: if the optimizer trains a tensor that is not a parameter of the model.

@@ -192,4 +192,4 @@ def _try(cluster: Cluster, host: str) -> None:
         raise SystemRefusalError(f"ssh to {host} takes more than {_START_SECONDS:g} s") from error
     if ssh.stdout.strip() != host:
         said = ssh.stderr.strip() or ssh.stdout.strip() or f"exit code {ssh.returncode}"
-        raise SystemRefusalError(f"ssh does not reach {host}: {said.splitlines()[-1]}")
+        raise SystemRefusalError(f"ssh cannot reach {host}: {said.splitlines()[-1]}")

@@ -5,7 +5,7 @@ same call, and whether they have taken the same number of steps. To drain an alg
 communication that is in flight. There are three cases:
 
 - The ranks have taken the same number of steps. Nothing is drained. A waiting rank assists the others if their
-  algorithm needs that (`algorithms/base/assisting.py`). A background thread does the same while the script waits in a
+  algorithm needs that (see `Algorithm.assist`). A background thread does the same while the script waits in a
   collective call of another library.
 - The ranks have taken different numbers of steps. Those that are ahead need the others' messages, so all ranks drain
   their algorithms. A waiting rank begins as soon as a status shows that another rank is ahead or draining.

@@ -82,7 +82,7 @@ def test_a_small_average_waits_behind_a_long_one():
     def body(communicator):
         long = communicator.average_async(floats(1_000_000), "weights")
         communicator.clock.sleep(0.1)
-        communicator.average(torch.zeros(2, dtype=torch.float64), "tally")
+        communicator.average(torch.zeros(2, dtype=torch.float64), "counters")
         behind = communicator.clock.now()
         long.wait()
         assert communicator.clock.now() == behind
@@ -95,7 +95,7 @@ def test_a_small_average_waits_behind_a_long_one():
 def test_averages_posted_together_are_negotiated_together_and_fused_by_dtype():
     def body(communicator):
         handles = [communicator.average_async(floats(3000 * k), f"gradient.{k}") for k in (1, 2, 3)]
-        counters = communicator.average_async(torch.zeros(2, dtype=torch.float64), "tally")
+        counters = communicator.average_async(torch.zeros(2, dtype=torch.float64), "counters")
         for handle in handles:
             handle.wait()
         fused = communicator.clock.now()
