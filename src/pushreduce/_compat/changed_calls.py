@@ -25,6 +25,7 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "algorithms.families.gossip:Gossip._tally": "_counters",
     "algorithms.families.weight_averaging:WeightAveraging._go_on": "_after_local_step",
     "algorithms.families.weight_averaging:WeightAveraging._under_way": "_in_flight",
+    "algorithms.pipesgd.low_rank:ErrorFeedback.rests": "residuals",
     "communication.interface.host_copy:HostCopy.is_under_way": "is_in_flight",
     "communication.mpi.health.exit_barrier:ExitBarrier.call": "report_blocked",
     "communication.mpi.health.exit_barrier:ExitBarrier.call_off": "report_unblocked",
@@ -66,6 +67,7 @@ RENAMED_ARGUMENTS: dict[str, dict[str, str]] = {
     "algorithms.components.averaged_gradients:Contributions.at_mean_rates": {"told": "reduced"},
     "algorithms.components.averaged_gradients:Contributions.place": {"told": "reduced"},
     "algorithms.components.push_sum:PushSum.__init__": {"tally": "counters"},
+    "algorithms.pipesgd.low_rank:ErrorFeedback.restore": {"rests": "residuals"},
     "algorithms.pipesgd.low_rank:LowRankPayload.__init__": {"kept": "error_feedback"},
     "algorithms:register": {"room": "spec"},
     "communication.simulated.cluster.timeline:Timeline.__init__": {

@@ -178,7 +178,7 @@ class PipeSGD(GradientAveraging):
 
     @property
     def _residuals(self) -> dict[int, torch.Tensor]:
-        return self._error_feedback.rests if self._error_feedback else {}
+        return self._error_feedback.residuals if self._error_feedback else {}
 
     def _state(self) -> dict[str, Any]:
         bases = [slot.bases for slot in self._error_feedback.slots] if self._error_feedback else []

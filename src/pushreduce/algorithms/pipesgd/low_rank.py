@@ -49,7 +49,7 @@ class LowRankPayload:
         self._finite = algorithm.new_finite_check()
         self.contributions = Contributions(self._parameters, algorithm.optimizer)
         self._uncompressed = {
-            i: each for i, each in enumerate(self._parameters) if i not in error_feedback.rests
+            i: each for i, each in enumerate(self._parameters) if i not in error_feedback.residuals
         }
         self._shapes = [each.shape for each in (*self._uncompressed.values(), *error_feedback.first_bases)]
         self._sizes = [shape.numel() for shape in self._shapes]
@@ -113,7 +113,7 @@ class ErrorFeedback:
     def __init__(self, algorithm: Algorithm, rank: int, num_slots: int, seed: int) -> None:
         flat = algorithm.parameters
         self.stacks = stacks_of(flat, dict.fromkeys(larger_than_factors(flat.parameters, rank), rank), seed)
-        self.rests = {
+        self.residuals = {
             index: residual
             for each in self.stacks
             for index, residual in zip(each.indices, each.memory, strict=True)
@@ -125,15 +125,15 @@ class ErrorFeedback:
             self.first_bases += [left, *orthonormalise_stacks([stack.first_right])]
         self.slots = [LowRankPayload(algorithm, self) for _ in range(num_slots)]
 
-    def restore(self, rests: Mapping[int, torch.Tensor], bases: Sequence[Sequence[torch.Tensor]]) -> None:
+    def restore(self, residuals: Mapping[int, torch.Tensor], bases: Sequence[Sequence[torch.Tensor]]) -> None:
         """Restores the residuals and bases. A matrix that was uncompressed until now starts with a zero residual.
 
         Args:
             bases: the saved P and Q of each slot. They are reset if r has changed or the slot is new.
         """
-        for index, residual in self.rests.items():
-            if index in rests:
-                residual.copy_(rests[index])
+        for index, residual in self.residuals.items():
+            if index in residuals:
+                residual.copy_(residuals[index])
             else:
                 residual.zero_()
         for number, slot in enumerate(self.slots):
