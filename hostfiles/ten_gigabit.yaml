@@ -1,7 +1,6 @@
-# Machine: 8 hosts with one accelerator each; ResNet-50 with 64 images a step takes 0.18 s, give or take 10 % from step to
-#          step. Network: 10 Gbit/s Ethernet.
-# A cluster for scripts/plan, written by hand from data sheets and experience; scripts/calibrate measures one. Names and
-# units: src/pushreduce/communication/virtual/cluster/model.py.
+# Eight hosts with one accelerator each, on 10 Gbit/s Ethernet. A step of ResNet-50 with 64 images takes 0.18 s and
+# varies by 10 %. The numbers are estimates for `pushreduce plan`; `pushreduce calibrate` measures those of a real cluster.
+# src/pushreduce/communication/simulated/cluster/model.py explains all names and units.
 num_hosts: 8
 ranks_per_host: 1
 link_bits_per_second: 9.4e+9           # the TCP throughput of a 10 Gbit/s link

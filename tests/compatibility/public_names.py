@@ -10,7 +10,7 @@ import ast
 import inspect
 import textwrap
 from collections.abc import Iterator
-from functools import cache, partial, reduce
+from functools import cache, reduce
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -130,18 +130,15 @@ def _attributes_of(cls: type) -> set[str]:
 def _signatures(owner: Any, name: str) -> Iterator[inspect.Signature]:
     """Yields the current signature and the old ones that the tables add, all without `self`."""
     from pushreduce._compat.changed_calls import OLD_SIGNATURES, RENAMED_ARGUMENTS
-    from pushreduce._compat.patches import resolve_adapter
+    from pushreduce._compat.patches import OldAttribute, resolve_adapter
 
     function = getattr(owner, name)
-    if isinstance(inspect.getattr_static(owner, name, None), property):  # It is a restored method.
-        if isinstance(function.fget, partial):
-            name = function.fget.keywords["name"]
-            function = getattr(owner, name)
-        else:
-            function = function.fget(object())
     if inspect.ismodule(function):  # An old module hides a function of the same name.
         function = function.__wrapped__
-    skip = int(inspect.isclass(owner) and inspect.isfunction(inspect.getattr_static(owner, name)))
+    member = inspect.getattr_static(owner, name, None)
+    if isinstance(member, OldAttribute):
+        member = member.member_of(owner)
+    skip = int(inspect.isclass(owner) and inspect.isfunction(member))
     if inspect.isclass(function) and inspect.isfunction(function.__init__):
         function, skip, key = function.__init__, 1, f"{function.__module__}:{function.__qualname__}.__init__"
     else:

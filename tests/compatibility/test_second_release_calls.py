@@ -5,6 +5,7 @@ from __future__ import annotations
 import runpy
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -60,6 +61,36 @@ def test_a_method_that_is_overridden_under_its_old_name_is_called() -> None:
     torch.testing.assert_close(train(Counting, None), train(LASGD, None), rtol=0, atol=0)
     assert sorted(calls) == [0] * 6 + [1] * 6 + [2] * 6
     assert issubclass(Counting, WeightAveraging)
+
+
+def test_a_mixin_can_override_a_method_under_its_old_name() -> None:
+    calls = []
+
+    class Counting:
+        def leave_out(self) -> None:
+            calls.append("leave_out")
+            LASGD.leave_out(self)
+
+        def _go_on(self) -> None:
+            calls.append("_go_on")
+            super()._go_on()
+
+    class Mixed(Counting, LASGD):
+        pass
+
+    torch.testing.assert_close(train(Mixed, None), train(LASGD, None), rtol=0, atol=0)
+    assert (calls.count("leave_out"), calls.count("_go_on")) == (1, 18)
+
+
+def test_a_renamed_static_method_can_be_called_on_its_class() -> None:
+    from pushreduce.workloads.images.folders import FolderFiles
+
+    assert FolderFiles.of_paths(Path("/images"), ["/images/a", "/images/b"]).name(1) == "/images/b"
+
+
+def test_a_dataclass_can_be_copied_with_an_old_field_name() -> None:
+    copy = replace(algorithms.room("sgp"), page="mine:SGP")
+    assert (copy.name, copy.implementation) == ("sgp", "mine:SGP")
 
 
 def test_attributes_that_moved_to_the_updater_still_take_effect() -> None:

@@ -161,7 +161,7 @@ def test_another_algorithms_state_is_refused_in_one_line(ranks, trial: Trial) ->
         algorithm = build(communicator, trial)
         state = algorithm.state_dict()
         for key in ("agreed_samples", "num_steps", "round"):
-            with pytest.raises(ValueError, match=f"needs '{key}': it is another algorithm's") as caught:
+            with pytest.raises(ValueError, match=f"needs '{key}', so it was saved by another") as caught:
                 algorithm.load_state_dict({name: value for name, value in state.items() if name != key})
             assert "\n" not in str(caught.value)
         assert algorithm.progress.agreed_samples == 0

@@ -5,6 +5,14 @@ as "module:name" relative to the package `adapters`, and it is imported on first
 """
 
 OLD_ATTRIBUTES: dict[str, str] = {
+    "algorithms.families.gradient_averaging:GradientAveraging._take_note": "_apply_counters",
+    "algorithms.families.gradient_averaging:GradientAveraging._take_alone": "_single_worker_step",
+    "algorithms.families.gradient_averaging:GradientAveraging._rate_watch": "_learning_rate_check",
+    "algorithms.families.weight_averaging:WeightAveraging._take_note": "_apply_counters",
+    "algorithms.families.weight_averaging:WeightAveraging._rate_watch": "_learning_rate_check",
+    "algorithms.families.weight_averaging:WeightAveraging._rounds": "_is_rounded",
+    "algorithms.base.algorithm:Algorithm._company": "_algorithm_group",
+    "algorithms.base.algorithm:Algorithm._gradients_are_finite": "base_classes:gradients_are_finite",
     "algorithms.base.algorithm:Algorithm._gradient_counts": "base_classes:gradient_counts",
     "algorithms.base.algorithm:Algorithm._leave_out": "_skip_step",
     "algorithms.base.algorithm:Algorithm.leave_out": "skip_step",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial, reduce, wraps
+from functools import reduce, wraps
 from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any, TypeVar
@@ -64,7 +64,7 @@ def resolve_adapter(adapter: str) -> Any:
 def apply(module: ModuleType) -> None:
     """Applies all table entries that refer to `module`."""
     for owner, name, source in _entries(OLD_ATTRIBUTES, module):
-        setattr(owner, name, _old_attribute(source))
+        setattr(owner, name, OldAttribute(source))
         if ":" not in source and isinstance(vars(owner).get(source), FunctionType):
             _forward_overrides(owner, name, source)
     for owner, name, adapter in _entries(INTERCEPTED_CALLS, module):
@@ -92,20 +92,35 @@ def _wrap(owner: Any, name: str, wrapper: Callable[[Function, T], Function], ent
         setattr(owner, name, wrapper(member, entry))
 
 
-def _old_attribute(source: str) -> property:
-    if ":" in source:
-        return property(
-            lambda self: resolve_adapter(source).__get__(self),
-            lambda self, value: resolve_adapter(source).__set__(self, value),
-        )
-    return property(partial(_inherited, name=source), lambda self, value: setattr(self, source, value))
+class OldAttribute:
+    """An old attribute or method, which can be used on an instance or on the class.
 
+    Args:
+        source: its new name, or the "module:name" of an adapter that is a property or a method.
+    """
 
-def _inherited(self: object, name: str) -> Any:
-    """Returns an attribute, but skips forwarded overrides so that `super().old_name()` does not call itself."""
-    members = [vars(each)[name] for each in type(self).__mro__ if name in vars(each)]
-    own = [each for each in members if not hasattr(each, "forwards_to")]
-    return getattr(self, name) if len(own) == len(members) else own[0].__get__(self)
+    def __init__(self, source: str) -> None:
+        self.source = source
+
+    def member_of(self, owner: type) -> Any:
+        """Returns the function, property or value behind the old name, or None for an attribute of instances."""
+        if ":" in self.source:
+            return resolve_adapter(self.source)
+        # Forwarded overrides are skipped, so that `super().old_name()` does not call itself.
+        members = (vars(each)[self.source] for each in owner.__mro__ if self.source in vars(each))
+        return next((each for each in members if not hasattr(each, "forwards_to")), None)
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        member = self.member_of(owner)
+        if hasattr(member, "__get__"):
+            return member.__get__(instance, owner)
+        return getattr(owner, self.source, self) if instance is None else getattr(instance, self.source)
+
+    def __set__(self, instance: object, value: Any) -> None:
+        if ":" in self.source:
+            resolve_adapter(self.source).__set__(instance, value)
+        else:
+            setattr(instance, self.source, value)
 
 
 def _forward_overrides(owner: Any, old: str, new: str) -> None:
@@ -115,7 +130,9 @@ def _forward_overrides(owner: Any, old: str, new: str) -> None:
     def init_subclass(cls: type, **options: Any) -> None:
         initialise = previous.__get__(None, cls) if previous else super(owner, cls).__init_subclass__
         initialise(**options)
-        if old in vars(cls) and new not in vars(cls):
+        # The override may also come from a mixin.
+        nearest = next(each for each in cls.__mro__ if old in vars(each) or new in vars(each))
+        if new not in vars(nearest):
 
             def forward(self: object, *args: Any, **kwargs: Any) -> Any:
                 return getattr(self, old)(*args, **kwargs)
@@ -154,7 +171,8 @@ def _with_old_keywords(current: Function, new_names: Mapping[str, str]) -> Funct
     @wraps(current)
     def call(*args: Any, **kwargs: Any) -> Any:
         for old in new_names.keys() & kwargs.keys():
-            if new_names[old] in kwargs:
+            # `dataclasses.replace` passes every current field in addition to the changed ones.
+            if new_names[old] in kwargs and not (args and hasattr(args[0], "__dataclass_fields__")):
                 raise TypeError(f"{old} is the old name of the argument {new_names[old]}: pass only one")
             kwargs[new_names[old]] = kwargs.pop(old)
         return current(*args, **kwargs)

@@ -264,6 +264,6 @@ def test_gpu_without_cuda_or_without_gpu(environment: Environment) -> None:
 
 
 def test_unknown_options(environment: Environment) -> None:
-    assert "unrecognized arguments: --what" in environment.refused("--what")
+    assert "unknown option --what" in environment.refused("--what")
     assert "--mpi: invalid choice: 'lam'" in environment.refused("--mpi", "lam")
     assert "--mpi: expected one argument" in environment.refused("--mpi")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Any
 
@@ -16,6 +16,7 @@ from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.round_counters import RoundCounters
 from pushreduce.algorithms.families import weight_averaging
 from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
+from pushreduce.algorithms.families.gossip import Gossip
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.locked_vectors import Change
@@ -32,11 +33,16 @@ max_grad_norm = _of_updater("max_grad_norm")
 skip_non_finite = _of_updater("skip_non_finite")
 scaler = _of_updater("scaler")
 leaves_out_non_finite = _of_updater("tolerates_non_finite")
+gradients_are_finite = _of_updater("gradients_are_finite")
 gradient_counts = _of_updater("unscale_and_check")
 
 
-class LocalUpdate(LocalUpdater):
-    """The former base class of `Algorithm`."""
+class LocalUpdate(LocalUpdater, ABC):
+    """The former base class of `Algorithm`. All algorithms count as instances."""
+
+    @classmethod
+    def __subclasshook__(cls, other: type) -> Any:
+        return True if cls is LocalUpdate and Algorithm in other.__mro__ else NotImplemented
 
     def __init__(
         self,
@@ -83,7 +89,15 @@ class WeightAveraging(weight_averaging.WeightAveraging):
 
 
 class LooselyCoupled(Algorithm):
-    """The former common base class of gossip and asynchronous algorithms."""
+    """The former common base class of gossip and asynchronous algorithms, which all count as instances."""
+
+    @classmethod
+    def __subclasshook__(cls, other: type) -> Any:
+        return (
+            True
+            if cls is LooselyCoupled and {Gossip, AsyncAlgorithm} & set(other.__mro__)
+            else NotImplemented
+        )
 
     def __init__(self, model: Any, optimizer: Any, communicator: Communicator, **shared: Any) -> None:
         super().__init__(model, optimizer, communicator, **shared)

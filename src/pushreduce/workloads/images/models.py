@@ -8,6 +8,8 @@ import math
 import torch
 from torch import nn
 
+from pushreduce.settings.extras import MissingExtraError, explain_missing_extras
+
 _OWN_MODELS = ("mlp", "lenet", "cnn", "resnet18-cifar")
 
 
@@ -15,7 +17,11 @@ def check_model_name(name: str) -> None:
     """Raises a ValueError that suggests similar names if `build_model` does not know `name`."""
     if name in _OWN_MODELS:
         return
-    from torchvision import models
+    try:
+        with explain_missing_extras():
+            from torchvision import models
+    except MissingExtraError as error:
+        raise ValueError(f"the model {name!r} is none of {', '.join(_OWN_MODELS)}, and {error}") from None
 
     known = [*_OWN_MODELS, *models.list_models(module=models)]
     if name not in known:

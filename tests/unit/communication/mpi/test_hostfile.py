@@ -60,6 +60,7 @@ def test_the_examples_say_what_they_are_for() -> None:
     for path in examples:
         text = path.read_text()
         slots.append({host.slots for host in hostfile.parse(text, str(path))})
-        assert "# Machine:" in text, path
-        assert "# Slots:" in text, path
+        description = " ".join(line for line in text.splitlines() if line.startswith("# "))
+        assert "host" in description or "machine" in description, path
+        assert "slot" in description, path
     assert any(len(counts) > 1 for counts in slots), "one example has unequal slots"

@@ -67,7 +67,7 @@ def test_saving_and_loading(tmp_path: Path) -> None:
             "relative_uncertainty: {step_seconds: -1}",
             "relative_uncertainty.step_seconds is -1.0: give a number",
         ),
-        ("zzz: 1", "unknown setting zzz: known are num_hosts"),
+        ("zzz: 1", "unknown setting zzz: the settings are num_hosts"),
     ],
 )
 def test_mistakes_are_one_line(line: str, message: str) -> None:

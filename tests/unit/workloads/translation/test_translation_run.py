@@ -163,7 +163,9 @@ def test_a_translation_is_one_line_whatever_the_model_says(run, monkeypatch, cap
         4 + ord(character) for character in "\nx"
     )  # The byte tokens follow the four special tokens.
     found = beam_search.Hypothesis([letter, line_feed, letter], 0.0)
-    monkeypatch.setattr(beam_search, "beam_search", lambda _, source, **__: [found] * len(source))
+    monkeypatch.setattr(
+        "pushreduce.training.translator.beam_search", lambda _, source, **__: [found] * len(source)
+    )
     run_translate(monkeypatch, run, text="one\ntwo")
     assert capfdbinary.readouterr().out == b"x x\n" * 2
 
