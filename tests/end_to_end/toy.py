@@ -34,7 +34,7 @@ class ToySettings(Section):
     toy_pull: float = 1.0
     """The fraction of the distance to the mean that a worker moves."""
 
-    INTERVALS: ClassVar = {"toy_period": "[1, inf)", "toy_pull": "(0, 1]"}
+    INTERVALS: ClassVar[dict[str, str]] = {"toy_period": "[1, inf)", "toy_pull": "(0, 1]"}
 
     def check(self) -> None:
         if self.toy_pull < 1.0 and self.toy_period == 1:

@@ -37,7 +37,7 @@ class Options(Section):
     validation_share: float = 0.01
     """The fraction of the text that is held out for validation."""
 
-    INTERVALS: ClassVar = {"vocabulary_size": "[300, 1000000]", "validation_share": "(0, 1)"}
+    INTERVALS: ClassVar[dict[str, str]] = {"vocabulary_size": "[300, 1000000]", "validation_share": "(0, 1)"}
 
     def check(self) -> None:
         if not self.text:

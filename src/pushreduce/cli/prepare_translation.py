@@ -40,7 +40,7 @@ class Options(Section):
     web, some of which is badly aligned, 1.5 keeps the better pairs.
     """
 
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "vocabulary_size": "[300, 65536]",
         "max_tokens": "[1, inf)",
         "max_length_ratio": "[1, inf)",

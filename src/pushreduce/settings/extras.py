@@ -16,6 +16,7 @@ EXTRA_OF_MODULE = {
     "transformers": "transformers",
     "accelerate": "transformers",
     "polib": "experiments",
+    "textalloc": "experiments",
 }
 """The extra of pyproject.toml that provides each optional top-level module."""
 

@@ -49,7 +49,7 @@ class DataSettings(Section):
     skip_corrupt: bool = False
     """Skip and count unreadable files instead of stopping at the first one."""
 
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "batch_size_per_rank": "[1, inf)",
         "dropout": "[0, 1)",
         "label_smoothing": "[0, 1)",
@@ -57,5 +57,5 @@ class DataSettings(Section):
         "shard_proportions": "(0, inf)",
         "num_loader_workers": "[0, inf)",
     }
-    FORMER_DEFAULTS: ClassVar = {"num_loader_workers": 0}
+    FORMER_DEFAULTS: ClassVar[dict[str, object]] = {"num_loader_workers": 0}
     ONLY_WITH = (OnlyWith(("dirichlet_alpha",), "shards", ("dirichlet",)),)

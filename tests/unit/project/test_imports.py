@@ -128,6 +128,11 @@ def test_every_module_has_a_docstring(path: Path) -> None:
     assert not text.strip() or ast.get_docstring(ast.parse(text))
 
 
+def test_class_variables_state_their_types() -> None:
+    """On Python 3.10, `typing.get_type_hints` refuses a bare `ClassVar`, so no settings could be read."""
+    assert not [relative(path) for path in MODULES if ": ClassVar =" in path.read_text()]
+
+
 def test_the_command_line_needs_neither_torch_nor_mpi() -> None:
     program = f"""
 import sys

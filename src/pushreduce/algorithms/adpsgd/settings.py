@@ -17,4 +17,4 @@ class ADPSGDSettings(Section):
     """A worker waits for the exchange with its partner after this many steps."""
 
     ALIASES = (Alias(STALENESS, "exchange_steps"),)
-    INTERVALS: ClassVar = {"exchange_steps": "[0, inf)"}
+    INTERVALS: ClassVar[dict[str, str]] = {"exchange_steps": "[0, inf)"}

@@ -23,7 +23,7 @@ class EASGDSettings(Section):
     centre_shards: int | None = None
     """The number of ranks that each hold a shard of the centre. By default all ranks do."""
 
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "communication_period": "[1, inf)",
         "moving_rate": "(0, 1]",
         "centre_shards": "[1, inf)",

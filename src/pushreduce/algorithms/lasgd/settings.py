@@ -33,13 +33,13 @@ class LASGDSettings(WireSettings):
     """
 
     ALIASES = (Alias(STALENESS, "tau_max", hides_setting=False, note="It must be at least 1."),)
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "tau_max": "[0, inf)",
         "elastic_alpha": "(0, 1]",
         "elastic_beta": "(0, 1]",
         "gradient_point": "(0, 1]",
     }
-    FORMER_DEFAULTS: ClassVar = {"gradient_point": 1.0}
+    FORMER_DEFAULTS: ClassVar[dict[str, object]] = {"gradient_point": 1.0}
 
     @property
     def is_elastic(self) -> bool:

@@ -31,7 +31,7 @@ class LocalSGDSettings(WireSettings):
     """Split the model into this many fragments, which are averaged at different steps to spread the network load."""
 
     ALIASES = (Alias(STALENESS, "delay_steps"), Alias(ALLREDUCE_WARMUP_STEPS, "averaged_steps"))
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "local_steps": "[1, inf)",
         "averaged_steps": "[0, inf)",
         "outer_lr": "(0, inf)",

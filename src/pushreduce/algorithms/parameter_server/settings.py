@@ -24,4 +24,8 @@ class ParameterServerSettings(Section):
     """
 
     ALIASES = (Alias(STALENESS, "push_steps"),)
-    INTERVALS: ClassVar = {"servers": "[1, inf)", "push_steps": "[0, inf)", "staleness_bound": "[0, inf)"}
+    INTERVALS: ClassVar[dict[str, str]] = {
+        "servers": "[1, inf)",
+        "push_steps": "[0, inf)",
+        "staleness_bound": "[0, inf)",
+    }

@@ -27,7 +27,7 @@ class PipeSGDSettings(Section):
     """
 
     ALIASES = (Alias(STALENESS, "pipeline_steps"), Alias(COMPRESSION_RANK, "sent_rank"))
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "pipeline_steps": "[1, inf)",
         "damped_rank": "[0, inf)",
         "damped_share": "(0, 1)",

@@ -23,4 +23,4 @@ class PowerSGDSettings(Section):
     """
 
     ALIASES = (Alias(COMPRESSION_RANK, "matrix_rank"), Alias(RESIDUAL, "gradient_rest"))
-    INTERVALS: ClassVar = {"matrix_rank": "[1, inf)"}
+    INTERVALS: ClassVar[dict[str, str]] = {"matrix_rank": "[1, inf)"}

@@ -19,4 +19,4 @@ class PReduceSettings(Section):
     """A worker waits for its group after this many steps."""
 
     ALIASES = (Alias(STALENESS, "group_steps"),)
-    INTERVALS: ClassVar = {"group_size": "[2, inf)", "group_steps": "[0, inf)"}
+    INTERVALS: ClassVar[dict[str, str]] = {"group_size": "[2, inf)", "group_steps": "[0, inf)"}

@@ -37,7 +37,7 @@ class SGPSettings(WireSettings):
     """
 
     ALIASES = (Alias(STALENESS, "tau", hides_setting=False), Alias(ALLREDUCE_WARMUP_STEPS, "average_rounds"))
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "tau": "[0, inf)",
         "num_peers": "[1, 2]",
         "two_peer_rounds": "[0, inf)",

@@ -32,7 +32,7 @@ from pushreduce.communication.mpi.startup.mpi_start import (
 if TYPE_CHECKING:  # This import needs torch, and reporting bad settings should not have to load torch.
     from pushreduce.communication.interface.communicator import Communicator
 
-_OTHER_MPI = "use an MPI that has it (`pushreduce install-horovod --mpi mpich --replace`)"
+_OTHER_MPI = "use an MPI that has it (`pushreduce install-horovod --mpi mpich` in a new environment)"
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ class EmulationSettings(Section):
     emulated_rank_slowness: tuple[float, ...] | None = None
     """One factor on that time per rank. With "1 1 1 2", the last rank takes twice as long. The default is 1 for all."""
 
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "emulated_step_seconds": "[0, 1e6]",
         "emulated_jitter": "[0, 10]",
         "emulated_rank_slowness": "(0, 1e6]",

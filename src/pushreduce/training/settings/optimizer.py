@@ -55,7 +55,7 @@ class OptimizerSettings(Section):
     decay_factor: float = 0.1
     """The factor by which --schedule step multiplies the learning rate."""
 
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "base_lr": "(0, inf)",
         "reference_batch_size": "[1, inf)",
         "momentum": "[0, 1)",

@@ -47,7 +47,7 @@ class Settings(Section):
     training: TrainingSettings = field(default_factory=TrainingSettings)
     emulation: EmulationSettings = field(default_factory=EmulationSettings)
 
-    INTERVALS: ClassVar = {"seed": "[0, 4294967296)"}
+    INTERVALS: ClassVar[dict[str, str]] = {"seed": "[0, 4294967296)"}
 
     @property
     def of_algorithm(self) -> Any:

@@ -47,7 +47,7 @@ class TrainingSettings(Section):
     profile_steps: int = 0
     """Profile this many steps of rank 0 after a warm-up. The trace in RUN_DIR/profile opens in Perfetto."""
 
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "epochs": "(0, 1e6]",
         "evaluate_every_epochs": "(0, 1e6]",
         "checkpoint_every_epochs": "(0, 1e6]",

@@ -25,7 +25,7 @@ class ImageSettings(Section):
     num_synthetic_classes: int = 10
     """Number of classes in the synthetic data set."""
 
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "image_size": "[1, inf)",
         "mixup_alpha": "[0, inf)",
         "cutmix_alpha": "[0, inf)",

@@ -17,4 +17,4 @@ class LanguageSettings(Section):
     vocabulary_size: int | None = None
     """Number of distinct tokens (50257 for GPT-2). It is needed only if the data directory has no vocabulary.model."""
 
-    INTERVALS: ClassVar = {"context_length": "[2, inf)", "vocabulary_size": "[1, 4294967296]"}
+    INTERVALS: ClassVar[dict[str, str]] = {"context_length": "[2, inf)", "vocabulary_size": "[1, 4294967296]"}

@@ -30,7 +30,7 @@ class TranslationSettings(Section):
     """Number of tokens by which a translation may be longer than its source. A barely trained model reaches this limit.
     """
 
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "beam_size": "[1, 1000]",
         "length_penalty": "[0, 100]",
         "max_extra_tokens": "[0, 10000]",

@@ -115,5 +115,5 @@ def _failure_message(communicator: Communicator, problem: str) -> str:
     variables = ", ".join(transport_settings()) or "default transport"
     return (
         f"one-sided MPI fails {where}: {problem} (MPI: {library}; {variables}); use MPICH 4 or later or Open MPI 5 or "
-        f"later, for example with `pushreduce install-horovod --mpi {other} --replace`"
+        f"later, for example with `pushreduce install-horovod --mpi {other}` in a new environment"
     )
