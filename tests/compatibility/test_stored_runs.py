@@ -78,9 +78,8 @@ def test_all_runs_are_compared_and_drawn_without_being_changed(
     folders = {release: runs_of(release) for release in RELEASE_NAMES}
     before = contents(tmp_path)
     runs = [folders[release] / name for release, name in RUNS]
-    monkeypatch.setitem(
-        STYLE, "figure.constrained_layout.use", False
-    )  # The legend is too long to be laid out.
+    # The legend is too long to be laid out.
+    monkeypatch.setitem(STYLE, "figure.constrained_layout.use", False)
     monkeypatch.setitem(STYLE, "savefig.dpi", 50)
     figure = tmp_path / "compare.png"
     monkeypatch.setattr(sys, "argv", ["compare", *map(str, runs), "--output", str(figure)])

@@ -100,7 +100,6 @@ def test_ranks_that_take_different_numbers_of_steps_end_together(ranks, combinat
         for index, trial in enumerate(combination):
             assert samples[index] == 5 * (steps_of_a_round(index) * num_steps - (2 if index == 0 else 0))
             np.testing.assert_allclose(consensus[index], results[0][1][index], rtol=1e-12, atol=1e-12)
-            if (
-                trial[0].name in ("lasgd", "allreduce") and trial[1] not in MOVES_THE_MEAN
-            ):  # All ranks end with the same weights.
+            # All ranks end with the same weights.
+            if trial[0].name in ("lasgd", "allreduce") and trial[1] not in MOVES_THE_MEAN:
                 np.testing.assert_allclose(ends[index], results[0][0][index], rtol=1e-12, atol=1e-12)

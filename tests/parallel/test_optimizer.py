@@ -122,9 +122,8 @@ def test_reduce_on_plateau_takes_the_mean_over_ranks(ranks):
         rates = []
         for epoch in range(4):
             train(model, optimizer, communicator.rank, range(4 * epoch, 4 * epoch + communicator.rank + 1))
-            own_loss = [4.0, 3.0, 3.5, 3.4][epoch] + (
-                -1
-            ) ** communicator.rank * epoch  # The loss falls on only some ranks.
+            # The loss falls on only some ranks.
+            own_loss = [4.0, 3.0, 3.5, 3.4][epoch] + (-1) ** communicator.rank * epoch
             scheduler.step(pushreduce.mean(own_loss, communicator=communicator))
             rates.append(optimizer.param_groups[0]["lr"])
         optimizer.finish()

@@ -56,9 +56,8 @@ def test_rounding_on_the_wire_loses_no_mass(ranks, wire_dtype):
     scale = {"full": 2.0**-23, "bfloat16": 2.0**-8, "float16": 2.0**-11}[wire_dtype]
     for own, consensus in results:
         np.testing.assert_allclose(consensus, expected, rtol=0, atol=1e-5)
-        assert (
-            np.abs(own - consensus).max() <= 8 * scale * np.abs(expected).max()
-        )  # They agree to the precision of the wire format.
+        # They agree to the precision of the wire format.
+        assert np.abs(own - consensus).max() <= 8 * scale * np.abs(expected).max()
 
 
 def test_weights_that_do_not_fit_float16_are_an_error(ranks):

@@ -386,9 +386,8 @@ def horovod_calls_equal_horovods(side):
             api.broadcast(own[:2], 1, name="broadcast"),
         ]
         results.append([outputs, api.broadcast_object({"epoch": RANK}, 1), api.allgather_object(RANK)])
-        if (
-            api is pushreduce
-        ):  # Horovod's backward passes have no names, and would be confused with our averages
+        # Horovod's backward passes have no names, and would be confused with our averages
+        if api is pushreduce:
             (outputs[0].sum() * (1 + RANK) + outputs[2].square().sum()).backward()
             expected = 2 * own.detach()
             expected[:2] += (1 + SIZE) / 2

@@ -86,9 +86,8 @@ BAD_INPUT = {
 @pytest.mark.parametrize("name", list(BAD_INPUT))
 def test_bad_input_is_one_line_and_leaves_nothing_behind(name, tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(
-        stop_signals, "install_signal_flag", lambda *_: lambda: None
-    )  # The command runs in the process of the tests.
+    # The command runs in the process of the tests.
+    monkeypatch.setattr(stop_signals, "install_signal_flag", lambda *_: lambda: None)
     (tmp_path / "bad.yaml").write_text("num_host: 3\n")
     cluster = ClusterModel(num_hosts=2, link_bits_per_second=1e9, latency_seconds=1e-4, step_seconds=0.1)
     save_cluster_model(cluster, tmp_path / "good.yaml")

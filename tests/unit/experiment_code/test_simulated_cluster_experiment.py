@@ -57,9 +57,8 @@ def test_every_system_uses_its_own_cost_model():
         {each.name for each in algorithms.load(cost_model)} & set(SYSTEMS) for cost_model in cost_models
     )
     assert sum(PARAMETER_BYTES) == 4 * pieces.NUM_PARAMETERS
-    compute = 0.2 * np.random.default_rng(2).lognormal(
-        0.0, 0.3, (60, 4)
-    )  # a message takes 168 ms, an average 252
+    # a message takes 168 ms, an average 252
+    compute = 0.2 * np.random.default_rng(2).lognormal(0.0, 0.3, (60, 4))
     seconds = {name: SYSTEMS[name](MODEL, PARAMETER_BYTES, compute).end_seconds.max() for name in SYSTEMS}
     assert seconds["SGD-AR, no overlap"] > seconds["SGD-AR"] > seconds["LASGD(1)"] > seconds["LASGD(5)"]
     assert seconds["SGP"] > seconds["OSGP(1)"] > compute.sum(axis=0).mean()

@@ -125,9 +125,8 @@ def test_only_the_workspaces_of_killed_processes_are_removed(tmp_path: Path) -> 
         with atomic_directory(path) as new:
             (new / "whole").touch()
         assert [each.name for each in path.iterdir()] == ["whole"]
-        assert (
-            len(list(tmp_path.rglob("half"))) == 2
-        )  # The second one is in the workspace of another directory.
+        # The second one is in the workspace of another directory.
+        assert len(list(tmp_path.rglob("half"))) == 2
         living.communicate()
     assert [each.name for each in path.iterdir()] == ["half"]
     with atomic_directory(tmp_path / "made-too"):

@@ -247,9 +247,8 @@ def test_parameters_that_diverged_in_the_last_step_are_not_saved(tmp_path):
         run_directory = RunDirectory.create(settings, communicator)
 
         def after_step():
-            if (
-                loop.num_steps == 25
-            ):  # This is the last step of the first epoch, so no loss is computed before the checkpoint.
+            # This is the last step of the first epoch, so no loss is computed before the checkpoint.
+            if loop.num_steps == 25:
                 next(iter(model.parameters())).data.fill_(float("nan"))
 
         loop = TrainingLoop(settings, communicator, workload, model, run_directory, cpu, after_step)

@@ -51,9 +51,8 @@ def init_metrics_record(
     keep_until_step: int | None = None,
 ) -> None:
     if path is not None and keep_until_step is None:
-        path.touch(
-            exist_ok=False
-        )  # Callers expect FileExistsError, where the current class raises ValueError.
+        # Callers expect FileExistsError, where the current class raises ValueError.
+        path.touch(exist_ok=False)
     current(self, path, _DECLARED, keep_until_step=keep_until_step)
 
 

@@ -10,7 +10,7 @@ that it sent last, and z is the mean of all workers' snapshots. The first step o
             wait for z
             4.1, 4.2   x <- z + (x - s)
             4.3        s <- x, and send s to the next all-reduce
-            4.5        tau <- 0
+            4.4, 4.5   count the synchronisation, and set tau <- 0
 
 Line 4.1 is computed as x += z - s. A single worker then equals plain SGD bit for bit, and a synchronisation that all
 workers complete leaves their mean unchanged. `elastic_alpha` and `elastic_beta` select the paper's general form, in
@@ -21,10 +21,8 @@ The setting `gradient_point`, c, is our addition. If c < 1, gradients are comput
     y <- z + c (x - z)                                  after line 4.1; each local step moves x and y equally
 
 The other workers see a worker's latest steps only one all-reduce later. Until then the worker follows its own gradients
-alone, and overshoots if the learning rate is large. With tau_max = 1, Nesterov momentum 0.9 and curvature h, workers
-diverge above a learning rate of 0.68 / h, and with c = 0.7 only above 0.97 / h
-(`tests/unit/algorithms/test_lasgd_stability.py`). With a still smaller c, the staleness of the mean dominates instead.
-The model's parameters hold y, and x - y is stored beside them. After `finish()`, both x and y equal z.
+alone, and overshoots if the learning rate is large. Taking the gradient closer to z reduces that. The model's
+parameters hold y, and x - y is stored beside them. After `finish()`, both x and y equal z.
 
 The base class provides the message buffers and the all-reduce, and drains them in `finish()`.
 """
@@ -64,6 +62,7 @@ class LASGD(WeightAveraging):
         **shared: Unpack[Shared],
     ) -> None:
         self.settings = settings or LASGDSettings()
+        # A single worker's mean is its own weights. Only the elastic form has to apply such a mean.
         plain = not self.settings.is_elastic
         super().__init__(
             model, optimizer, communicator, wire_dtype=self.settings.wire_dtype, alone_is_mean=plain, **shared
@@ -96,10 +95,9 @@ class LASGD(WeightAveraging):
             self._send()
             return
         all_reduce = self._in_flight[0].handle
-        if (
-            self._tau == self.settings.tau_max or all_reduce.done()
-        ):  # Line 4. A tau_max of 0 is never reached.
-            # An all-reduce that has to be waited for counts as tau_max + 1, the last column of the paper's Table 2.
+        # Line 4. A tau_max of 0 is never reached, so the worker then never waits.
+        if self._tau == self.settings.tau_max or all_reduce.done():
+            # This is only a statistic. As in the paper's Table 2, a wait is recorded as tau_max + 1 steps.
             self.stats.distributions["steps_per_allreduce"][self._tau + (not all_reduce.done())] += 1
             self._wait_for_mean()
             self._receive_mean()  # Lines 4.1 and 4.2. This calls `_apply_mean`.
@@ -132,16 +130,24 @@ class LASGD(WeightAveraging):
     def _apply_mean_at_gradient_point(
         self, offset: torch.Tensor, mean: torch.Tensor, snapshot: torch.Tensor
     ) -> None:
-        """Runs line 4.1 and then y <- z + c (x - z), using `offset` for the intermediate results."""
+        """Runs line 4.1 and then y <- z + c (x - z), using `offset` for the intermediate results.
+
+        On a quadratic with curvature h, with tau_max = 1 and Nesterov momentum 0.9, the largest stable learning rate is
+        0.68 / h with c = 1 and 0.97 / h with c = 0.7 (`tests/unit/algorithms/test_lasgd_stability.py`). A much smaller
+        c lowers it again, because the gradient is then taken at a stale mean.
+        """
         c = self._gradient_point
-        self.parameters.add_to(
-            offset
-        )  # This is x. If no step followed the snapshot, it equals s bit for bit.
+        # This is x. If no step followed the snapshot, it equals s bit for bit.
+        self.parameters.add_to(offset)
         offset.sub_(snapshot)  # This is x - s, which equals x - z after line 4.1.
         self.parameters.copy_from(mean.add_(offset, alpha=c))
         offset.mul_(1.0 - c)  # This is the new x - y.
 
-    # -- assisting a blocked rank while this one waits in a script's own collective call ---------------------------
+    # -- avoiding a deadlock in users' scripts ---------------------------------------------------------------------
+
+    # With tau_max > 1, ranks may have started different numbers of all-reduces after the same number of steps. If this
+    # rank waits in the script's own barrier while another needs its next message, both would hang. These methods send
+    # that message early. The resulting change to the weights is held back until the next step.
 
     @property
     def awaited(self) -> int | None:
@@ -149,6 +155,7 @@ class LASGD(WeightAveraging):
         return self._round + len(self._in_flight) if self.settings.tau_max > 1 else None
 
     def can_assist(self, awaited: int) -> bool:
+        """Returns whether the other rank has started more all-reduces, and this rank's current one is done."""
         return bool(self._in_flight) and self._round + 1 < awaited and self._in_flight[0].handle.done()
 
     def assist(self) -> None:

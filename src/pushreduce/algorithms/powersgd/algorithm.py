@@ -172,9 +172,8 @@ class PowerSGD(GradientAveraging):
                 if self._is_late:
                     # (11), plus the previous mean residual
                     applied.append(torch.addmm(matrix.residual, left, right.T))
-                    torch.addmm(
-                        m, left, own_right.T, beta=weight, alpha=-weight, out=matrix.residual
-                    )  # R_i, weighted
+                    # R_i, weighted
+                    torch.addmm(m, left, own_right.T, beta=weight, alpha=-weight, out=matrix.residual)
                 else:
                     applied.append(left @ right.T)  # (11)
                     matrix.residual.addmm_(left, own_right.T, alpha=-1)  # Algorithm 2, (9)

@@ -49,9 +49,9 @@ if TYPE_CHECKING:
 class SGP(Gossip):
     """Stochastic Gradient Push.
 
-    It needs extra memory for x, for the messages in flight and for the mailbox. The mailbox has one slot (two with
-    overlap) per in-neighbour of a round, regardless of the number of ranks. Slots and messages are in CPU memory. A
-    single worker runs plain SGD and opens no mailbox.
+    It needs extra memory for x, for the messages in flight and for the mailbox, which is the memory into which
+    other ranks write. The mailbox has one buffer (two with overlap) per sender of a round, regardless of the number of
+    ranks. The mailbox and the messages are in CPU memory. A single worker runs plain SGD and opens no mailbox.
 
     The arguments are those of `Algorithm`. The default `settings` are synchronous SGP on the exponential graph, and
     `seed` chooses the random graph.
@@ -108,7 +108,7 @@ class SGP(Gossip):
     # -- one round -------------------------------------------------------------------------------------------------
 
     def _take_round(self, num_samples: int) -> Waits[None]:
-        """Runs round k. With 0 samples there is no local step, and the worker only relays what others wait for."""
+        """Runs round k. With 0 samples there is no local step, but the worker still sends and receives."""
         self._round += 1
         k, push_sum = self._round, self._push_sum
         is_warm_up = k < self.settings.average_rounds
@@ -124,7 +124,8 @@ class SGP(Gossip):
                 self._local_step(push_sum, "step", num_samples)
             if self._sending_round_of(k) > self._sending_round_of(k - 1):  # OSGP sends every tau rounds.
                 yield from self._send(push_sum)
-            # Wait until all messages that were sent up to round k - tau have been added to x and w.
+            # Wait until all messages that were sent up to round k - tau have been added to x and w. The argument
+            # is a number of sends, which is one more than the index of the last send.
             yield from push_sum.wait_for_messages(self._sending_round_of(k - self.settings.tau) + 1)
         self._update_model(push_sum)
 
@@ -148,7 +149,7 @@ class SGP(Gossip):
     def _update_model(self, push_sum: PushSum) -> None:
         """Sets z <- x / w, after correcting the momentum if that is enabled."""
         if self.settings.momentum_correction > 0:
-            push_sum.subtract_model()
+            push_sum.subtract_model()  # The parameters temporarily hold z - z'.
             with self._timed("communication_seconds"):
                 self._correct_momentum()
         push_sum.debias()

@@ -139,9 +139,8 @@ def only_with() -> list[OnlyWith]:
     for workload in workloads.specs().values():
         for name, datasets in workload.uses.items():
             datasets_of.setdefault(name, []).extend(datasets)
-        if (
-            workload.settings is not None
-        ):  # The section's own rules about data sets are narrower, so they win.
+        # The section's own rules about data sets are narrower, so they win.
+        if workload.settings is not None:
             stricter = {name for rule in workload.settings.ONLY_WITH for name in rule.names}
             names = tuple(name for name in _names_of(workload.settings) if name not in stricter)
             rules.append(OnlyWith(names, "dataset", workload.datasets))

@@ -53,9 +53,8 @@ def test_errors_name_the_line(text: str, line: int | None, wrong: str) -> None:
 
 def test_the_examples_say_what_they_are_for() -> None:
     directory = Path(__file__).parents[4] / "hostfiles"
-    examples = sorted(
-        path for path in directory.iterdir() if path.suffix != ".yaml"
-    )  # YAML files are for `pushreduce plan`.
+    # YAML files are for `pushreduce plan`.
+    examples = sorted(path for path in directory.iterdir() if path.suffix != ".yaml")
     slots = []
     for path in examples:
         text = path.read_text()

@@ -285,9 +285,8 @@ def test_sgp_takes_compute_and_messages_and_osgp_hides_them(num_peers):
     for ends in step_ends(make(0), simulated_cluster(MODEL)):
         assert COMPUTE + message <= iteration_seconds(ends) <= COMPUTE + 1.01 * message
     for ends in step_ends(make(1), simulated_cluster(MODEL)):
-        assert iteration_seconds(ends) == pytest.approx(
-            COMPUTE, rel=1e-4
-        )  # Polling done() takes some microseconds.
+        # Polling done() takes some microseconds.
+        assert iteration_seconds(ends) == pytest.approx(COMPUTE, rel=1e-4)
 
 
 def test_a_straggler_delays_in_one_round_only_those_that_it_sends_to():

@@ -91,9 +91,8 @@ class Run:
 
         def apply(message):
             nonlocal w
-            sent = self.in_flight.pop(
-                (message.source, rank, message.round_number)
-            )  # A KeyError means that it arrived twice or was never sent.
+            # A KeyError means that it arrived twice or was never sent.
+            sent = self.in_flight.pop((message.source, rank, message.round_number))
             assert sent == (message.payload.tobytes(), message.weight)
             self.delays.add(own_round - message.round_number)
             self.num_applied += 1

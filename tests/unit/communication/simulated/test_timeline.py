@@ -34,9 +34,8 @@ def test_workers_of_unequal_pace_count_by_their_steps() -> None:
     compute = np.array([1.0, 3.0])[None, :].repeat(300, axis=0)
     line = Timeline(compute, np.cumsum(compute, axis=0))
     assert line.iteration_seconds(10) == pytest.approx(1.5, rel=0.01)
-    assert line.iteration_seconds(200) == pytest.approx(
-        1.5, rel=0.01
-    )  # After such a long warm-up, the workers have no common window.
+    # After such a long warm-up, the workers have no common window.
+    assert line.iteration_seconds(200) == pytest.approx(1.5, rel=0.01)
     assert line.mean_blocked_seconds(10) == pytest.approx(0.0, abs=1e-12)
 
 

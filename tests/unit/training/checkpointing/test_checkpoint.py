@@ -271,9 +271,8 @@ def is_whole(checkpoint: Path) -> bool:
 def test_a_kill_between_any_two_system_calls_leaves_whole_checkpoints(
     victim: str, before: bool, size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        os, "fsync", lambda _: None
-    )  # Only the process dies, not the machine, so nothing has to reach the disk.
+    # Only the process dies, not the machine, so nothing has to reach the disk.
+    monkeypatch.setattr(os, "fsync", lambda _: None)
     original = getattr(os, victim)
     for occurrence in range(100):
         directory = tmp_path / str(occurrence)

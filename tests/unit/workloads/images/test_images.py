@@ -59,9 +59,8 @@ def test_ranks_divide_both_sets_without_overlap(settings: DataSettings, size: in
     assert sum(workloads[0].shard_sizes) == workloads[0].num_train_samples
     assert {w.batch_size_per_rank for w in workloads} == {min(32, *workloads[0].shard_sizes)}
 
-    whole = build_workload(
-        settings, SMALL, seed=1, rank=0, size=1
-    )  # The validation set of digits does not depend on the seed.
+    # The validation set of digits does not depend on the seed.
+    whole = build_workload(settings, SMALL, seed=1, rank=0, size=1)
     parts = [validation_images(w) for w in workloads]
     assert sum(len(part) for part in parts) == whole.num_validation_samples
     assert max(map(len, parts)) - min(map(len, parts)) <= 1

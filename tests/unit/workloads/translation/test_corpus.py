@@ -175,9 +175,8 @@ def test_vocabulary_training_can_be_interrupted(tmp_path: Path, monkeypatch) -> 
         done.wait()
 
     monkeypatch.setattr(sentencepiece.SentencePieceTrainer, "train", train)
-    before = signal.signal(
-        signal.SIGINT, signal.default_int_handler
-    )  # SIGINT is ignored by default when the tests run in the background.
+    # SIGINT is ignored by default when the tests run in the background.
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
             train_vocabulary(["a"], tmp_path / "vocabulary.model", size=300)

@@ -159,9 +159,8 @@ def test_lines_come_back_in_their_order(corpus, run, monkeypatch, capsys, tmp_pa
 
 
 def test_a_translation_is_one_line_whatever_the_model_says(run, monkeypatch, capfdbinary) -> None:
-    line_feed, letter = (
-        4 + ord(character) for character in "\nx"
-    )  # The byte tokens follow the four special tokens.
+    # The byte tokens follow the four special tokens.
+    line_feed, letter = (4 + ord(character) for character in "\nx")
     found = beam_search.Hypothesis([letter, line_feed, letter], 0.0)
     monkeypatch.setattr(
         "pushreduce.training.translator.beam_search", lambda _, source, **__: [found] * len(source)
