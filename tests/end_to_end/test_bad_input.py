@@ -34,7 +34,7 @@ SETTINGS = {
         ["--two-peer-rounds", "remove one"],
     ),
     "sgp-without-effect": ("--algorithm sgp --biased", ["--biased", "--tau 1"]),
-    "ignored-worker": ("--worker host --algorithm allreduce", ["--worker", "leave it at process"]),
+    "ignored-worker": ("--worker host --algorithm allreduce", ["--worker", "remove it"]),
     "bad-yaml": ("--settings bad.yaml", ["bad.yaml, line"]),
     "unknown-in-yaml": ("--settings unknown.yaml", ["unknown.yaml", "lasgd.tau_max"]),
     "resume-nowhere": ("--resume", ["--run-dir"]),
@@ -107,7 +107,9 @@ def test_data(name, tmp_path):
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
 @pytest.mark.parametrize("num_ranks", [1, 2])
 def test_gpu_where_there_is_none(num_ranks, tmp_path):
-    assert_refused(run(num_ranks, ["--device", "cuda"], cwd=tmp_path), "--device cuda", "no GPU for rank 0")
+    assert_refused(
+        run(num_ranks, ["--device", "cuda"], cwd=tmp_path), "--device cuda", "PyTorch finds no GPU"
+    )
     assert list(tmp_path.iterdir()) == []
 
 

@@ -1,6 +1,6 @@
 """Checks in under a minute that the hosts of a hostfile can train together, and says what to fix on which host.
 
-    pushreduce check-cluster hostfiles/gpu_cluster
+    pushreduce check-cluster HOSTFILE
 
 It queries every host over ssh for its versions, the files of this package, its GPUs, its clock and its free disk space.
 The hosts that pass then run a short job together, which tests MPI, Horovod and one-sided windows, and measures latency

@@ -1,13 +1,20 @@
 """Predicts which algorithm reaches a good model first on a cluster, and by how much, before you pay for the cluster.
 
-    pushreduce plan --cluster hostfiles/ten_gigabit.yaml --model resnet50
+    pushreduce plan --cluster cluster.yaml --model resnet50
     pushreduce plan --cluster cluster.yaml --model-bytes 102e6 --step-seconds 0.18 --max-workers 64
 
 The cluster file gives the times of messages, all-reduces and computation. `pushreduce calibrate` measures them, or you
-can write the file by hand (see hostfiles/ten_gigabit.yaml in the repository). The prediction covers every algorithm on
-2, 4, 8, ... ranks, and uncertainties in the file become 95 % intervals. The command prints tables of iteration time,
-exposed communication, accuracy and speed-up over all-reduce SGD (SGD-AR), and a recommendation with its reason. It
-writes the tables as .md and .csv files next to the plot. The exit code is 2 after a mistake in the options or the file.
+can write the file by hand. This is a minimal cluster.yaml:
+
+    num_hosts: 4
+    link_bits_per_second: 1e9  # the bandwidth of each host's link
+    latency_seconds: 1e-4      # the one-way time of a small message
+    step_seconds: 0.5          # the compute time of a step
+
+The prediction covers every algorithm on 2, 4, 8, ... ranks, and uncertainties in the file become 95 % intervals. The
+command prints tables of iteration time, exposed communication, accuracy and speed-up over all-reduce SGD (SGD-AR), and
+a recommendation with its reason. It writes the tables as .md and .csv files next to the plot. The exit code is 2 after
+a mistake in the options or the file.
 
 Accuracy is not predicted. It is taken from this project's experiments on small images with the same number of workers.
 Among the algorithms that kept the accuracy of SGD-AR there, the one that reaches it first is recommended. Any accuracy
@@ -49,7 +56,7 @@ def build_parser() -> Parser:
         "--step-seconds",
         type=float,
         metavar="X",
-        help="The compute time of a step. It overrides the cluster file.",
+        help="The compute time of a step. It overrides step_seconds, which the cluster file may then omit.",
     )
     parser.add_argument(
         "--max-workers",
@@ -126,7 +133,7 @@ def plan(arguments: argparse.Namespace) -> None:
 
 def cluster_model(arguments: argparse.Namespace) -> ClusterModel:
     """Returns the model in the cluster file, with the step time of the arguments if they give one."""
-    model = load_cluster_model(arguments.cluster)
+    model = load_cluster_model(arguments.cluster, default_step_seconds=arguments.step_seconds)
     if arguments.step_seconds is not None:
         exact = replace(model.relative_uncertainty, step_seconds=0.0)
         model = replace(model, step_seconds=arguments.step_seconds, relative_uncertainty=exact)

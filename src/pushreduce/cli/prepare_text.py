@@ -69,8 +69,7 @@ def main(argv: list[str] | None = None) -> None:
         )
     print(f"{options.output}: a vocabulary of {record.vocabulary_size:,} pieces")
     for name, split in (("training", record.train), ("validation", record.validation)):
-        print(
-            f"{name}: {split.documents:,} documents, {split.characters:,} characters, {split.tokens:,} tokens"
-        )
+        documents = f"{split.documents:,} document{'' if split.documents == 1 else 's'}"
+        print(f"{name}: {documents}, {split.characters:,} characters, {split.tokens:,} tokens")
     recipe = "--recipe language-model"
     print(f"to train on it:\n  pushreduce train {recipe} --data-dir {shlex.quote(str(options.output))}")

@@ -13,9 +13,12 @@ from pushreduce.compression.matrices import first_right, matrix_shapes
 class Stack:
     """A batch of the parameters at `indices`, which all have the same `shape` as matrices.
 
+    Low-rank compression approximates a matrix by P Q^T, with a left factor P [rows, r] and a right factor Q
+    [columns, r]. It finds them by power iteration, which starts from a random Q.
+
     Args:
-        rank: the rank r of the initial Q.
-        seed: the seed of the initial Q.
+        rank: the number r of columns of each factor.
+        seed: the seed of the random Q.
     """
 
     def __init__(
@@ -28,7 +31,7 @@ class Stack:
         self.first_right = torch.stack([first_right(i, shape[1], rank, seed) for i in indices]).to(
             self.memory
         )
-        """The initial Q [matrices, columns, r]."""
+        """The random Q from which power iteration starts [matrices, columns, r]."""
 
 
 def stacks_of(flat: FlatParameters, ranks: Mapping[int, int], seed: int) -> list[Stack]:

@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import difflib
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import fields
-from typing import Any, NoReturn
+from functools import wraps
+from typing import Any, NoReturn, ParamSpec, get_args, get_type_hints
+
+import torch
 
 from pushreduce import algorithms
 from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.settings import file, section
+from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import SettingsError, is_hidden
+
+P = ParamSpec("P")
 
 
 def settings_of(algorithm: str, given: dict[str, Any]) -> Any:
@@ -27,9 +36,55 @@ def settings_of(algorithm: str, given: dict[str, Any]) -> Any:
         _refuse(name, spec)
     if spec.settings is None:
         return None
-    made = file.dataclass_from_values(spec.settings, given)
-    section.check(made)
+    if isinstance(dtype := given.get("wire_dtype"), torch.dtype):
+        word = {torch.bfloat16: "bfloat16", torch.float16: "float16"}.get(dtype)
+        remedy = f'wire_dtype="{word}"' if word else '"full", "bfloat16" or "float16"'
+        raise SettingsError(f"wire_dtype must be a string, but is {dtype}: pass {remedy}")
+    with keyword_spelling(algorithm):
+        made = file.dataclass_from_values(spec.settings, given)
+        section.check(made)
     return made
+
+
+@contextmanager
+def keyword_spelling(algorithm: str) -> Iterator[None]:
+    """Rewrites the algorithm's options in a ValueError as keywords, so that `--tau-max 0` becomes `tau_max=0`."""
+    try:
+        yield
+    except ValueError as error:
+        spec = algorithms.spec(algorithm)
+        error.args = tuple(_as_keywords(each, spec) if isinstance(each, str) else each for each in error.args)
+        raise
+
+
+def _as_keywords(message: str, spec: AlgorithmSpec) -> str:
+    hints = get_type_hints(spec.settings) if spec.settings is not None else {}
+    choices = {each for hint in hints.values() for each in get_args(hint) if isinstance(each, str)}
+
+    def rewrite(match: re.Match[str]) -> str:
+        name, word = match[1].replace("-", "_"), match[2] or ""
+        if name not in _keywords(spec):
+            return match[0]
+        if word in choices:
+            return f'{name}="{word}"'
+        return f"{name}={word}" if word[:1].isdigit() else f"{name} {word}".rstrip()
+
+    return re.sub(r"--([a-z][a-z0-9-]*)(?: (\w[\w-]*))?", rewrite, message)
+
+
+def refusing_named_parameters(constructor: Callable[P, None]) -> Callable[P, None]:
+    """Explains Horovod's keyword `named_parameters`, before Python can complain that the model is missing."""
+
+    @wraps(constructor)
+    def checked(*arguments: P.args, **keywords: P.kwargs) -> None:
+        if "named_parameters" in keywords:
+            raise SettingsError(
+                "DistributedOptimizer does not take named_parameters: remove it and pass the model as the second "
+                "argument"
+            )
+        constructor(*arguments, **keywords)
+
+    return checked
 
 
 def _keywords(spec: AlgorithmSpec) -> set[str]:
@@ -43,7 +98,7 @@ def _keywords(spec: AlgorithmSpec) -> set[str]:
 def _refuse(name: str, spec: AlgorithmSpec) -> NoReturn:
     if owners := [each.name for each in algorithms.specs().values() if name in _keywords(each)]:
         raise SettingsError(
-            f"{name} has an effect only with {' or '.join(owners)}, not with {spec.name}: remove it"
+            f"{name} has an effect only with {listed(owners, 'or')}, not with {spec.name}: remove it"
         )
     shown = sorted(each for each in _keywords(spec) if spec.settings and not is_hidden(spec.settings, each))
     if similar := difflib.get_close_matches(name, shown, n=1):

@@ -23,7 +23,7 @@ from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations import process, trainers
-from pushreduce.integrations.choice import settings_of
+from pushreduce.integrations.choice import keyword_spelling, refusing_named_parameters, settings_of
 from pushreduce.integrations.collectives.coordinator import coordinator_of, without_autograd
 from pushreduce.integrations.worker import state as algorithm_state
 from pushreduce.integrations.worker.combined_optimizer import CombinedOptimizer, parts_of
@@ -86,6 +86,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             model is sharded, or if the algorithm does not support the model or the optimizer.
     """
 
+    @refusing_named_parameters
     def __init__(
         self,
         optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
@@ -147,19 +148,20 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Set by a trainer while it unscales the gradients itself, so that this optimizer does not claim to do so."""
 
         def build(parameters: list[nn.Parameter]) -> Algorithm:
-            return algorithms.build(
-                algorithm,
-                model,
-                wrapped,
-                ranks,
-                chosen[0][1],
-                worker=worker,
-                seed=seed,
-                drop_in=True,
-                parameters=parameters,
-                max_grad_norm=max_grad_norm,
-                skip_non_finite=skip_non_finite,
-            )
+            with keyword_spelling(algorithm):
+                return algorithms.build(
+                    algorithm,
+                    model,
+                    wrapped,
+                    ranks,
+                    chosen[0][1],
+                    worker=worker,
+                    seed=seed,
+                    drop_in=True,
+                    parameters=parameters,
+                    max_grad_norm=max_grad_norm,
+                    skip_non_finite=skip_non_finite,
+                )
 
         self._worker = Worker(coordinator, model, wrapped, build)
         trainers.register(self)

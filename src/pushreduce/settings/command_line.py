@@ -19,6 +19,7 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, Literal, NoReturn, TypeVar, Union, get_args, get_origin, get_type_hints
 
+from pushreduce.settings.error_text import listed
 from pushreduce.settings.help_text import help_of, title_of
 from pushreduce.settings.section import BAD_INPUT, SettingsError, is_hidden, option
 
@@ -72,8 +73,8 @@ class Parser(argparse.ArgumentParser):
         shown = [
             flag for each in self._actions if each.help != argparse.SUPPRESS for flag in each.option_strings
         ]
-        similar = difflib.get_close_matches(word, shown, n=1, cutoff=0.7)
-        remedy = f": did you mean {similar[0]}?" if similar else f"; see `{self.prog} --help`"
+        similar = _similar_options(word, shown)
+        remedy = f": did you mean {listed(similar, 'or')}?" if similar else f"; see `{self.prog} --help`"
         raise SettingsError(f"unknown option {word}{remedy}")
 
     def parse_given(self, argv: Sequence[str]) -> dict[str, Any]:
@@ -96,6 +97,18 @@ class Parser(argparse.ArgumentParser):
             else:
                 words.append(flag + equals + value)
         return vars(self.parse_or_raise(words))
+
+
+def _similar_options(unknown: str, options: Sequence[str]) -> list[str]:
+    """Returns up to three options that are spelt like `unknown`, or that contain its words or its initials."""
+    if misspelt := difflib.get_close_matches(unknown, options, n=1, cutoff=0.85):
+        return misspelt
+    words = re.findall(r"[^-_]+", unknown)
+    initials = "".join(word[0] for word in words)  # They lead from --learning-rate to --base-lr.
+    words_of = {each: set(each.split("-")) for each in options if each[:2] == "--" and each[:5] != "--no-"}
+    containing = [each for each, own in words_of.items() if words and own.issuperset(words)]
+    abbreviating = [each for each, own in words_of.items() if len(words) > 1 and initials in own]
+    return (containing or abbreviating)[:3] or difflib.get_close_matches(unknown, options, n=1, cutoff=0.7)
 
 
 class _Formatter(argparse.RawDescriptionHelpFormatter):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 
 def in_one_line(error: ValueError | OSError) -> str:
     """Returns the error's message. For an error of the system, it returns the file, the reason and a remedy."""
@@ -15,3 +17,9 @@ def in_one_line(error: ValueError | OSError) -> str:
 def without_breaks(message: str) -> str:
     """Returns `message` with its line breaks escaped, because names of files and settings may contain some."""
     return message.replace("\r", "\\r").replace("\n", "\\n")
+
+
+def listed(words: Iterable[str], conjunction: str) -> str:
+    """Returns one or more words as a list in a sentence, such as "a, b or c"."""
+    *first, last = words
+    return f"{', '.join(first)} {conjunction} {last}" if first else last

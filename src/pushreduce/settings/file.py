@@ -18,6 +18,7 @@ from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 import yaml
 
 from pushreduce._compat.formats.version import FormatError, with_format
+from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import Alias, SettingsError
 
 T = TypeVar("T")
@@ -30,6 +31,14 @@ _shortened = reprlib.Repr()
 _shortened.maxlevel, _shortened.maxstring = 2, 200
 _brief = _shortened.repr
 """Like `repr`, but shortens long values. YAML aliases that refer to each other can make a value endless."""
+
+
+class UnreadableFileError(SettingsError):
+    """A file cannot be opened. The message has no remedy, because that depends on where the file should come from."""
+
+
+class MissingKeysError(SettingsError):
+    """Keys that have no default are missing."""
 
 
 def to_yaml(settings: Any, *, versioned: bool = False) -> str:
@@ -47,7 +56,7 @@ def load_dataclass(dataclass: type[T], path: Path, *, kind: str, migrate: Migrat
     try:
         text = path.read_text(encoding="utf-8")
     except OSError as error:
-        raise SettingsError(f"{kind} {path} cannot be read: {error.strerror}") from error
+        raise UnreadableFileError(f"{kind} {path} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
         raise SettingsError(f"{kind} {path} is not UTF-8 text: save it as UTF-8") from error
     return dataclass_from_yaml(dataclass, text, source=str(path), migrate=migrate)
@@ -71,6 +80,8 @@ def dataclass_from_yaml(dataclass: type[T], text: str, *, source: str, migrate: 
         raise SettingsError(f"{source}{line}: {error.problem}") from error
     except yaml.YAMLError as error:
         raise SettingsError(f"{source}: {' '.join(str(error).split())}") from error
+    except MissingKeysError as error:
+        raise MissingKeysError(f"{source}: {error}") from error
     except (SettingsError, FormatError) as error:
         raise SettingsError(f"{source}: {error}") from error
     except (
@@ -171,13 +182,22 @@ def _build(section: type[T], content: Any, root: type, place: str) -> T:
                     f"{place}{key} and {place}{name} are the same setting, but are given as {_brief(value)} and "
                     f"{_brief(content[name])}: remove one"
                 )
-    for item in fields(section):  # type: ignore[arg-type]
-        if item.name not in given and item.default is MISSING and item.default_factory is MISSING:
-            raise SettingsError(f"{place}{item.name} is missing: add it")
+    _refuse_missing(section, given, place)
     try:
         return section(**given)
     except ValueError as error:
         raise SettingsError(str(error)) from error
+
+
+def _refuse_missing(section: type, given: dict[str, Any], place: str) -> None:
+    missing = [
+        place + item.name
+        for item in fields(section)
+        if item.name not in given and item.default is MISSING and item.default_factory is MISSING
+    ]
+    if missing:
+        ending = "is missing: add it" if len(missing) == 1 else "are missing: add them"
+        raise MissingKeysError(f"{listed(missing, 'and')} {ending}")
 
 
 def _aliases(dataclass: Any) -> dict[str, Alias]:
@@ -203,7 +223,7 @@ def _suggestion(name: str, root: type) -> str:
     } | {own_name: own_name for own_name in types_by_name}
     users = [own_name for own_name, annotation in types_by_name.items() if name in _aliases(annotation)]
     if users:
-        return f": it belongs in the section {' or '.join(users)}"
+        return f": it belongs in the section {listed(users, 'or')}"
     matches = difflib.get_close_matches(name, full_names, n=1)
     if not matches and len(full_names) > _MAX_LISTED:
         return ": see --help for the names"

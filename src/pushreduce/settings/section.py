@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from typing import Any, ClassVar, NamedTuple
 
-from pushreduce.settings.error_text import without_breaks
+from pushreduce.settings.error_text import listed, without_breaks
 
 BAD_INPUT = 2
 """The exit code after a mistake that the user can correct."""
@@ -146,28 +146,50 @@ def check(settings: Section, only_with: Iterable[OnlyWith] = ()) -> None:
             _check_value(section, name, value)
             if (name, value) in section.FORMER_DEFAULTS.items():
                 defaults[name] = value
-    for rule in (*only_with, *(rule for section in every for rule in section.ONLY_WITH)):
-        _check_only_with(settings, rule, values, defaults)
+    rules = [*only_with, *(rule for section in every for rule in section.ONLY_WITH)]
+    for rule in rules:
+        _check_only_with(settings, rule, rules, values, defaults)
     for section in reversed(every):
         section.check()
 
 
 def _check_only_with(
-    settings: Section, rule: OnlyWith, values: Mapping[str, Any], defaults: Mapping[str, Any]
+    settings: Section,
+    rule: OnlyWith,
+    rules: list[OnlyWith],
+    values: Mapping[str, Any],
+    defaults: Mapping[str, Any],
 ) -> None:
     if rule.condition not in values or values[rule.condition] in rule.allowed:
         return
     for name in rule.names:
         if values[name] != defaults[name]:
-            remedy = "out" if defaults[name] is None else f"at {defaults[name]}"
+            in_use = {
+                used
+                for each in rules
+                if each.condition == rule.condition and values[rule.condition] in each.allowed
+                for used in each.names
+            }
+            if shared := _name_shared_with(settings, name, in_use):
+                remedy = f"remove it and use {option(shared)}"
+            else:  # An option with the default value undoes a recipe, from which nothing can be removed.
+                remedy = "remove it" + (
+                    "" if defaults[name] is None else f" (its default is {defaults[name]})"
+                )
             # A shared name may be valid here for another field, so the message names the field itself.
             subject = (
                 option(name) if documented_option(settings, name) == option(name) else f"the setting {name}"
             )
             raise SettingsError(
-                f"{subject} has an effect only with {option(rule.condition)} {' or '.join(rule.allowed)}, "
-                f"not with {values[rule.condition]}: leave it {remedy}"
+                f"{subject} has an effect only with {option(rule.condition)} {listed(rule.allowed, 'or')}, "
+                f"not with {values[rule.condition]}: {remedy}"
             )
+
+
+def _name_shared_with(settings: Section, name: str, others: set[str]) -> str | None:
+    """Returns the shared name of the field `name`, if one of the fields `others` has it too."""
+    shared = {alias.setting: alias.shared.name for each in sections(settings) for alias in each.ALIASES}
+    return shared.get(name) if shared.get(name) in map(shared.get, others) else None
 
 
 def _check_value(section: Section, name: str, value: Any) -> None:

@@ -103,6 +103,7 @@ def print_numbers(calibration: Calibration, path: Path, is_one_host: bool) -> No
     if is_one_host:
         print("warning: all ranks are on one host and count as separate hosts, so no network was measured")
     print(
-        f"the growth of the overhead was measured with two small all-reduces, on up to {model.num_ranks} ranks"
+        "the extra overhead for each doubling of the ranks is estimated as the time of two small all-reduces, "
+        f"measured on up to {model.num_ranks} ranks"
     )
     print(f"\n{path}\n{path.with_suffix('.csv')}")

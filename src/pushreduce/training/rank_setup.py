@@ -163,6 +163,12 @@ def choose_device(wanted: str, communicator: Communicator) -> torch.device:
     own = str(torch.cuda.get_device_properties(index).uuid) if visible else None
     of_ranks = communicator.allgather(own)
     without = [rank for rank, gpu in enumerate(of_ranks) if gpu is None or gpu in of_ranks[:rank]]
+    if wanted == "cuda" and not any(of_ranks):
+        raise AgreedError("--device cuda: PyTorch finds no GPU: use --device cpu")
+    if wanted == "cuda" and without and of_ranks[without[0]] is None:
+        raise AgreedError(
+            f"--device cuda: PyTorch finds no GPU for rank {without[0]}: use only hosts with GPUs, or --device cpu"
+        )
     if wanted == "cuda" and without:
         raise AgreedError(
             f"--device cuda: no GPU for rank {without[0]}: start at most one rank per GPU, or use --device cpu"

@@ -5,10 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import torch
 
 from pushreduce import algorithms
 from pushreduce.cli import train
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.integrations.choice import settings_of
+from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.settings.file import to_yaml
 from pushreduce.settings.section import SettingsError, option
 from pushreduce.training.settings.command_line import build_parser, parse
@@ -84,7 +87,7 @@ def test_two_names_with_different_values_are_refused(
     [
         (
             "--algorithm allreduce --staleness 1",
-            "--staleness has an effect only with --algorithm lasgd or sgp",
+            "--staleness has an effect only with --algorithm lasgd, sgp, adpsgd",
         ),
         ("--compression-rank 4", "only with --algorithm pipesgd or powersgd, not with lasgd: remove it"),
         ("--algorithm pipesgd --residual late", "--residual has an effect only with --algorithm powersgd"),
@@ -111,7 +114,7 @@ def test_a_staleness_of_0_does_not_make_lasgd_unbounded(tmp_path: Path) -> None:
     assert "--tau-max 0 for unbounded" in error_of(
         f"--settings {file_with(tmp_path, 'lasgd', 'staleness: 0')}"
     )
-    with pytest.raises(SettingsError, match="--tau-max 0 for unbounded"):
+    with pytest.raises(SettingsError, match=r"^staleness is 0, .* tau_max=0 for unbounded"):
         settings_of("lasgd", {"staleness": 0})
     assert parse(["--tau-max", "0"]).of_algorithm.tau_max == 0
 
@@ -142,3 +145,32 @@ def test_the_help_shows_the_shared_names_and_those_of_the_papers() -> None:
 def test_ranks_compare_the_value_of_the_chosen_algorithm(algorithm, shared, field, value, other) -> None:
     compared = train._by_option(parse(f"--algorithm {algorithm} {option(shared)} {value}".split()))
     assert compared[option(field if field in ("tau", "tau_max") else shared)] == str(value)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "keywords", "expected"),
+    [
+        ("powersgd", {"compression_rank": 0}, "^compression_rank is 0: it must lie in"),
+        ("sgp", {"momentum_correction": 0.1}, "^momentum_correction needs an optimizer with momentum"),
+        ("sgp", {"graph": "ring", "num_peers": 2}, '^num_peers has an effect only with graph="exponential",'),
+        ("lasgd", {"wire_dtype": torch.bfloat16}, 'must be a string, .* pass wire_dtype="bfloat16"'),
+        ("allreduce", {"staleness": 1}, "only with lasgd, sgp, adpsgd, .* or parameter-server, not with"),
+    ],
+)
+def test_the_optimizer_names_keywords_and_no_options(algorithm: str, keywords: dict, expected: str) -> None:
+    def body(communicator) -> None:
+        model = torch.nn.Linear(2, 2)
+        optimizer = torch.optim.Adam(model.parameters())
+        with pytest.raises(ValueError, match=expected) as caught:
+            DistributedOptimizer(optimizer, model, algorithm, communicator=communicator, **keywords)
+        assert "--" not in str(caught.value)
+
+    SimulatedCluster(2).run(body)
+
+
+@pytest.mark.parametrize("has_model", [False, True])
+def test_named_parameters_are_refused_with_the_remedy(has_model: bool) -> None:
+    model = torch.nn.Linear(2, 2)
+    arguments = [torch.optim.Adam(model.parameters()), *([model] if has_model else [])]
+    with pytest.raises(ValueError, match="remove it and pass the model as the second argument"):
+        DistributedOptimizer(*arguments, named_parameters=model.named_parameters())

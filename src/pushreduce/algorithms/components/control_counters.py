@@ -1,8 +1,8 @@
 """Control counters that are appended to a payload, encoded so that integers survive a float32 all-reduce exactly.
 
-float32 represents every integer only up to 2^24. A count is therefore sent as two base-4096 digits, of which the higher
-one may exceed 4096 if there are few ranks. Multiplying the mean by the number of ranks and rounding then recovers any
-sum below 2^22 exactly.
+The all-reduce returns the mean of each counter. Multiplying it by the number of ranks and rounding recovers the sum,
+which is exact in float32 as long as the sum is below 2^22. The number of samples can be larger, so it is split into its
+quotient and remainder by 4096, which are sent as two counters. The remainders of up to 1024 ranks stay below the limit.
 """
 
 from __future__ import annotations

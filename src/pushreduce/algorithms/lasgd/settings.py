@@ -19,8 +19,8 @@ class LASGDSettings(WireSettings):
     """LASGD, Locally Asynchronous SGD (`--algorithm lasgd`)."""
 
     tau_max: int = 1
-    """The paper's name for --staleness: the number of local steps after which a worker waits for the all-reduce in
-    flight. With --tau-max 0, a worker never waits and the staleness is unbounded.
+    """The number of local steps after which a worker waits for the all-reduce in flight. From 1 on, it is the paper's
+    name for --staleness. Only 0 differs: with --tau-max 0, a worker never waits and the staleness is unbounded.
     """
     elastic_alpha: float = 1.0
     """The fraction of its distance to the centre z that a worker moves when it synchronises (equation 6)."""
@@ -32,7 +32,14 @@ class LASGDSettings(WireSettings):
     form. Otherwise it is 1.
     """
 
-    ALIASES = (Alias(STALENESS, "tau_max", hides_setting=False, note="It must be at least 1."),)
+    ALIASES = (
+        Alias(
+            STALENESS,
+            "tau_max",
+            hides_setting=False,
+            note="It must be at least 1, because --tau-max 0 means that a worker never waits.",
+        ),
+    )
     INTERVALS: ClassVar[dict[str, str]] = {
         "tau_max": "[0, inf)",
         "elastic_alpha": "(0, 1]",

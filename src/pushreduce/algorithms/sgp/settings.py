@@ -26,14 +26,12 @@ class SGPSettings(WireSettings):
     average_rounds: int = 0
     """These steps average gradients over all ranks and send no PushSum messages."""
     momentum_correction: float = 0.0
-    """Receiving messages undoes part of a worker's progress. This fraction of that part, divided by the learning rate,
-    is removed from its momentum too. The paper uses 0.
-    """
+    """The fraction of gossip's change to the weights that is also applied to the momentum. The paper uses 0."""
     biased: bool = False
     """Take the gradient at x instead of x / w. This is an ablation, because with overlap x is the wrong point."""
     slot_patience_seconds: float | None = None
-    """The time to wait for a slow receiver before the sender keeps the message's mass, which it does only if w <= 1.
-    With 0 it does not wait. By default it waits indefinitely.
+    """The time for which a worker waits for a slow receiver. It then keeps its share instead of sending it, unless it
+    already holds more than its part. With 0 it does not wait. By default it waits indefinitely.
     """
 
     ALIASES = (Alias(STALENESS, "tau", hides_setting=False), Alias(ALLREDUCE_WARMUP_STEPS, "average_rounds"))

@@ -12,7 +12,10 @@ from pushreduce.cluster.emulated import plan
 from pushreduce.cluster.emulated.plan import Cluster
 
 _NUM_QUEUES = 16
-"""The number of queues per link, a power of two. The peer's address selects one, so further hosts share queues."""
+"""The number of queues per link, a power of two.
+
+The peer's address selects the queue. If there are more hosts than queues, the traffic of several peers shares a queue.
+"""
 _ACKNOWLEDGEMENT_BYTES = 52
 """The size of the IP and TCP headers, with time stamps."""
 _LENGTH, _END_OF_SOURCE, _END_OF_DESTINATION = 2, 15, 19

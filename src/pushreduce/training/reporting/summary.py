@@ -238,10 +238,13 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
         label = "total" if name == "iteration" else "  " + name.replace("_", " ")
         median, mean = (_format("{:.2f}", summary.get(f"{name}_ms_{which}")) for which in ("median", "mean"))
         lines.append(f"  {label:<{width}}  {median:>9} {mean:>9}")
+    num_warm_up = summary["warm_up_steps"]
+    warm_up = {0: "", 1: " and the first step"}.get(num_warm_up, f" and the first {num_warm_up} steps")
     lines += [
-        f"  These times exclude evaluations and the first {summary['warm_up_steps']} steps.",
+        f"  These times exclude evaluations{warm_up}.",
         '  "blocked" is the time spent waiting for other workers.',
-        "  The consensus distance is how far the workers' models are from their mean, in updates of that mean.",
+        "  The consensus distance is how far the workers' models are from their mean,",
+        "  as a multiple of one step's change to that mean.",
         "",
         "",
     ]

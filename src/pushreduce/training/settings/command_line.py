@@ -14,6 +14,8 @@ from typing import Any, get_type_hints
 
 from pushreduce import algorithms, recipes
 from pushreduce.settings.command_line import Parser, add_settings, from_word, metavar_of, with_values
+from pushreduce.settings.error_text import listed
+from pushreduce.settings.file import UnreadableFileError
 from pushreduce.settings.help_text import help_of
 from pushreduce.settings.section import (
     Alias,
@@ -58,7 +60,7 @@ def build_parser() -> Parser:
         lines = [shared.help]
         for name, alias in users.items():
             settings = _settings_class_of(name)
-            text = f"It is the same as {option(alias.setting)}. {alias.note}".strip()
+            text = f"It sets {option(alias.setting)}. {alias.note}".strip()
             if is_hidden(settings, alias.setting):
                 text = help_of(settings(), alias.setting)
             lines.append(f"- {name}: {text}")
@@ -84,7 +86,14 @@ def parse(argv: list[str]) -> Settings:
         file = _settings_file(given)
     except OSError as error:
         raise SettingsError(f"{error.filename}: {error.strerror}: correct the path") from error
-    base = run_settings() if file is None else load(file)
+    try:
+        base = run_settings() if file is None else load(file)
+    except UnreadableFileError as error:
+        if given["settings"] is None:
+            raise
+        raise SettingsError(
+            f"{error}: check the path, or create the file with `pushreduce recipes NAME > FILE`"
+        ) from error
     if base.resume:
         raise SettingsError(f"{file}: resume belongs on the command line: remove it and add --resume")
     is_evaluation = given.get("evaluate") is not None
@@ -130,7 +139,8 @@ def _values_of_shared_names(given: Mapping[str, Any], algorithm: str) -> dict[st
         flag = option(shared.name)
         if algorithm not in users:
             raise SettingsError(
-                f"{flag} has an effect only with --algorithm {' or '.join(users)}, not with {algorithm}: remove it"
+                f"{flag} has an effect only with --algorithm {listed(users, 'or')}, not with {algorithm}: "
+                "remove it"
             )
         settings, name = _settings_class_of(algorithm), users[algorithm].setting
         try:

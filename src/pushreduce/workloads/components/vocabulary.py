@@ -7,6 +7,7 @@ decides where the file is stored and which text it is trained on. A "piece" is S
 from __future__ import annotations
 
 import hashlib
+import re
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
@@ -22,6 +23,8 @@ from pushreduce.settings.atomic_file import write_atomically
 VOCABULARY = "vocabulary.model"
 """The name of the vocabulary file. It is stored next to the tokens or weights that depend on it."""
 PADDING, UNKNOWN, BEGIN, END = range(4)
+MIN_SIZE = 300
+"""The smallest --vocabulary-size. The special tokens and the byte values alone take 260 pieces."""
 _LONGEST_LINE = 2**16 - 1
 """The longest training line in bytes.
 
@@ -112,12 +115,23 @@ def train_vocabulary(lines: Iterable[str], path: Path, *, size: int, normalise: 
     try:
         _call_interruptibly(train)
     except RuntimeError as error:
-        reason = " ".join(str(error).split())[-160:]
-        raise ValueError(
-            f"cannot train a vocabulary of {size} subwords on this text ({reason}): "
-            "change --vocabulary-size or use more text"
-        ) from error
+        raise ValueError(f"cannot train a vocabulary of {size} subwords: {_explain(error)}") from error
     write_atomically(path, model.getvalue())
+
+
+def _explain(error: RuntimeError) -> str:
+    """Returns the cause and the remedy of an error of SentencePiece's trainer."""
+    message = " ".join(str(error).split())
+    if too_high := re.search(r"too high .* <= (\d+)", message):
+        most = int(too_high[1])
+        if most < MIN_SIZE:
+            return f"the text supports only {most}, and the minimum is {MIN_SIZE}: use more text"
+        return f"the text supports at most {most}: give --vocabulary-size {most} or less, or use more text"
+    if too_low := re.search(r"smaller than required_chars\. \d+ vs (\d+)", message):
+        return f"the text has too many different characters: give --vocabulary-size {too_low[1]} or more"
+    if "sentences_.empty()" in message:
+        return f"every line of the text is empty or longer than {_LONGEST_LINE} bytes: use other text"
+    return f"SentencePiece reports {message[-160:]!r}: change --vocabulary-size or use more text"
 
 
 def _call_interruptibly(function: Callable[[], object]) -> None:

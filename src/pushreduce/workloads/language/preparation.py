@@ -179,8 +179,8 @@ def _choose_validation(hashes: np.ndarray, lengths: np.ndarray, share: float) ->
     )
     if len(hashes) == 0 or held_out == hashes.max():
         raise ValueError(
-            "the text has too few documents to hold some out for validation: give more files, or use "
-            "--separator to name the line that separates documents"
+            "the text has too few documents to hold some out for validation: give more files, or name the line "
+            "between documents, as in --separator ' ' for blank lines or --separator '<|endoftext|>'"
         )
     return int(held_out)
 

@@ -62,3 +62,8 @@ def test_a_gpu_each_or_none(visible, ranks_per_host, expected, monkeypatch):
     else:
         refusals = choose(monkeypatch, "cuda", visible, ranks_per_host)
         assert all(f"no GPU for rank {len(visible) - 1}" in refusal for refusal in refusals)
+
+
+def test_a_machine_without_gpus_is_told_to_use_the_cpu(monkeypatch):
+    refusals = choose(monkeypatch, "cuda", [[], []], 2)
+    assert refusals == ["--device cuda: PyTorch finds no GPU: use --device cpu"] * 2

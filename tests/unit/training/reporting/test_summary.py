@@ -147,3 +147,12 @@ def test_a_run_without_a_summary_has_not_finished(tmp_path: Path) -> None:
         (tmp_path / "summary.json").write_text(content)
         with pytest.raises(ValueError, match=r"not the summary of a run|metadata is invalid"):
             read_summary(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("num_warm_up", "ending"), [(0, "."), (1, " and the first step."), (3, " and the first 3 steps.")]
+)
+def test_the_footnote_counts_the_warm_up_steps(num_warm_up: int, ending: str) -> None:
+    stream = io.StringIO()
+    print_summary({**summarise(make_run(10)), "warm_up_steps": num_warm_up}, stream)
+    assert f"These times exclude evaluations{ending}\n" in stream.getvalue()

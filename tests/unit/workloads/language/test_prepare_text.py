@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import numpy as np
@@ -102,6 +103,34 @@ def test_a_failure_gives_a_one_line_error_and_leaves_no_files(
     assert message in error
     assert error.count("\n") == 1
     assert not [*tmp_path.glob("data/*"), *tmp_path.glob("data/.*")]
+
+
+def test_the_remedies_for_a_small_text_work(tmp_path: Path, capsys) -> None:
+    (tmp_path / "text.txt").write_text("\n".join(document.replace("\n\n", "\n") for document in DOCUMENTS))
+    options = [str(tmp_path / "text.txt"), "--output", str(tmp_path / "tokens")]
+    for remedy in ("(--separator) '( )'", r"(--vocabulary-size) (\d+) or less"):
+        with pytest.raises(SystemExit, match="2"):
+            prepare_text.main(options)
+        error = capsys.readouterr().err
+        assert ".cc" not in error
+        options += re.findall(remedy, error)[0]
+    prepare_text.main(options)
+    assert "validation: 1 document, " in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("line", "size", "expected"),
+    [
+        ("ab", 300, "the minimum is 300: use more text"),
+        ("abcdef", 262, "give --vocabulary-size 266 or more"),
+        ("", 300, "every line of the text is empty"),
+    ],
+)
+def test_a_vocabulary_that_cannot_be_learnt_is_explained(
+    line: str, size: int, expected: str, tmp_path: Path
+) -> None:
+    with pytest.raises(ValueError, match=expected):
+        train_vocabulary([line], tmp_path / "vocabulary.model", size=size, normalise=False)
 
 
 def test_documentation_is_read_and_not_run(tmp_path: Path, monkeypatch) -> None:

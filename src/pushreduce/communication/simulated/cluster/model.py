@@ -10,12 +10,14 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
 from pushreduce.settings.atomic_file import write_atomically
-from pushreduce.settings.file import load_dataclass, to_yaml
+from pushreduce.settings.file import MissingKeysError, UnreadableFileError, load_dataclass, to_yaml
+from pushreduce.settings.section import SettingsError
 
 _BITS = 8
 _BYTES_PER_ELEMENT = 4
@@ -238,14 +240,25 @@ class ClusterModel:
         )
 
 
-def load_cluster_model(path: Path) -> ClusterModel:
-    """Reads a cluster model from a YAML file.
+def load_cluster_model(path: Path, *, default_step_seconds: float | None = None) -> ClusterModel:
+    """Reads a cluster model from a YAML file. If `default_step_seconds` is given, the file may omit `step_seconds`.
 
     Raises:
         SettingsError: if the file cannot be read, a key is unknown or missing, or a value has the wrong type or is out
             of range. The message is one line.
     """
-    return load_dataclass(ClusterModel, path, kind="cluster file")
+    defaults = {} if default_step_seconds is None else {"step_seconds": default_step_seconds}
+
+    def with_defaults(content: Any) -> Any:
+        return defaults | (content or {}) if isinstance(content, dict | None) else content
+
+    example = "`pushreduce plan --help` shows a minimal cluster file"
+    try:
+        return load_dataclass(ClusterModel, path, kind="cluster file", migrate=with_defaults)
+    except UnreadableFileError as error:
+        raise SettingsError(f"{error}: check the path, or write the file ({example})") from error
+    except MissingKeysError as error:
+        raise SettingsError(f"{error} ({example})") from error
 
 
 def save_cluster_model(model: ClusterModel, path: Path) -> None:
