@@ -80,7 +80,7 @@ venv=$root/.venv
 # --- check the prerequisites ------------------------------------------------------------------------------------------
 
 stamp=$(
-  echo "$root" "$mpi" "$found" $mpich_version $openmpi_version "gpu $gpu $(! has_gpu || echo there)" "$("$python" --version)"
+  echo "$root" "$mpi" "$found" "$mpich_version" "$openmpi_version" "gpu $gpu $(! has_gpu || echo there)" "$("$python" --version)"
   cd "$root"
   sha256sum requirements.txt pyproject.toml scripts/{setup,environment,horovod_needs,install_horovod}.sh \
     src/pushreduce/cli/install_horovod.py src/pushreduce/cluster/horovod_build/*.py

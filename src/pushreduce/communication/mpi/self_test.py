@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -44,7 +45,8 @@ def main() -> None:
 
     world = MPI.COMM_WORLD
     window = MPI.Win.Allocate(8, 8, comm=world)
-    received = np.frombuffer(memoryview(window.tomemory()), dtype=np.int64)
+    memory: Any = window.tomemory()  # The stubs of mpi4py and NumPy disagree about this buffer type.
+    received = np.frombuffer(memory, dtype=np.int64)
     received[0] = -1
     world.Barrier()
     window.Lock_all()
