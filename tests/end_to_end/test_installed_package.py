@@ -48,11 +48,11 @@ def succeed(*command: str | Path, cwd: Path) -> None:
 def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A git repository with the working tree's files, so that uncommitted changes are tested too."""
     directory = tmp_path_factory.mktemp("repository")
-    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    for name in subprocess.check_output(listing, cwd=ROOT, text=True).split("\0"):
-        if (ROOT / name).is_file():
-            (directory / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(ROOT / name, directory / name)
+    generated = shutil.ignore_patterns("__pycache__", "*.egg-info", "runs")
+    for name in ("src", "experiments"):
+        shutil.copytree(ROOT / name, directory / name, symlinks=True, ignore=generated)
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, directory)
     git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
     for arguments in (["init"], ["add", "."], ["commit", "--no-verify", "-m", "Test"]):
         succeed(*git, *arguments, cwd=directory)
