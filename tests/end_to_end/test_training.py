@@ -44,7 +44,8 @@ COMMON = [
 RUNS = {
     "alone-lasgd": (1, "mpirun", ["--algorithm", "lasgd"]),
     "two-allreduce": (2, "mpirun", ["--algorithm", "allreduce"]),
-    "four-lasgd": (4, "mpirun", ["--algorithm", "lasgd", "--tau-max", "5"]),
+    # With five stale steps the common learning rate is near the limit of stability, where timing decides the result.
+    "four-lasgd": (4, "mpirun", ["--algorithm", "lasgd", "--tau-max", "5", "--base-lr", "0.2"]),
     "horovodrun-two-lasgd": (2, "horovodrun", ["--algorithm", "lasgd"]),
 }
 
