@@ -44,8 +44,8 @@ COMMON = [
 RUNS = {
     "alone-lasgd": (1, "mpirun", ["--algorithm", "lasgd"]),
     "two-allreduce": (2, "mpirun", ["--algorithm", "allreduce"]),
-    # With five stale steps the common learning rate is near the limit of stability, where timing decides the result.
-    "four-lasgd": (4, "mpirun", ["--algorithm", "lasgd", "--tau-max", "5", "--base-lr", "0.2"]),
+    # With five stale steps, training diverges at the common learning rate.
+    "four-lasgd": (4, "mpirun", ["--algorithm", "lasgd", "--tau-max", "5", "--base-lr", "0.1"]),
     "horovodrun-two-lasgd": (2, "horovodrun", ["--algorithm", "lasgd"]),
 }
 
@@ -92,10 +92,10 @@ def test_run_directory_holds_exactly_the_documented_files(trained):
 
 
 def test_saved_settings_are_those_of_the_run_resolved(trained):
-    directory, _, _ = trained
+    directory, num_ranks, _ = trained
     settings = load(directory / "settings.yaml")
     assert settings.training.epochs == 4
-    assert settings.optimizer.base_lr == 0.4
+    assert settings.optimizer.base_lr == (0.1 if num_ranks == 4 else 0.4)
     assert settings.data.batch_size_per_rank == 32
     assert (settings.run_dir, settings.resume) == (None, False)
 
