@@ -11,7 +11,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from pushreduce.communication.mpi.startup.environment import find_commit
+from pushreduce.communication.runtime.environment import find_commit
 
 
 def describe_machine() -> dict[str, Any]:

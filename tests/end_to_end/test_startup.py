@@ -19,7 +19,7 @@ pytestmark = pytest.mark.skipif(shutil.which("mpirun") is None, reason="needs th
 
 PREAMBLE = """
 import os, signal, sys, threading, time
-from pushreduce.communication.mpi.health import shutdown, stop_signals
+from pushreduce.communication.runtime import shutdown, stop_signals
 from pushreduce.communication.mpi.startup import mpi_start
 from pushreduce.communication.mpi import connection
 def say(text): os.write(1, (text + "\\n").encode())
@@ -80,7 +80,7 @@ def test_both_libraries_agree_and_settings_are_made(tmp_path: Path) -> None:
 process = connection.start(quiet=True)
 import json, torch, horovod.torch as hvd
 from mpi4py import MPI
-from pushreduce.communication.mpi.startup.environment import describe_environment
+from pushreduce.communication.runtime.environment import describe_environment
 assert (process.rank, process.size) == (MPI.COMM_WORLD.rank, 3) == (hvd.rank(), hvd.size())
 assert (process.local_rank, process.local_size) == (process.rank, 3)
 assert MPI.Query_thread() == MPI.THREAD_MULTIPLE
@@ -393,7 +393,7 @@ def test_ranks_that_differ_are_refused_before_horovod_starts(tmp_path: Path) -> 
     """The cases run in turn in one job, because all ranks raise the error and their state stays unchanged."""
     body = f"""
 import importlib
-from pushreduce.communication.mpi.startup import host_facts
+from pushreduce.communication.runtime import host_facts
 rank = mpi_start.rank_without_horovod()
 for name, (change, _) in {DIFFERENT!r}.items():
     settings, clock, environment = {{"--seed": "0"}}, time.time, dict(os.environ)

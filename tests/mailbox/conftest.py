@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from pushreduce.communication.interface.topology import Topology, build_topology
-from pushreduce.communication.mpi.health import shutdown
 from pushreduce.communication.mpi.rma.mailbox_check import LimitedWait
 from pushreduce.communication.mpi.startup import mpi_settings, mpi_start
+from pushreduce.communication.runtime import shutdown
 
 HANGS_AFTER_SECONDS = 60.0
 _LAUNCHED = mpi_settings.read_launch(os.environ, on_terminal=os.isatty(0)).num_ranks >= 2

@@ -46,7 +46,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_unconfigure(config: pytest.Config) -> None:
     if hasattr(config, "communicator"):
-        from pushreduce.communication.mpi.health import shutdown
+        from pushreduce.communication.runtime import shutdown
 
         shutdown.shut_down()
 

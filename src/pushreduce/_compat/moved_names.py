@@ -57,14 +57,14 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "communication.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
     "communication.mpi_settings": {"communication.interface.averages": "RING_THRESHOLD_BYTES SEGMENT_BYTES"},
     "communication.real.ending": {
-        "communication.mpi.health.shutdown": "meet_at_end=install_exit_barrier "
+        "communication.runtime.shutdown": "meet_at_end=install_exit_barrier "
         "end_before_horovod=register_exit_handler "
         "seconds_to_come=exit_patience_seconds has_lost_a_rank=has_exiting_rank"
         " call_lost_ranks=report_blocked call_off=report_unblocked"
     },
-    "communication.real.heartbeat": {"communication.mpi.health.heartbeat": "say_farewell=announce_exit"},
+    "communication.real.heartbeat": {"communication.runtime.heartbeat": "say_farewell=announce_exit"},
     "communication.real.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
-    "communication.real.last_meeting": {"communication.mpi.health.exit_barrier": "LastMeeting=ExitBarrier"},
+    "communication.real.last_meeting": {"communication.runtime.exit_barrier": "LastMeeting=ExitBarrier"},
     "communication.real.mpi_start": {
         "communication.mpi.startup.mpi_start": "SET_UP=INSTALL_COMMAND forget_shared_memory=unlink_shared_memory"
     },
@@ -77,7 +77,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "communication.simulated_exchange": {"communication.simulated.exchange": "Meeting=CollectiveOperation"},
     "communication.startup": {
-        "communication.mpi.health.shutdown": "BAD_INPUT abort before_shut_down exit_with_bad_input "
+        "communication.runtime.shutdown": "BAD_INPUT abort before_shut_down exit_with_bad_input "
         "has_lost_a_rank=has_exiting_rank install_exception_hook "
         "seconds_to_come=exit_patience_seconds shut_down",
         "communication.mpi.startup.mpi_start": "StartupError mpi_library num_cores rank_without_horovod settings_made",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 
 from pushreduce.communication.mpi import connection
-from pushreduce.communication.mpi.health import shutdown
+from pushreduce.communication.runtime import shutdown
 from pushreduce.settings.section import SettingsError, documented_option, leaves
 from pushreduce.training.settings.command_line import build_parser, parse
 from pushreduce.training.settings.run import Settings, run_settings

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from pushreduce.communication.mpi.startup import hostfile
-from pushreduce.communication.mpi.startup.hostfile import Host
+from pushreduce.cluster import hostfile
+from pushreduce.cluster.hostfile import Host
 from pushreduce.settings.command_line import Parser
 
 _NUM_RANKS = ("-np", "--np", "-n", "--n", "--num-proc")

@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from pathlib import Path
 
-from pushreduce.communication.mpi.startup import hostfile
-from pushreduce.communication.mpi.startup.hostfile import Host
+from pushreduce.cluster import hostfile
+from pushreduce.cluster.hostfile import Host
 from pushreduce.communication.mpi.startup.mpi_settings import launcher_is_open_mpi
 
 _ANSWERS_WITHIN_SECONDS = 60.0

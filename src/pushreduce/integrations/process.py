@@ -8,7 +8,7 @@ import torch
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.mpi import connection
-from pushreduce.communication.mpi.health import shutdown
+from pushreduce.communication.runtime import shutdown
 from pushreduce.integrations import trainers
 from pushreduce.integrations.collectives import tensors
 from pushreduce.integrations.collectives.coordinator import coordinator_of

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from pushreduce.cluster.check import findings, trial
 from pushreduce.cluster.check.answers import Answer
 from pushreduce.cluster.check.trial import Outcome
-from pushreduce.communication.mpi.startup import consistency, host_facts
-from pushreduce.communication.mpi.startup.hostfile import Host
+from pushreduce.cluster.hostfile import Host
+from pushreduce.communication.runtime import consistency, host_facts
 
 NUM_HOSTS = 4
 NAMES = [f"node{index}" for index in range(NUM_HOSTS)]

@@ -12,9 +12,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pushreduce.cluster import hostfile
 from pushreduce.cluster.emulated import namespaces, plan, secure_shell, ssh_stand_in
 from pushreduce.cluster.emulated.plan import Cluster, UserError
-from pushreduce.communication.mpi.startup import emulated_host, hostfile
+from pushreduce.communication.runtime import emulated_host
 
 ROOT = Path(__file__).parents[3]
 

@@ -13,8 +13,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from pushreduce.cluster.hostfile import Host
 from pushreduce.cluster.launch import why_unreachable
-from pushreduce.communication.mpi.startup.hostfile import Host
 
 ROOT = Path(__file__).parents[3]
 VERSIONS = {

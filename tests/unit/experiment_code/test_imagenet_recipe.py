@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pushreduce.communication.mpi.startup import hostfile
+from pushreduce.cluster import hostfile
 from pushreduce.training.schedule import LearningRate
 from pushreduce.training.settings.command_line import parse
 from pushreduce.training.settings.run import Settings

@@ -1,4 +1,4 @@
-"""Queries every host over ssh for its facts (`communication/mpi/startup/host_facts.py`) and its time."""
+"""Queries every host over ssh for its facts (`communication/runtime/host_facts.py`) and its time."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import IO, Any
 
 from pushreduce.cluster import launch
-from pushreduce.communication.mpi.startup import host_facts
-from pushreduce.communication.mpi.startup.hostfile import Host
+from pushreduce.cluster.hostfile import Host
+from pushreduce.communication.runtime import host_facts
 
 _SECONDS = 25.0
 """The time limit for all answers of one host."""

@@ -10,7 +10,7 @@ from statistics import median
 
 from pushreduce.cluster.check.answers import Answer
 from pushreduce.cluster.check.trial import PARTS, Outcome
-from pushreduce.communication.mpi.startup import consistency
+from pushreduce.communication.runtime import consistency
 
 _MAX_CLOCK_DIFFERENCE_SECONDS = 1.0
 """With a larger offset, the logs of the hosts are out of order. NTP keeps it within milliseconds."""

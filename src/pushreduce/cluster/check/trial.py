@@ -14,9 +14,9 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from pushreduce.cluster import launch
+from pushreduce.cluster.hostfile import Host
 from pushreduce.cluster.launcher import environment_of_launcher
 from pushreduce.communication.mpi import connection
-from pushreduce.communication.mpi.startup.hostfile import Host
 
 if TYPE_CHECKING:
     from pushreduce.communication.interface.communicator import Communicator
@@ -109,7 +109,7 @@ def main() -> None:
 
     from pushreduce.communication.interface.topology import build_topology
     from pushreduce.communication.mpi.collectives.plain_mpi import PlainMPI
-    from pushreduce.communication.mpi.health import shutdown
+    from pushreduce.communication.runtime import shutdown
 
     def tell(part: str, result: Any) -> None:
         if communicator.rank == 0:

@@ -331,7 +331,7 @@ def machinefile(cluster: Cluster) -> str:
 
 
 def attributes(cluster: Cluster, host: str) -> str:
-    """Returns the content of a host's HOST_FILE, which `communication/mpi/startup/emulated_host.py` reads.
+    """Returns the content of a host's HOST_FILE, which `communication/runtime/emulated_host.py` reads.
 
     It is a file because a launcher might not forward an environment variable to other hosts.
     """

@@ -15,6 +15,7 @@ from typing import Any, NoReturn, Protocol
 
 import torch
 
+from pushreduce.communication.interface.byte_channel import ByteChannel
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.side_channel import SideChannel
@@ -230,6 +231,13 @@ class Communicator(ABC):
         Algorithms do not use it, so a communicator that serves only algorithms need not implement it.
         """
         raise NotImplementedError(f"{type(self).__name__} must implement open_side_channel for this use")
+
+    def open_byte_channel(self) -> ByteChannel:
+        """Opens a new channel for background transfers. It is collective, and needs at least two ranks.
+
+        Only hosts without a shared file system use it, so a simulated cluster need not implement it.
+        """
+        raise NotImplementedError(f"{type(self).__name__} must implement open_byte_channel for this use")
 
     @abstractmethod
     def split_by_host(self) -> HostSplit:

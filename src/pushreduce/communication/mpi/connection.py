@@ -1,7 +1,7 @@
 """Starts MPI and then Horovod, in the same order on all ranks, and checks that they work together.
 
 `connect` is the entry point for a training script. `startup/mpi_start.py` initialises MPI, `horovod_mpi.py` does the
-communication during a run, and `health/shutdown.py` ends the process. mpi4py and Horovod are only imported inside
+communication during a run, and `runtime/shutdown.py` ends the process. mpi4py and Horovod are only imported inside
 functions, so importing this module starts nothing.
 """
 
@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pushreduce.communication.mpi.collectives import host_leaders
-from pushreduce.communication.mpi.health import heartbeat, shutdown
-from pushreduce.communication.mpi.startup import consistency, host_facts, mpi_settings
+from pushreduce.communication.mpi.startup import mpi_settings
 from pushreduce.communication.mpi.startup.mpi_start import (
     INSTALL_COMMAND,
     StartupError,
@@ -28,6 +27,7 @@ from pushreduce.communication.mpi.startup.mpi_start import (
     start_mpi,
     unlink_shared_memory,
 )
+from pushreduce.communication.runtime import consistency, heartbeat, host_facts, shutdown
 
 if TYPE_CHECKING:  # This import needs torch, and reporting bad settings should not have to load torch.
     from pushreduce.communication.interface.communicator import Communicator

@@ -1,6 +1,6 @@
 """The `Communicator` for real clusters. Horovod carries averages and broadcasts, and mpi4py carries small objects.
 
-Every outstanding Horovod operation has a name. `connection.py` starts both libraries, and `health/shutdown.py` stops
+Every outstanding Horovod operation has a name. `connection.py` starts both libraries, and `runtime/shutdown.py` stops
 them. Horovod's `synchronize` blocks inside C++, where Python's signal handlers cannot run, so every wait here polls.
 """
 
@@ -34,12 +34,12 @@ from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.rounding import split_rounded
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.mpi.collectives import host_leaders
-from pushreduce.communication.mpi.collectives.host_memory import HostMemory
 from pushreduce.communication.mpi.collectives.side_channel import MPISideChannel
 from pushreduce.communication.mpi.collectives.two_stage_averages import TwoStageAverages
-from pushreduce.communication.mpi.health import shutdown
 from pushreduce.communication.mpi.rma import one_sided
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
+from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.host_memory import HostMemory
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402

@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 
 from pushreduce.communication.mpi import connection
-from pushreduce.communication.mpi.health import shutdown
 from pushreduce.communication.mpi.startup.mpi_settings import mpi_libraries
+from pushreduce.communication.runtime import shutdown
 
 
 def libraries_of_mpi4py() -> list[str]:

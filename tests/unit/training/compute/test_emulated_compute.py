@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from pushreduce.communication.mpi.startup import emulated_host
+from pushreduce.communication.runtime import emulated_host
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.settings.section import SettingsError
 from pushreduce.training.compute.emulated_compute import EmulatedCompute

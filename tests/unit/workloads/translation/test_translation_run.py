@@ -18,7 +18,7 @@ from small_loop import build
 from pushreduce import algorithms
 from pushreduce.cli import translate
 from pushreduce.communication.interface.agreement import AgreedError
-from pushreduce.communication.mpi.startup.environment import describe_process
+from pushreduce.communication.runtime.environment import describe_process
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.training.model import load_model
 from pushreduce.training.rank_setup import run_rank

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 
 from pushreduce.communication.interface.side_channel import MAX_HEADER_BYTES, SideChannel
-from pushreduce.communication.mpi.health import shutdown
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
+from pushreduce.communication.runtime import shutdown
 
 _LENGTH_BYTES = 2
 

@@ -15,8 +15,8 @@ from horovod.common.exceptions import HorovodInternalError
 
 from pushreduce.communication.interface.averages import SEGMENT_BYTES
 from pushreduce.communication.interface.rounding import part_of, rounded_mean, split_rounded
-from pushreduce.communication.mpi.health import shutdown
 from pushreduce.communication.mpi.helper_thread import HelperThread
+from pushreduce.communication.runtime import shutdown
 
 
 @dataclass(eq=False)

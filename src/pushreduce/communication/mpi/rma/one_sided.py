@@ -17,7 +17,6 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox, MailboxError
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.mpi.health import shutdown
 from pushreduce.communication.mpi.rma.mailbox_check import (
     LIMIT_SECONDS,
     LimitedWait,
@@ -29,8 +28,9 @@ from pushreduce.communication.mpi.rma.vector_check import find_problem as find_p
 from pushreduce.communication.mpi.rma.vector_windows import VectorWindows
 from pushreduce.communication.mpi.rma.windows import OutOfWindowMemoryError
 from pushreduce.communication.mpi.startup import mpi_start
-from pushreduce.communication.mpi.startup.emulated_host import this_host
-from pushreduce.communication.mpi.startup.environment import transport_settings
+from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.emulated_host import this_host
+from pushreduce.communication.runtime.environment import transport_settings
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402

@@ -12,7 +12,8 @@ import socket
 from pathlib import Path
 from typing import Any
 
-from pushreduce.communication.mpi.startup import emulated_host, host_facts, mpi_settings
+from pushreduce.communication.mpi.startup import mpi_settings
+from pushreduce.communication.runtime import emulated_host, host_facts
 
 settings_made: dict[str, str] = {}
 """The environment variables that were set before MPI started."""

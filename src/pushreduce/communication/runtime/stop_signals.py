@@ -9,8 +9,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import NoReturn
 
-from pushreduce.communication.mpi.health import shutdown
 from pushreduce.communication.mpi.startup import mpi_start
+from pushreduce.communication.runtime import shutdown
 
 
 def _abort_as_rank(message: str, exit_code: int) -> NoReturn:

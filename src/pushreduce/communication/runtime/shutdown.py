@@ -19,10 +19,9 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from pushreduce.communication.interface.errors import TimeLimitError, UsageError
-from pushreduce.communication.mpi.health import heartbeat
-from pushreduce.communication.mpi.health.exit_barrier import ExitBarrier
-from pushreduce.communication.mpi.startup import emulated_host
 from pushreduce.communication.mpi.startup.mpi_start import rank_without_horovod, read_launch, start_mpi
+from pushreduce.communication.runtime import emulated_host, heartbeat
+from pushreduce.communication.runtime.exit_barrier import ExitBarrier
 
 BAD_INPUT = 2
 """The exit code for errors that the user can fix."""

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from pushreduce.communication.interface.communicator import DeviceGroup, HostGroup
-from pushreduce.communication.mpi.collectives.host_devices import HostDevices
+from pushreduce.communication.runtime.host_devices import HostDevices
 
 _DIRECTORY = "/dev/shm"
 

@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES
-from pushreduce.communication.mpi.startup import emulated_host, mpi_start
+from pushreduce.communication.mpi.startup import mpi_start
+from pushreduce.communication.runtime import emulated_host
 
 _SETTINGS = ("HOROVOD_", "OMPI_MCA_", "PRTE_MCA_", "MPIR_CVAR_", "UCX_", "FI_", "NCCL_", "OMP_")
 _NOT_RECORDED = re.compile(

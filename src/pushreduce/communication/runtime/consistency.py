@@ -16,7 +16,7 @@ from itertools import chain
 from pathlib import Path
 from statistics import median_low
 
-from pushreduce.communication.mpi.startup import host_facts
+from pushreduce.communication.runtime import host_facts
 
 Facts = Mapping[str, Mapping[str, str]]
 """The facts about a rank or host, as kind -> name -> value. The kinds are the keys of `_REMEDIES`."""
