@@ -7,7 +7,6 @@ Every rank runs every test and checks its own results. A failure on any rank end
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -19,9 +18,10 @@ from pushreduce.communication.interface.topology import Topology, build_topology
 from pushreduce.communication.mpi.rma.mailbox_check import LimitedWait
 from pushreduce.communication.mpi.startup import mpi_settings, mpi_start
 from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.launch import this_launch
 
 HANGS_AFTER_SECONDS = 60.0
-_LAUNCHED = mpi_settings.read_launch(os.environ, on_terminal=os.isatty(0)).num_ranks >= 2
+_LAUNCHED = this_launch().num_ranks >= 2
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -2,6 +2,7 @@
 
     pytest tests/parallel                                         simulated clusters of 1, 2, 3 and 4 ranks
     mpirun -np 4 python -m pytest tests/parallel --cluster real   this launcher's ranks, over Horovod and MPI
+    torchrun --nproc-per-node 4 -m pytest tests/parallel --cluster real      the same over torch.distributed
 
 A test requests the `ranks` fixture and calls `ranks.run(body)`. That runs `body(communicator)` on every rank, and gives
 every rank the list of all results in rank order.
@@ -15,7 +16,6 @@ A test that neither requests `ranks` nor is marked `real` does not need a launch
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -26,6 +26,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 SIMULATED_SIZES, FAST_SIZES = (1, 2, 3, 4), (1, 3)
+_connected = []  # the communicator of a real job
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -39,9 +40,10 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "real: only meaningful on real ranks")
     config.addinivalue_line("markers", "further_settings: of an algorithm, beside its default ones")
     if config.getoption("--cluster") == "real":
-        from pushreduce.communication.mpi import connection
+        from pushreduce.communication.runtime import connection
 
         config.communicator = connection.connect()  # type: ignore[attr-defined]
+        _connected.append(config.communicator)
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
@@ -78,15 +80,19 @@ def _is_for_another_cluster(config: pytest.Config, item: pytest.Item) -> bool:
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     # The other ranks would wait for this one in their next collective call, so a failure ends all of them.
-    if report.failed and "mpi4py.MPI" in sys.modules:
-        from mpi4py import MPI
+    if report.failed and _connected:
+        _connected[0].abort(f"rank {_connected[0].rank}: {report.nodeid} failed\n{report.longreprtext}")
 
-        print(
-            f"rank {MPI.COMM_WORLD.rank}: {report.nodeid} failed\n{report.longreprtext}",
-            file=sys.stderr,
-            flush=True,
-        )
-        MPI.COMM_WORLD.Abort(1)
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call():
+    """Skips the algorithms that the backend refuses. `test_communicator.py` tests the refusal itself."""
+    try:
+        return (yield)
+    except ValueError as error:
+        if not _connected or _connected[0].has_locked_vectors or "needs remote locks" not in str(error):
+            raise
+        pytest.skip(str(error))
 
 
 class Ranks:

@@ -1,9 +1,11 @@
-"""Tests the `Communicator` interface on its MPI and simulated implementations."""
+"""Tests the `Communicator` interface on all its implementations."""
 
 from __future__ import annotations
 
 import pytest
 import torch
+
+from pushreduce.communication.runtime import backend
 
 LONGER_THAN_A_SEGMENT = 5_000_000  # float32: 20 MB
 
@@ -133,9 +135,11 @@ def test_the_clock_and_wait_until(ranks):
 def test_a_rounded_average_loses_nothing(ranks, dtype, num_elements, monkeypatch):
     """The mean and the ranks' residuals add up to the original values, and all ranks get the same mean."""
     if ranks.real:
-        from pushreduce.communication.mpi.collectives import two_stage_averages
-
-        monkeypatch.setattr(two_stage_averages, "SEGMENT_BYTES", 512)
+        if backend.name() == "mpi":
+            from pushreduce.communication.mpi.collectives import two_stage_averages as module
+        else:
+            from pushreduce.communication.torch_distributed import operations as module
+        monkeypatch.setattr(module, "SEGMENT_BYTES", 512)
 
     def body(communicator):
         generator = torch.Generator().manual_seed(communicator.rank)

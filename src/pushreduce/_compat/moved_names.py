@@ -55,7 +55,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "command_line": {"_compat.adapters.settings": "parse"},
     "communication.base": {"_compat.adapters.communicator": "Communicator"},
     "communication.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
-    "communication.mpi_settings": {"communication.interface.averages": "RING_THRESHOLD_BYTES SEGMENT_BYTES"},
+    "communication.mpi_settings": {
+        "communication.interface.averages": "RING_THRESHOLD_BYTES SEGMENT_BYTES",
+        "communication.runtime.launch": "read_launch",
+    },
     "communication.real.ending": {
         "communication.runtime.shutdown": "meet_at_end=install_exit_barrier "
         "end_before_horovod=register_exit_handler "
@@ -65,8 +68,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "communication.real.heartbeat": {"communication.runtime.heartbeat": "say_farewell=announce_exit"},
     "communication.real.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
     "communication.real.last_meeting": {"communication.runtime.exit_barrier": "LastMeeting=ExitBarrier"},
+    "communication.real.mpi_settings": {"communication.runtime.launch": "SIZE_OF_GLOO read_launch"},
     "communication.real.mpi_start": {
-        "communication.mpi.startup.mpi_start": "SET_UP=INSTALL_COMMAND forget_shared_memory=unlink_shared_memory"
+        "communication.runtime.launch": "read_launch=this_launch",
+        "communication.mpi.startup.mpi_start": "SET_UP=INSTALL_COMMAND forget_shared_memory=unlink_shared_memory",
     },
     "communication.real.publisher": {"communication.mpi.rma.publisher": "Owed=PendingCounter"},
     "communication.real.windows": {"communication.mpi.rma.windows": "NoRoomError=OutOfWindowMemoryError"},

@@ -21,6 +21,7 @@ from pushreduce.algorithms import (
     sgp,
 )
 from pushreduce.algorithms.base.spec import AlgorithmSpec, load
+from pushreduce.communication.interface.errors import NoLockedVectorsError
 
 if TYPE_CHECKING:
     import torch
@@ -101,7 +102,10 @@ def build(
     implementation = load((drop_in and spec(name).drop_in) or spec(name).implementation)
 
     def build_among(workers: Communicator) -> Algorithm:
-        algorithm: Algorithm = implementation(model, optimizer, workers, settings, seed=seed, **shared)
+        try:
+            algorithm: Algorithm = implementation(model, optimizer, workers, settings, seed=seed, **shared)
+        except NoLockedVectorsError as error:
+            raise NoLockedVectorsError(f"{spec(name).title} ({name}) {error}") from None
         return algorithm
 
     if worker == "host":

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import sys
 
-from pushreduce.communication.mpi import connection
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime import connection, shutdown
 from pushreduce.settings.section import SettingsError, documented_option, leaves
 from pushreduce.training.settings.command_line import build_parser, parse
 from pushreduce.training.settings.run import Settings, run_settings
@@ -24,7 +23,9 @@ def main(argv: list[str] | None = None) -> None:
         settings = parse(sys.argv[1:] if argv is None else argv)
     except SettingsError as error:
         problem = str(error)
-    communicator = connection.connect(problem, worker=settings.worker, settings=_by_option(settings))
+    communicator = connection.connect(
+        problem, worker=settings.worker, settings=_by_option(settings), backend=settings.training.backend
+    )
     # torch is imported only after the command line has been read, so that --help answers at once.
     from pushreduce.communication.interface.agreement import AgreedError
     from pushreduce.training.rank_setup import train_or_evaluate

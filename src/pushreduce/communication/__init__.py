@@ -1,4 +1,5 @@
-"""Communication between ranks: the `interface`, and its two backends, `mpi` and `simulated`.
+"""Communication between ranks: the `interface`, and its backends `mpi`, `torch_distributed` and `simulated`.
 
-Each backend depends on the interface and not on the other backend. Algorithms depend only on the interface.
+No backend depends on another one. The two for real clusters share `runtime`, which also chooses between them.
+Algorithms depend only on the interface.
 """

@@ -91,7 +91,8 @@ def allgather_object(obj: T, name: str | None = None) -> list[T]:
     """Gathers one Python object from every rank.
 
     Args:
-        obj: This rank's object, which must be picklable.
+        obj: This rank's object. It must be picklable, and on the torch backend it must be plain data: numbers, text,
+            containers, paths, tensors, NumPy arrays, dataclasses, named tuples or enums.
         name: Ignored. It is accepted for compatibility with Horovod.
 
     Returns:
@@ -104,7 +105,7 @@ def broadcast_object(obj: T, root_rank: int = 0, name: str | None = None) -> T:
     """Sends one rank's Python object to all ranks.
 
     Args:
-        obj: The object to send, which must be picklable. It is ignored on the other ranks.
+        obj: The object to send, of a type that `allgather_object` accepts. It is ignored on the other ranks.
         root_rank: The rank that sends.
         name: Ignored. It is accepted for compatibility with Horovod.
 
@@ -127,8 +128,7 @@ def broadcast_parameters(
     """Overwrites a model's tensors, in place, with those of rank 0.
 
     If a `DistributedOptimizer` synchronises these tensors, its algorithm restarts from them at the next step. You do
-    not
-    need this call before training, because the constructor of `DistributedOptimizer` broadcasts the model.
+    not need this call before training, because the constructor of `DistributedOptimizer` broadcasts the model.
 
     Args:
         params: The model's `state_dict()` or `named_parameters()`.

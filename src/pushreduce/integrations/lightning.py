@@ -1,12 +1,15 @@
 """A Lightning strategy that trains one model on all ranks with a `DistributedOptimizer`.
 
 Every rank runs its own `Trainer`. The strategy tells Lightning the rank of the process, implements its collective
-calls, and makes it validate and save the consensus model. Lightning does not start any processes. Libraries such as
-torchmetrics use the process group of `pushreduce.init()`.
+calls, and makes it validate and save the consensus model. Without another launcher, Lightning's own starts one rank
+per device. Libraries such as torchmetrics use the process group of `pushreduce.init()`.
 """
 
 from __future__ import annotations
 
+import os
+import sys
+import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -18,13 +21,16 @@ from pushreduce.settings.extras import explain_missing_extras
 
 with explain_missing_extras():
     from lightning.fabric.plugins import CheckpointIO, ClusterEnvironment
+    from lightning.fabric.plugins.environments import LightningEnvironment
     from lightning.fabric.utilities.rank_zero import rank_zero_only
     from lightning.pytorch.accelerators import CUDAAccelerator
     from lightning.pytorch.callbacks import Callback
     from lightning.pytorch.strategies import ParallelStrategy
+    from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
     from lightning.pytorch.trainer.states import TrainerFn
 
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.launch import is_torchrun, this_launch
 from pushreduce.integrations import process
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
@@ -78,7 +84,9 @@ class _EndOfEpoch(Callback):
 class PushReduceStrategy(ParallelStrategy):
     """A Lightning strategy that replaces `strategy="ddp"`.
 
-    Create it on every rank. The constructor calls `pushreduce.init()`.
+    Create it on every rank. It calls `pushreduce.init()`. Under mpirun, horovodrun, torchrun or srun, the launcher
+    decides the number of ranks. Otherwise the `Trainer` starts `devices` ranks on each of `num_nodes` hosts, as it
+    does for DDP.
 
     - Each rank's data loaders get their share of the data as under DDP, unless you set `use_distributed_sampler=False`.
     - Validation and checkpoints use the consensus model, and the module holds that model after `fit`.
@@ -108,11 +116,36 @@ class PushReduceStrategy(ParallelStrategy):
         self, *, worker: Any = "process", checkpoint_io: CheckpointIO | None = None, **arguments: Any
     ) -> None:
         self._worker, self._arguments = worker, arguments
-        process.init(worker=worker)
         super().__init__(cluster_environment=_Ranks(), checkpoint_io=checkpoint_io)
-        rank_zero_only.rank = process.rank()  # Loggers read the rank from here.
         self._is_fitting = self._has_failed = False
+        self.num_nodes = 1  # The trainer sets it.
+        self._has_launcher = this_launch().num_ranks > 1 or is_torchrun()
+        if self._has_launcher:
+            self._connect()
+        else:
+            process.init_when_needed(worker)
+
+    def _connect(self) -> None:
+        process.init(worker=self._worker)
+        rank_zero_only.rank = process.rank()  # Loggers read the rank from here.
         self._rendezvous = Rendezvous(process.own_communicator())
+
+    def _configure_launcher(self) -> None:
+        """Starts the other ranks of this host if no launcher has. The constructor of the trainer calls this."""
+        num_devices = len(self.parallel_devices or [None])
+        if not self._has_launcher and num_devices * self.num_nodes > 1:
+            if process.is_initialised() or not hasattr(sys.modules["__main__"], "__file__"):
+                warnings.warn(
+                    f"the Trainer has {num_devices * self.num_nodes} devices, but only one process will train, because "
+                    "pushreduce was used before the Trainer was made, or in a notebook: start a script with torchrun",
+                    stacklevel=2,
+                )
+            else:
+                hosts = LightningEnvironment()
+                _SubprocessScriptLauncher(hosts, num_devices, self.num_nodes).launch(lambda: None)
+                os.environ["RANK"] = str(hosts.node_rank() * num_devices + hosts.local_rank())
+                os.environ["WORLD_SIZE"] = str(num_devices * self.num_nodes)
+        self._connect()
 
     # -- ranks and set-up ------------------------------------------------------------------------------------------
 

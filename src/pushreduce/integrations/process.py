@@ -1,4 +1,4 @@
-"""Starts MPI and Horovod for a user's script, and holds the communicator that connects all ranks."""
+"""Connects the ranks of a user's script, and holds their communicator."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
 import torch
 
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.mpi import connection
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime import connection, shutdown
 from pushreduce.integrations import trainers
 from pushreduce.integrations.collectives import tensors
 from pushreduce.integrations.collectives.coordinator import coordinator_of
@@ -19,6 +18,7 @@ if TYPE_CHECKING:
 
 _communicator: Communicator | None = None
 _worker = "process"
+_deferred_worker: Literal["process", "host"] | None = None
 
 
 class Drains(Protocol):
@@ -33,8 +33,13 @@ class Drains(Protocol):
 _in_use: list[Drains] = []
 
 
-def init(*, worker: Literal["process", "host"] = "process", process_group: bool = True) -> None:
-    """Starts MPI and Horovod, and connects this process to the other ranks.
+def init(
+    *,
+    worker: Literal["process", "host"] = "process",
+    process_group: bool = True,
+    backend: Literal["auto", "mpi", "torch"] = "auto",
+) -> None:
+    """Connects this process to the other ranks that its launcher has started. Without a launcher, it is the only rank.
 
     Call it on every rank before any other function of this package. A second call with the same `worker` does nothing.
     After this call, an uncaught exception on one rank ends all ranks, so that the job does not hang.
@@ -44,6 +49,8 @@ def init(*, worker: Literal["process", "host"] = "process", process_group: bool 
             the ranks of a host train one replica together. Pass the same value to `DistributedOptimizer`.
         process_group: Whether to also start the default process group of `torch.distributed`, and to set `RANK`,
             `WORLD_SIZE` and `LOCAL_RANK` as torchrun does. Trainers and libraries need this to see all ranks.
+        backend: "mpi" communicates over Horovod and MPI, and "torch" over gloo and NCCL. With "auto", the environment
+            variable `PUSHREDUCE_BACKEND` decides, or else the launcher: torchrun gets "torch", and mpirun gets "mpi".
 
     Raises:
         ValueError: If `init` was already called with a different `worker`.
@@ -51,7 +58,7 @@ def init(*, worker: Literal["process", "host"] = "process", process_group: bool 
     """
     global _communicator, _worker
     if _communicator is None:
-        _communicator, _worker = connection.connect(worker=worker), worker
+        _communicator, _worker = connection.connect(worker=worker, backend=backend), worker
         shutdown.install_exception_hook(usage_errors_in_one_line=True)
         coordinator = coordinator_of(_communicator)
         if process_group and torch.distributed.is_available():
@@ -66,12 +73,28 @@ def init(*, worker: Literal["process", "host"] = "process", process_group: bool 
         )
 
 
+def init_when_needed(worker: Literal["process", "host"]) -> None:
+    """Makes the first use of the communicator call `init`. Until then, a trainer may still start further ranks."""
+    global _deferred_worker
+    if _communicator is None:
+        _deferred_worker = worker
+    else:
+        init(worker=worker)
+
+
+def is_initialised() -> bool:
+    """Returns whether the ranks are connected."""
+    return _communicator is not None
+
+
 def own_communicator() -> Communicator:
     """Returns the communicator that connects all ranks.
 
     Raises:
         RuntimeError: If `init()` has not been called.
     """
+    if _communicator is None and _deferred_worker is not None:
+        init(worker=_deferred_worker)
     if _communicator is None:
         raise RuntimeError("the ranks have not been started: call pushreduce.init() first")
     return _communicator

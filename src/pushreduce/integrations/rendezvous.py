@@ -45,7 +45,7 @@ class Rendezvous:
 
         Args:
             purpose: The action that this rank is about to take. It appears in error messages.
-            value: Any picklable object.
+            value: Any object that `Communicator.serialise` accepts.
             needs_all: If it is False, ranks that have run out of data are left out instead of causing an error.
 
         Returns:

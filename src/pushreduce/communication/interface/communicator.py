@@ -1,13 +1,14 @@
 """The interface between an algorithm and the cluster that it runs on.
 
-It is implemented by `HorovodMPI` in `mpi/horovod_mpi.py` (real and emulated clusters) and by `SimulatedCommunicator` in
-`simulated/communicator.py` (virtual time). An algorithm receives a communicator and never uses Horovod, MPI or the
-system clock directly.
+Real and emulated clusters use `HorovodMPI` in `mpi/horovod_mpi.py` or `TorchDistributed` in
+`torch_distributed/communicator.py`. `SimulatedCommunicator` in `simulated/communicator.py` runs in virtual time. An
+algorithm receives a communicator and never uses a backend or the system clock directly.
 """
 
 from __future__ import annotations
 
 import math
+import pickle
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -153,6 +154,8 @@ class Communicator(ABC):
     clock: Clock
     can_wait_in_backward: bool = True
     """Whether a rank may wait or sleep inside a hook that `backward()` runs."""
+    has_locked_vectors: bool = True
+    """Whether the backend supports `open_vectors`."""
     stood_still_seconds: float = 0.0
     """The part of this process's waiting time during which it could not run, because it was suspended or its host was
     overloaded.
@@ -189,7 +192,18 @@ class Communicator(ABC):
 
     @abstractmethod
     def allgather(self, value: Any) -> list[Any]:
-        """Returns every rank's `value`, a small picklable object, in rank order. It blocks."""
+        """Returns every rank's `value`, a small object that `serialise` accepts, in rank order. It blocks."""
+
+    def serialise(self, value: Any) -> bytes:
+        """Returns `value` in the form in which this backend sends objects.
+
+        Every backend accepts plain data: numbers, text, containers, paths, tensors, dataclasses and named tuples.
+        """
+        return pickle.dumps(value)
+
+    def deserialise(self, data: bytes) -> Any:
+        """Returns the object that `serialise` has turned into `data`."""
+        return pickle.loads(data)
 
     @abstractmethod
     def barrier(self) -> None:
@@ -222,6 +236,7 @@ class Communicator(ABC):
                 length may differ between ranks, but its floating-point dtype may not.
 
         Raises:
+            NoLockedVectorsError: if `has_locked_vectors` is False.
             ValueError: in the same cases as `open_mailbox`.
         """
 

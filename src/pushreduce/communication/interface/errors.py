@@ -15,5 +15,9 @@ class TimeLimitError(CoordinationError):
     """A rank has waited for the others for longer than the time limit. It is raised on that rank only."""
 
 
+class NoLockedVectorsError(UsageError):
+    """An algorithm needs to lock other ranks' memory, which the job's backend cannot do."""
+
+
 class RankEndedError(RuntimeError):
     """This rank is waiting for a rank that has already exited."""

@@ -1,15 +1,13 @@
 """Starts MPI and then Horovod, in the same order on all ranks, and checks that they work together.
 
-`connect` is the entry point for a training script. `startup/mpi_start.py` initialises MPI, `horovod_mpi.py` does the
-communication during a run, and `runtime/shutdown.py` ends the process. mpi4py and Horovod are only imported inside
-functions, so importing this module starts nothing.
+`runtime/connection.py` calls this module if the job uses this backend. `startup/mpi_start.py` initialises MPI,
+`horovod_mpi.py` does the communication during a run, and `runtime/shutdown.py` ends the process. mpi4py and Horovod are
+only imported inside functions, so importing this module starts nothing.
 """
 
 from __future__ import annotations
 
 import os
-import socket
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,15 +17,26 @@ from pushreduce.communication.mpi.collectives import host_leaders
 from pushreduce.communication.mpi.startup import mpi_settings
 from pushreduce.communication.mpi.startup.mpi_start import (
     INSTALL_COMMAND,
-    StartupError,
+    REMEDY,
     mpi_library,
-    num_cores,
-    one_line,
-    read_launch,
     start_mpi,
     unlink_shared_memory,
 )
-from pushreduce.communication.runtime import consistency, heartbeat, host_facts, shutdown
+from pushreduce.communication.runtime import backend, heartbeat, host_facts, shutdown
+from pushreduce.communication.runtime.launch import (
+    DEFAULT_GROUP,
+    SIZE_OF_GLOO,
+    SIZE_OF_SRUN,
+    SIZE_OF_TORCHRUN,
+    StartupError,
+    one_line,
+    this_launch,
+)
+from pushreduce.communication.runtime.startup_checks import (
+    check_consistency,
+    raise_first_problem,
+    warn_if_crowded,
+)
 
 if TYPE_CHECKING:  # This import needs torch, and reporting bad settings should not have to load torch.
     from pushreduce.communication.interface.communicator import Communicator
@@ -71,24 +80,27 @@ def start(
             about the ranks, or if the ranks differ in settings, versions, source files or clocks.
     """
     one_thread = os.environ.setdefault("OMP_NUM_THREADS", "1") == "1"
-    launch = read_launch()
-    if launch.variable == mpi_settings.SIZE_OF_TORCHRUN and launch.num_ranks > 1:
+    backend.use("mpi")
+    launch = this_launch()
+    if launch.variable in (SIZE_OF_TORCHRUN, DEFAULT_GROUP) and launch.num_ranks > 1:
         raise StartupError(
             f"torchrun or a similar launcher started {launch.num_ranks} processes ({launch.variable}), which would "
-            f"each train alone, because pushreduce needs MPI: start it with mpirun -np {launch.num_ranks} python ..."
+            f"each train alone on the MPI backend: use the torch backend, or mpirun -np {launch.num_ranks}"
         )
     mpi = start_mpi()
     world = mpi.COMM_WORLD
     if world.size == 1 and launch.num_ranks > 1:
         remedy = "use mpirun or horovodrun of the activated environment"
-        if launch.variable == mpi_settings.SIZE_OF_GLOO:
+        if launch.variable == SIZE_OF_GLOO:
             remedy = "leave --gloo out of horovodrun"
+        elif launch.variable == SIZE_OF_SRUN:
+            remedy += f", or set {backend.VARIABLE}=torch"
         raise StartupError(
             f"the launcher started {launch.num_ranks} ranks ({launch.variable}), but MPI sees only one, so the "
             f"launcher does not belong to {mpi_library()}: {remedy}"
         )
-    _raise_first_problem(world, problem)
-    _check_consistency(world, settings or {})
+    raise_first_problem(world, problem)
+    check_consistency(world, settings or {}, with_mpi=True)
     unlink_shared_memory()
     shutdown.install_exit_barrier(world)
     heartbeat_problem = heartbeat.start(world)
@@ -98,10 +110,10 @@ def start(
         _check_horovod_torch_version()
         import horovod.torch as hvd
     except (ImportError, OSError) as error:  # OSError means that a shared library is missing.
-        problem = f"Horovod cannot be loaded ({one_line(error)}); run {INSTALL_COMMAND}"
+        problem = f"Horovod cannot be loaded ({one_line(error)}); {REMEDY}"
     else:
         problem = _find_mpi_problem(mpi)
-    _raise_first_problem(world, problem)
+    raise_first_problem(world, problem)
     host = world.Split_type(mpi.COMM_TYPE_SHARED, key=world.rank)
     host_leaders.init_horovod(hvd, world.allgather((host.rank, worker)))
     shutdown.register_exit_handler()
@@ -113,18 +125,14 @@ def start(
         )
     elif not hvd.mpi_threads_supported():
         problem = f"Horovod reports that {mpi_library()} has no MPI_THREAD_MULTIPLE; {_OTHER_MPI}"
-    _raise_first_problem(world, problem)
+    raise_first_problem(world, problem)
     import torch
 
     if one_thread:
         torch.set_num_threads(1)
     process = Process(world.rank, world.size, host.rank, host.size, mpi_library())
     host.Free()
-    crowded = [size for size in world.allgather(process.local_size - num_cores()) if size > 0]
-    if crowded and process.rank == 0 and not quiet:
-        shutdown.say(
-            f"warning: a host has {max(crowded)} more ranks than cores, so timings will not match a real cluster"
-        )
+    warn_if_crowded(world, process.local_size, quiet=quiet)
     return process
 
 
@@ -137,6 +145,7 @@ def connect(
     such as a mistake in its settings, the job prints one line and exits with code 2. Pass `worker="host"` to use
     `HostWorker`. `start` describes the arguments.
     """
+    backend.use("mpi")
     shutdown.install_exception_hook()
     try:
         start(problem=problem, worker=worker, settings=settings)
@@ -145,27 +154,6 @@ def connect(
     from pushreduce.communication.mpi.horovod_mpi import HorovodMPI
 
     return HorovodMPI()
-
-
-def _check_consistency(world: Any, settings: Mapping[str, str]) -> None:
-    """Raises StartupError if the ranks differ. If they do not, the check costs one small collective.
-
-    The ranks have just synchronised, so their clocks can be compared.
-    """
-    if world.size == 1:
-        return
-    now = time.time()
-    own = consistency.own_facts(settings)
-    fingerprints, clocks = zip(*world.allgather((consistency.fingerprint(own), now)), strict=True)
-    clocks_differ = max(clocks) - min(clocks) > consistency.MAX_CLOCK_DIFFERENCE_SECONDS
-    if len(set(fingerprints)) == 1 and not clocks_differ:
-        return
-    hosts, facts = zip(*world.allgather((socket.gethostname(), own)), strict=True)
-    found = consistency.differences(facts, hosts)
-    if wrong_clock := consistency.wrong_clock(clocks, hosts, consistency.MAX_CLOCK_DIFFERENCE_SECONDS):
-        found.append(wrong_clock)
-    if found:
-        raise StartupError(found[0].text)
 
 
 def _check_horovod_torch_version() -> None:
@@ -185,12 +173,3 @@ def _find_mpi_problem(mpi: Any) -> str:
     if mpi.Query_thread() != mpi.THREAD_MULTIPLE:
         return f"{mpi_library()} has no MPI_THREAD_MULTIPLE; {_OTHER_MPI}"
     return ""
-
-
-def _raise_first_problem(world: Any, problem: str) -> None:
-    """Raises the lowest rank's problem on all ranks, so that no rank continues alone."""
-    problems = world.allgather(problem)
-    for rank, other in enumerate(problems):
-        if other:
-            everywhere = problems.count(other) == world.size
-            raise StartupError(other if everywhere else f"{other} (seen on rank {rank})")

@@ -28,7 +28,7 @@ from pushreduce.communication.interface.communicator import (
     HostSplit,
     dtype_of_sum,
 )
-from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
+from pushreduce.communication.interface.errors import RankEndedError
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.rounding import split_rounded
@@ -38,29 +38,12 @@ from pushreduce.communication.mpi.collectives.side_channel import MPISideChannel
 from pushreduce.communication.mpi.collectives.two_stage_averages import TwoStageAverages
 from pushreduce.communication.mpi.rma import one_sided
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime import shutdown, waiting
 from pushreduce.communication.runtime.host_memory import HostMemory
+from pushreduce.communication.runtime.waiting import SingleRankHandle, WallClock
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402
-
-_SHORTEST_PAUSE_SECONDS = 20e-6
-_LONGEST_PAUSE_SECONDS = 1e-3  # This is Horovod's cycle time, so faster polling finds nothing new.
-_PAUSE_SHARE = 1 / 8
-"""The pause between polls as a fraction of the time waited so far. It bounds how late a completion is noticed."""
-_FIRST_EXIT_CHECK_SECONDS = 1.0  # Most waits are shorter and never pay for this check.
-
-_STALL_SECONDS = 1.0  # A longer pause between polls means that the process could not run.
-
-
-class WallClock:
-    """The machine's monotonic clock."""
-
-    def now(self) -> float:
-        return time.perf_counter()
-
-    def sleep(self, seconds: float) -> None:
-        time.sleep(seconds)
 
 
 class HorovodMPI(Communicator):
@@ -137,8 +120,12 @@ class HorovodMPI(Communicator):
     def barrier(self) -> None:
         _complete(self._ranks.Ibarrier())
 
+    @property
+    def stood_still_seconds(self) -> float:  # type: ignore[override]
+        return waiting.stalled_seconds
+
     def wait_until(self, predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
-        return _wait_until(predicate, timeout_seconds)
+        return waiting.wait_until(predicate, timeout_seconds)
 
     def open_mailbox(self, topology: Topology, *, num_payload_bytes: int, num_slot_rounds: int) -> Mailbox:
         return one_sided.open_mailbox(
@@ -234,10 +221,7 @@ class HorovodHandle:
         """Distinguishes a timeout from a rank that has exited, which Horovod reports with the same message."""
         rank, limit = self._communicator.rank, time_limit_seconds(os.environ)
         if 0 < limit <= time.perf_counter() - self._posted_at:
-            return TimeLimitError(
-                f"rank {rank} has waited more than {limit} s for the other ranks: if one of them works alone for "
-                f"that long, for example to evaluate or save, raise {TIME_LIMIT_VARIABLE} (0 means no limit)"
-            )
+            return waiting.waited_too_long(rank, limit, TIME_LIMIT_VARIABLE)
         return _other_rank_ended(self._name, rank, error)
 
 
@@ -248,48 +232,8 @@ def _other_rank_ended(name: str, rank: int, error: HorovodInternalError) -> Rank
     )
 
 
-class SingleRankHandle:
-    """The handle for a job with a single rank. It is complete from the start."""
-
-    def __init__(self, mean: torch.Tensor) -> None:
-        self._mean = mean
-
-    def done(self) -> bool:
-        return True
-
-    def wait(self) -> torch.Tensor:
-        return self._mean
-
-
-def _wait_until(predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
-    start = time.perf_counter()
-    deadline, next_exit_check = start + timeout_seconds, start + _FIRST_EXIT_CHECK_SECONDS
-    has_exiting_rank = has_reported = False
-    while not (is_true := predicate()):
-        now = time.perf_counter()
-        if now >= deadline:
-            break
-        if now >= next_exit_check:
-            if has_exiting_rank:  # Its last messages have had time to arrive.
-                has_reported = shutdown.report_blocked()
-                if not has_reported:
-                    raise RankEndedError(
-                        "another rank has ended while this one waits for it: look for the first error in the other "
-                        "ranks' output"
-                    )
-            has_exiting_rank = shutdown.has_exiting_rank()
-            next_exit_check = now + shutdown.exit_patience_seconds()
-        pause = _PAUSE_SHARE * (now - start)
-        time.sleep(min(max(pause, _SHORTEST_PAUSE_SECONDS), _LONGEST_PAUSE_SECONDS))
-        if (paused := time.perf_counter() - now) > _STALL_SECONDS:
-            HorovodMPI.stood_still_seconds += paused
-    if has_reported:
-        shutdown.report_unblocked()
-    return is_true
-
-
 def _complete(request: MPI.Request) -> None:
-    _wait_until(request.Test)
+    waiting.wait_until(request.Test)
 
 
 def _allgather(ranks: MPI.Intracomm, value: Any) -> list[Any]:

@@ -1,7 +1,7 @@
 """Compares versions, source files, settings and clocks between ranks, and describes the differences.
 
-A host with a different version or file trains something else, or makes the other hosts wait forever. `connection.py`
-runs this comparison at every start, and `pushreduce check-cluster` runs it before a job.
+A host with a different version or file trains something else, or makes the other hosts wait forever.
+`startup_checks.py` runs this comparison at every start, and `pushreduce check-cluster` runs it before a job.
 """
 
 from __future__ import annotations
@@ -52,19 +52,22 @@ class Difference:
     """The ranks that differ from the majority."""
 
 
-def own_facts(settings: Mapping[str, str]) -> Facts:
+def own_facts(settings: Mapping[str, str], *, with_mpi: bool = True) -> Facts:
     """Returns the facts about this rank.
 
     Args:
         settings: the program's settings by option name.
+        with_mpi: whether the job uses Horovod and MPI, whose versions and variables then matter too.
     """
     script = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
-    scripts = {str(script): host_facts.digest(script.read_bytes())} if script.is_file() else {}
+    # Without MPI's launcher, the script may have a different path on each host.
+    name = str(script) if with_mpi else script.name
+    scripts = {name: host_facts.digest(script.read_bytes())} if script.is_file() else {}
     return {
-        "versions": host_facts.versions(),
+        "versions": host_facts.versions() if with_mpi else host_facts.versions_without_mpi(),
         "code": {**host_facts.code(), **scripts},
         "settings": settings,
-        "variables": {name: os.environ.get(name, "not set") for name in _VARIABLES},
+        "variables": {name: os.environ.get(name, "not set") for name in _VARIABLES if with_mpi},
     }
 
 

@@ -8,15 +8,13 @@ import re
 import socket
 import subprocess
 import sys
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES
-from pushreduce.communication.mpi.startup import mpi_start
-from pushreduce.communication.runtime import emulated_host
+from pushreduce.communication.runtime import backend, emulated_host
+from pushreduce.communication.runtime.launch import num_cores
 
-_SETTINGS = ("HOROVOD_", "OMPI_MCA_", "PRTE_MCA_", "MPIR_CVAR_", "UCX_", "FI_", "NCCL_", "OMP_")
+_SETTINGS = ("HOROVOD_", "OMPI_MCA_", "PRTE_MCA_", "MPIR_CVAR_", "UCX_", "FI_", "NCCL_", "GLOO_", "OMP_")
 _NOT_RECORDED = re.compile(
     r"OMPI_MCA_(orte|ess|pmix|initial_wdir)"  # Open MPI's mpirun passes addresses and a job key in these.
     r"|.*(KEY|SECRET|TOKEN|PASSWORD)"
@@ -27,27 +25,24 @@ _TRANSPORT = tuple(
 
 
 def describe_environment(num_ranks: int) -> dict[str, Any]:
-    """Returns this rank's part of `environment.json`: commit, versions, host and variables. MPI must be started."""
-    ring = "MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE" in mpi_start.settings_made
+    """Returns this rank's part of `environment.json`: commit, versions, host and variables. Call it once connected."""
+    of_backend = backend.current().describe()
     return {
         **describe_process(num_ranks),
-        "horovod": version("horovod"),
-        "mpi4py": version("mpi4py"),
-        "mpi_library": mpi_start.mpi_library(),
-        "all_reduce": f"ring from {RING_THRESHOLD_BYTES} bytes" if ring else "the MPI's default",
-        "settings_made": dict(mpi_start.settings_made),
+        "backend": backend.name(),
+        **of_backend,
         "settings_of_user": {
             name: value
             for name, value in sorted(os.environ.items())
             if name.startswith(_SETTINGS)
-            and name not in mpi_start.settings_made
+            and name not in of_backend["settings_made"]
             and not _NOT_RECORDED.match(name)
         },
     }
 
 
 def describe_process(num_ranks: int) -> dict[str, Any]:
-    """Returns the part of `environment.json` that does not depend on MPI or Horovod."""
+    """Returns the part of `environment.json` that does not depend on the backend."""
     import torch
 
     host = emulated_host.this_host()
@@ -60,7 +55,7 @@ def describe_process(num_ranks: int) -> dict[str, Any]:
         "num_ranks": num_ranks,
         "host": {
             "name": socket.gethostname(),
-            "cores": mpi_start.num_cores(),
+            "cores": num_cores(),
             "gpus": [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())],
             "slowness": host.slowness,
         },

@@ -6,7 +6,7 @@ Ranks may legitimately arrive at very different times, for example while the las
 2. A rank that is blocked elsewhere reports this to the ranks that have arrived.
 3. If work is unfinished and all ranks that have not arrived are blocked, they must be waiting for that work.
 
-The barrier has its own MPI communicator. `shutdown.py` decides what happens in case of a deadlock.
+The barrier has its own communicator. `shutdown.py` decides what happens in case of a deadlock.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class ExitBarrier:
     """One rank's side of the exit barrier. The constructor is collective.
 
     Args:
-        world: the MPI communicator of all ranks, which is duplicated.
+        world: mpi4py's communicator of all ranks, or an object with the same methods. It is duplicated.
     """
 
     def __init__(self, world: Any) -> None:

@@ -6,8 +6,8 @@ the probes, so they cost the ranks no CPU time, and a process that computes for 
 first.
 
 This module makes the connections, starts the watchdogs and tells them when the job ends normally. It listens only
-during start-up, on the loopback interface and on one address of the first host, in a network that MPI may use. A peer
-must present a token, which is distributed through MPI.
+during start-up, on the loopback interface and on one address of the first host, in a network that the job uses. A peer
+must present a token, which is distributed through the backend.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from pushreduce.communication.mpi.startup.mpi_settings import BRIDGE
 from pushreduce.communication.runtime import emulated_host, watchdog
+from pushreduce.communication.runtime.launch import BRIDGE
 from pushreduce.communication.runtime.watchdog import Watched
 
 SILENCE_SECONDS = 20.0
@@ -52,8 +52,12 @@ class Place:
     """The network interfaces that MPI may use, in the system's order."""
 
 
-def start(world: Any) -> str:
+def start(world: Any, address: str | None = None) -> str:
     """Starts monitoring the ranks of `world` and their hosts. It is collective and idempotent.
+
+    Args:
+        world: mpi4py's communicator of all ranks, or an object with the same `rank`, `size` and `allgather`.
+        address: the address at which the other hosts reach the first one. By default it is one that MPI may use.
 
     Returns:
         "" on success. Otherwise, all ranks get the same description of why a lost host will not be detected.
@@ -62,7 +66,7 @@ def start(world: Any) -> str:
     if world.size == 1 or _own_watchdog is not None:
         return ""
     processes = Path("/proc/sys/kernel/random/boot_id").read_text(), os.stat("/proc/self/ns/pid").st_ino
-    own = Place(socket.gethostname(), processes, os.getpid(), _interfaces(os.environ))
+    own = Place(socket.gethostname(), processes, os.getpid(), [] if address else _interfaces(os.environ))
     places: list[Place] = world.allgather(own)
     hosts: dict[tuple[str, tuple[str, int]], list[int]] = {}
     for rank, place in enumerate(places):
@@ -75,7 +79,7 @@ def start(world: Any) -> str:
         return problem
     between: dict[int, socket.socket] = {}
     if len(leaders) > 1:
-        address = common_address([places[rank].interfaces for rank in leaders])
+        address = address or common_address([places[rank].interfaces for rank in leaders])
         between, problem = _join(world, own, leaders, address)
     if world.rank == own_ranks[0]:
         in_host[world.rank], to_watchdog = socket.socketpair()
@@ -140,7 +144,8 @@ def _join(
     """
     listener, invitation = None, None
     if world.rank == members[0]:
-        listener = socket.create_server((address, 0), backlog=len(members))
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        listener = socket.create_server((address, 0), family=family, backlog=len(members))
         invitation = listener.getsockname()[1], secrets.token_hex()
     port, token = world.allgather(invitation)[members[0]]
     connections: dict[int, socket.socket] = {}
@@ -155,7 +160,7 @@ def _join(
     except OSError as error:
         problem = (
             f"{own.host} cannot reach the other hosts at {address} ({error}), so the job may hang if a host is lost: "
-            "open the firewall between them, or set MPI's network interface"
+            "open the firewall between them, or choose the job's network interface"
         )
     problem = next(filter(None, world.allgather(problem)), "")
     for connection in connections.values():

@@ -22,21 +22,26 @@ from pathlib import Path
 from typing import Any
 
 MISSING = "missing"
-_PACKAGES = ("torch", "horovod", "mpi4py", "numpy")
 _DIRECTORIES = (".", "/tmp", "/dev/shm")
 _GPU_SECONDS = 20.0
 
 
 def versions() -> dict[str, str]:
     """Returns the versions that must be the same on all hosts, with `MISSING` for anything that is not installed."""
-    found = {"Python": ".".join(platform.python_version_tuple()[:2])}
-    found |= {name: release(name) for name in _PACKAGES}
+    found = versions_without_mpi() | {name: release(name) for name in ("horovod", "mpi4py")}
     try:
         found["MPI"] = mpi_library()
     except (ImportError, RuntimeError):
         found["MPI"] = MISSING
     found["pushreduce"] = MISSING if _package("pushreduce") is None else "there"
     return found
+
+
+def versions_without_mpi() -> dict[str, str]:
+    """Returns the versions that must be the same on all hosts of a job on torch.distributed."""
+    return {"Python": ".".join(platform.python_version_tuple()[:2])} | {
+        name: release(name) for name in ("torch", "numpy")
+    }
 
 
 def release(package: str) -> str:

@@ -1,8 +1,7 @@
 """Ends a process without leaving other ranks waiting: normally, on bad input, on an exception, or by an abort.
 
-This module manages exit codes, the exception hook, the clean-up before Horovod and MPI stop, and reports of unfinished
-work. `exit_barrier.py` makes exiting ranks wait for each other, and `stop_signals.py` handles signals. mpi4py and
-Horovod are only imported inside functions.
+This module manages exit codes, the exception hook, the clean-up before the backend stops, and reports of unfinished
+work. `exit_barrier.py` makes exiting ranks wait for each other, and `stop_signals.py` handles signals.
 """
 
 from __future__ import annotations
@@ -19,17 +18,14 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from pushreduce.communication.interface.errors import TimeLimitError, UsageError
-from pushreduce.communication.mpi.startup.mpi_start import rank_without_horovod, read_launch, start_mpi
-from pushreduce.communication.runtime import emulated_host, heartbeat
+from pushreduce.communication.runtime import backend, emulated_host, heartbeat
 from pushreduce.communication.runtime.exit_barrier import ExitBarrier
+from pushreduce.settings.section import BAD_INPUT
 
-BAD_INPUT = 2
-"""The exit code for errors that the user can fix."""
-
-_SECONDS_TO_FORWARD = 0.5
+SECONDS_TO_FORWARD = 0.5
 """The pause before an abort. MPICH's launcher drops any output that it has not read yet, such as the traceback."""
 _EXIT_PATIENCE_SECONDS = 3.0
-_SECONDS_FOR_RANK_0 = 2.0
+SECONDS_FOR_RANK_0 = 2.0
 """Most usage errors are raised on all ranks. The others give rank 0 this long to report it, so that it appears once."""
 _first_at_shut_down: list[Callable[[], object]] = []
 _before_shut_down: list[Callable[[], object]] = []
@@ -47,30 +43,17 @@ def install_exit_barrier(world: Any) -> None:
 
 
 def register_exit_handler() -> None:
-    """Registers `shut_down` to run first when the process exits. Call it after Horovod has started."""
+    """Registers `shut_down` to run first when the process exits. Call it after the backend has started."""
     atexit.unregister(_shut_down_at_exit)
     atexit.register(_shut_down_at_exit)  # Handlers run in reverse order, so this one runs before Horovod's.
 
 
 def exit_with_bad_input(message: str) -> NoReturn:
-    """Prints `error: message` on rank 0 and exits with code 2 on all ranks. All ranks must call it.
-
-    A rank that cannot start MPI prints the message itself, because it may be the only rank with that problem.
-    """
-    launch = read_launch()
-    try:
-        mpi = start_mpi()
-    except Exception:  # The message either describes this failure or matters more.
-        where = f" (rank {launch.rank} on {socket.gethostname()})" if launch.num_ranks > 1 else ""
-        say(f"error: {message}{where}")
-        _notify_launcher(BAD_INPUT)
-        sys.exit(BAD_INPUT)
+    """Prints `error: message` once and exits with code 2 on all ranks. All ranks must call it."""
     global _exit_code
     _exit_code = BAD_INPUT
-    if rank_without_horovod() == 0:
-        say(f"error: {message}")
     # Some launchers kill all ranks as soon as one exits with an error, so the message must be printed before that.
-    mpi.COMM_WORLD.Barrier()
+    backend.current().report_together(f"error: {message}", BAD_INPUT)
     shut_down()
     sys.exit(BAD_INPUT)
 
@@ -79,20 +62,13 @@ def abort(message: str, exit_code: int) -> NoReturn:
     """Prints `message` and terminates all ranks. A single rank may call it at any point."""
     say(message)
     heartbeat.announce_exit()
-    try:
-        mpi = start_mpi()
-    except Exception:  # The reason for the abort has already been printed.
-        _notify_launcher(exit_code)
-        os._exit(exit_code)
-    time.sleep(_SECONDS_TO_FORWARD)
-    mpi.COMM_WORLD.Abort(exit_code)
-    os._exit(exit_code)
+    backend.current().abort(message, exit_code)
 
 
-def _notify_launcher(exit_code: int) -> None:
-    """Reports an exit before MPI_Init. MPICH's launcher would ignore it and leave the other ranks waiting there."""
+def notify_launcher(exit_code: int) -> None:
+    """Reports the exit of a rank that has not started MPI. MPICH's launcher would leave the other ranks waiting."""
     if connection := os.environ.get("PMI_FD"):
-        time.sleep(_SECONDS_TO_FORWARD)
+        time.sleep(SECONDS_TO_FORWARD)
         os.write(int(connection), f"cmd=abort exitcode={exit_code}\n".encode())
 
 
@@ -108,10 +84,10 @@ def install_exception_hook(*, usage_errors_in_one_line: bool = False) -> None:
         # torch.distributed wraps this hook and collects standard error until it returns, which it never does.
         sys.stderr = sys.__stderr__ or sys.stderr
         if usage_errors_in_one_line and isinstance(value, UsageError):
-            if rank_without_horovod() > 0 and not isinstance(value, TimeLimitError):
-                time.sleep(_SECONDS_FOR_RANK_0)
+            if backend.current().rank() > 0 and not isinstance(value, TimeLimitError):
+                time.sleep(SECONDS_FOR_RANK_0)
             abort(f"error: {value}", BAD_INPUT)
-        name = f"[rank {rank_without_horovod()} on {socket.gethostname()}] "
+        name = f"[rank {backend.current().rank()} on {socket.gethostname()}] "
         lines = "".join(traceback.format_exception(kind, value, trace)).rstrip().split("\n")
         abort("\n".join(name + line for line in lines), 1)
 
@@ -136,7 +112,7 @@ def _exit(status: Any = None, /) -> NoReturn:
 
 
 def before_shut_down(action: Callable[[], object], *, first: bool = False) -> None:
-    """Registers `action` to run in `shut_down`, before Horovod stops. Actions run in reverse order of registration.
+    """Registers `action` to run in `shut_down`, before the backend stops. Actions run in reverse order of registration.
 
     All ranks must make this call, because `action` may be collective.
 
@@ -152,13 +128,13 @@ def at_end(left_undone: Callable[[], str]) -> None:
 
 
 def shut_down() -> None:
-    """Stops Horovod. It is collective and idempotent. MPI is finalised later, when the interpreter exits."""
+    """Waits for all ranks and stops the backend. It is collective and idempotent."""
     if _exit_barrier is not None:
         _wait_for_all()
     for actions in (_first_at_shut_down, _before_shut_down):
         while actions:
             actions.pop()()
-    _stop_horovod()
+    backend.current().stop()
     heartbeat.announce_exit()
 
 
@@ -174,8 +150,8 @@ def _wait_for_all() -> None:
     barrier.wait_for_all(
         "" if _exit_code else left_undone(),  # With an exit code, another error has already been reported.
         exit_patience_seconds(),
-        when_alone=_stop_horovod,
-        when_awaited=lambda: abort(f"error: rank {rank_without_horovod()} {left_undone()}", BAD_INPUT),
+        when_alone=backend.current().stop,
+        when_awaited=lambda: abort(f"error: rank {backend.current().rank()} {left_undone()}", BAD_INPUT),
     )
 
 
@@ -201,14 +177,6 @@ def report_unblocked() -> None:
     """Withdraws the report that this rank is blocked, because its wait has ended."""
     if _exit_barrier is not None:
         _exit_barrier.report_unblocked()
-
-
-def _stop_horovod() -> None:
-    if "horovod.torch" in sys.modules:
-        import horovod.torch as hvd
-
-        if hvd.is_initialized():
-            hvd.shutdown()
 
 
 def _shut_down_at_exit() -> None:

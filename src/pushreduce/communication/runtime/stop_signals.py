@@ -9,12 +9,12 @@ from collections.abc import Callable
 from types import FrameType
 from typing import NoReturn
 
-from pushreduce.communication.mpi.startup import mpi_start
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime import backend, shutdown
+from pushreduce.communication.runtime.launch import this_launch
 
 
 def _abort_as_rank(message: str, exit_code: int) -> NoReturn:
-    shutdown.abort(f"rank {mpi_start.rank_without_horovod()}: {message}", exit_code)
+    shutdown.abort(f"rank {backend.current().rank()}: {message}", exit_code)
 
 
 def install_signal_flag(
@@ -30,7 +30,7 @@ def install_signal_flag(
     out of the reach of signals, and their output would fill a pipe that no process reads.
     """
     received: list[int] = []
-    launcher = os.getppid() if mpi_start.read_launch().variable else None
+    launcher = os.getppid() if this_launch().variable else None
 
     def give_up(number: int, why: str) -> None:
         abort_job(f"{why}; the newest complete checkpoint is intact", 128 + number)

@@ -15,7 +15,6 @@ communication that is in flight. There are three cases:
 from __future__ import annotations
 
 import math
-import pickle
 from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -148,15 +147,15 @@ class Coordinator:
 
         Args:
             name: Identifies the call. It includes all arguments that must agree between ranks.
-            value: Any picklable object.
+            value: Any object that `Communicator.serialise` accepts.
             drains: The numbers of the algorithms to drain. If any are given, all that have taken steps are drained too.
             detail: Describes the call in error messages. The default is its name and its place in the script.
 
         Raises:
             CoordinationError: If the ranks make different calls, or if one rank never makes the call.
         """
-        pickled = pickle.dumps(value)
-        inline = pickled if len(pickled) <= _MAX_INLINE_BYTES else None
+        data, deserialise = self.communicator.serialise(value), self.communicator.deserialise
+        inline = data if len(data) <= _MAX_INLINE_BYTES else None
         description = _shortened(detail or name + messages.call_site())
         with self.lock, without_autograd():
             while True:
@@ -170,24 +169,27 @@ class Coordinator:
             if name == RESTART:
                 return []
             if any(header.value is None for header in headers):
-                return [pickle.loads(each) for each in self.communicator.allgather(pickled)]
-        return [pickle.loads(header.value or b"") for header in headers]
+                return [deserialise(each) for each in self.communicator.allgather(data)]
+        return [deserialise(header.value or b"") for header in headers]
 
     def _exchange(self, own: Header) -> list[Header]:
-        gathering = self._channel.gather_async(pickle.dumps(tuple(own)))
+        gathering = self._channel.gather_async(self.communicator.serialise(tuple(own)))
         self._position = self._position._replace(num_calls=self._position.num_calls + 1)
         is_restart = own.name == RESTART
         delay = 0.0 if is_restart else 1.0
         self._activity = _Activity(self._clock.now() + delay, call=RESTART if is_restart else own.description)
         try:
-            if own.drains or self._wait_unless_needed(gathering, own) or _to_drain(_headers(gathering)):
+            if own.drains or self._wait_unless_needed(gathering, own) or _to_drain(self._headers(gathering)):
                 self._drain(gathering, own)
         except RankEndedError as error:
             rank = self.communicator.rank
             raise messages.left_alone(rank, own.description, "another rank has ended") from error
         finally:
             self._activity = None
-        return _headers(gathering)
+        return self._headers(gathering)
+
+    def _headers(self, gathering: Gathering) -> list[Header]:
+        return [Header(*self.communicator.deserialise(each)) for each in gathering.result()]
 
     def _wait_unless_needed(self, gathering: Gathering, own: Header) -> bool:
         """Waits for all ranks. Returns True as soon as one of them needs this rank to drain."""
@@ -235,7 +237,7 @@ class Coordinator:
             return not any(each.is_ahead_of(self._position) for each in self._ranks_in_need())
         return not any(
             header.drains or Position(steps=header.steps).is_ahead_of(Position(steps=own.steps))
-            for header in _headers(gathering)
+            for header in self._headers(gathering)
         )
 
     def _drain(self, gathering: Gathering, own: Header) -> None:
@@ -250,7 +252,7 @@ class Coordinator:
 
         def wanted() -> set[int]:
             if not final and gathering.done():
-                final.append(_to_drain(_headers(gathering)))
+                final.append(_to_drain(self._headers(gathering)))
             if final:
                 return final[0]
             ahead = (position.steps for position in self._ranks_in_need())
@@ -276,7 +278,7 @@ class Coordinator:
         self._position = Position(self._position.num_calls, self._position.num_drains + 1)
         reports = self.communicator.allgather({number: each.report() for number, each in drained.items()})
         for number in sorted(drained):
-            most_steps = max(header.steps.get(number, 0) for header in _headers(gathering))
+            most_steps = max(header.steps.get(number, 0) for header in self._headers(gathering))
             steps_behind = most_steps - own.steps.get(number, 0) if own.name == RESTART else 0
             drained[number].after_drain([each[number] for each in reports], steps_behind, defers=defers)
 
@@ -341,10 +343,6 @@ def coordinator_of(communicator: Communicator) -> Coordinator:
     if "_coordinator" not in attributes:
         attributes["_coordinator"] = Coordinator(communicator)
     return attributes["_coordinator"]
-
-
-def _headers(gathering: Gathering) -> list[Header]:
-    return [Header(*pickle.loads(each)) for each in gathering.result()]
 
 
 def _to_drain(headers: Sequence[Header]) -> set[int]:

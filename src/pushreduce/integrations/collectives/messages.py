@@ -63,7 +63,7 @@ class Header(NamedTuple):
     drains: frozenset[int]
     """The numbers of the algorithms that the call drains."""
     value: bytes | None
-    """The pickled value. It is None if the value is too large, in which case a second message carries it."""
+    """The serialised value. It is None if the value is too large, in which case a second message carries it."""
 
 
 def call_site() -> str:

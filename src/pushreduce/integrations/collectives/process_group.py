@@ -1,4 +1,4 @@
-"""A default process group for torch.distributed that communicates over MPI.
+"""A default process group for torch.distributed that communicates over the job's backend.
 
 With it, trainers, torchmetrics, `DistributedSampler` and a script's own `dist.all_reduce` work as they do under DDP.
 It opens no port. Its calls go through the coordinator, so they are checked and do not disturb an algorithm. Every
@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import _create_work_from_future
 
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime import backend
 from pushreduce.integrations.collectives import tensors
 from pushreduce.integrations.collectives.coordinator import Coordinator
 from pushreduce.integrations.patching import replace_everywhere
@@ -130,8 +131,10 @@ def start(coordinator: Coordinator) -> None:
     """Makes this the default process group unless there is one, and sets torchrun's variables. It is collective.
 
     A later `init_process_group` that specifies a store, an address or `MASTER_PORT` replaces this group with torch's
-    own. Any other call is taken to be left over from a DDP script, and does nothing.
+    own. Any other call is taken to be left over from a DDP script, and does nothing. A `MASTER_PORT` that the torch
+    backend has used does not count, because the launcher has set it.
     """
+    launchers_port = os.environ.get("MASTER_PORT") if backend.name() == "torch" else None
     ranks = coordinator.communicator
     variables = {
         "RANK": ranks.rank,
@@ -154,7 +157,7 @@ def start(coordinator: Coordinator) -> None:
     def init_process_group(*arguments: Any, **keywords: Any) -> None:
         given = inspect.signature(original).bind(*arguments, **keywords).arguments
         names_a_place = given.get("store") is not None or given.get("init_method") not in (None, "env://")
-        if not names_a_place and "MASTER_PORT" not in os.environ:
+        if not names_a_place and os.environ.get("MASTER_PORT") in (None, launchers_port):
             start_ours()
             return
         if isinstance(dist.group.WORLD, ProcessGroupOverMPI):
@@ -166,9 +169,11 @@ def start(coordinator: Coordinator) -> None:
 
 
 def _not_supported(what: str) -> UsageError:
+    remedy = 'set MASTER_PORT and call torch.distributed.init_process_group("gloo") or ("nccl")'
+    if backend.name() == "torch":
+        remedy = "call torch.distributed.init_process_group() before pushreduce.init()"
     return UsageError(
-        f"the process group of pushreduce.init() does not support {what}: to use torch's own, set MASTER_PORT and "
-        'call torch.distributed.init_process_group("gloo") or ("nccl")'
+        f"the process group of pushreduce.init() does not support {what}: to use torch's own, {remedy}"
     )
 
 

@@ -46,6 +46,10 @@ class TrainingSettings(Section):
     """
     profile_steps: int = 0
     """Profile this many steps of rank 0 after a warm-up. The trace in RUN_DIR/profile opens in Perfetto."""
+    backend: Literal["auto", "mpi", "torch"] = "auto"
+    """How the ranks communicate: "mpi" uses Horovod and MPI, and "torch" uses gloo and NCCL. "auto" takes "torch" under
+    torchrun and "mpi" under mpirun or horovodrun. Otherwise it takes "mpi" if Horovod is installed.
+    """
 
     INTERVALS: ClassVar[dict[str, str]] = {
         "epochs": "(0, 1e6]",

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES
 from pushreduce.communication.mpi.startup import mpi_settings
-from pushreduce.communication.mpi.startup.mpi_settings import Launch, before_mpi, read_launch
+from pushreduce.communication.mpi.startup.mpi_settings import before_mpi
+from pushreduce.communication.runtime.launch import Launch, read_launch
 
 MPICH = "MPICH Version:      5.0.2\nMPICH Release date: ..."
 OPENMPI_4 = "Open MPI v4.1.4, package: Debian OpenMPI, ident: 4.1.4"

@@ -1,23 +1,20 @@
-"""The side channel over MPI: non-blocking all-gathers, and a thread that sends this rank's status when it changes."""
+"""The side channel over MPI. Its all-gathers are non-blocking MPI collectives."""
 
 from __future__ import annotations
 
-import math
 import os
-import threading
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 
-from pushreduce.communication.interface.side_channel import MAX_HEADER_BYTES, SideChannel
+from pushreduce.communication.interface.side_channel import MAX_HEADER_BYTES
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.status_channel import StatusChannel
 
 _LENGTH_BYTES = 2
 
 
-class MPISideChannel(SideChannel):
+class MPISideChannel(StatusChannel):
     """A `SideChannel` over MPI. The constructor is collective.
 
     Args:
@@ -25,65 +22,11 @@ class MPISideChannel(SideChannel):
     """
 
     def __init__(self, ranks: Any) -> None:
-        self._ranks = ranks.Dup()
-        self.time_limit_seconds = time_limit_seconds(os.environ) or math.inf
-        self.time_limit_setting = TIME_LIMIT_VARIABLE
-        self._statuses: dict[int, Any] = {}
-        self._requests: list[Any] = []
-        self._num_published = self._num_received = 0
-        self._closing = threading.Event()
-        self._thread: threading.Thread | None = None
-        if self._ranks.size > 1:
-            shutdown.before_shut_down(self._close, first=True)
+        super().__init__(ranks, time_limit_seconds(os.environ), TIME_LIMIT_VARIABLE)
 
     def gather_async(self, header: bytes) -> _Gathering:
         assert len(header) <= MAX_HEADER_BYTES
         return _Gathering(self._ranks, header)
-
-    def publish(self, status: Callable[[], Any], in_background: Callable[[], float]) -> None:
-        if self._ranks.size > 1:
-            self._thread = threading.Thread(
-                target=self._run, args=(status, in_background), name="side channel", daemon=True
-            )
-            self._thread.start()
-
-    def statuses(self) -> dict[int, Any]:
-        return self._statuses
-
-    def _run(self, status: Callable[[], Any], in_background: Callable[[], float]) -> None:
-        published, pause = status(), 0.0
-        while not self._closing.wait(pause):
-            if (current := status()) != published:
-                published = current
-                self._send(current)
-            self._receive()
-            pause = in_background()
-
-    def _send(self, status: Any) -> None:
-        rank = self._ranks.rank
-        self._requests = [request for request in self._requests if not request.Test()]
-        self._requests += [
-            self._ranks.isend((rank, status), to) for to in range(self._ranks.size) if to != rank
-        ]
-        self._num_published += 1
-
-    def _receive(self) -> None:
-        while self._ranks.Iprobe():
-            source, status = self._ranks.recv()
-            self._num_received += 1
-            # Build a new dictionary, because the main thread may be iterating over the old one.
-            self._statuses = {**self._statuses, source: status}
-
-    def _close(self) -> None:
-        """Stops the thread and receives what is left, since MPI complains about unreceived messages."""
-        self._closing.set()
-        if self._thread is not None:
-            self._thread.join()
-        num_sent_here = sum(self._ranks.allgather(self._num_published)) - self._num_published
-        while self._num_received < num_sent_here:
-            self._receive()
-        for request in self._requests:
-            request.Wait()
 
 
 class _Gathering:

@@ -12,11 +12,11 @@ import os
 import re
 import tempfile
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
+from pushreduce.communication.runtime.launch import BRIDGE, Launch
 
 CYCLE_MILLISECONDS = 1.0
 """The cycle time of Horovod's background thread. This is Horovod's default."""
@@ -29,68 +29,6 @@ STALL_SHUTDOWN_SECONDS = 600
 
 TIME_LIMIT_VARIABLE = "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"
 """The variable that sets that time limit. A value of 0 disables the limit."""
-
-SIZE_OF_TORCHRUN = "WORLD_SIZE"
-"""Set together with RANK by torchrun, `accelerate launch` and other launchers that start ranks without MPI."""
-
-SIZE_OF_GLOO = "HOROVOD_SIZE"
-"""Set by `horovodrun --gloo`, which starts ranks without MPI."""
-
-_SIZE_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS", SIZE_OF_GLOO)
-_LOCAL_SIZE_VARIABLES = ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")
-_LOCAL_RANK_VARIABLE = "MPI_LOCALRANKID"
-"""Only MPICH's variable is used, because Open MPI's local ranks do not follow the order of the global ranks."""
-_RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID", "HOROVOD_RANK")
-BRIDGE = re.compile(r"(docker|br-|virbr|cni|flannel)")
-"""Matches the names of network interfaces that lead only to a host's own containers."""
-
-
-@dataclass(frozen=True)
-class Launch:
-    """The job layout according to the launcher's variables. It serves only for set-up and checks before MPI starts."""
-
-    num_ranks: int
-    num_local_ranks: int
-    """The number of ranks on this host, or `num_ranks` if the launcher does not report it."""
-    rank: int
-    variable: str | None
-    """The variable that `num_ranks` comes from, or None without a launcher."""
-    local_rank: int = 0
-    """The index of this process on its host, in rank order, or 0 if the launcher does not report it."""
-
-
-def read_launch(environment: Mapping[str, str], *, on_terminal: bool) -> Launch:
-    """Reads the variables of mpirun (Open MPI, MPICH), srun, horovodrun --gloo and torchrun. The default is one rank.
-
-    Args:
-        on_terminal: whether standard input is a terminal. The only srun task with a terminal is the shell of `srun
-            --pty bash`, whose Slurm variables describe that shell and not the programs started from it.
-    """
-    if on_terminal:
-        environment = {name: value for name, value in environment.items() if not name.startswith("SLURM_")}
-
-    def first(names: Iterable[str]) -> tuple[str | None, int | None]:
-        for name in names:
-            if environment.get(name, "").isdigit():
-                return name, int(environment[name])
-        return None, None
-
-    variable, num_ranks = first(_SIZE_VARIABLES)
-    rank = first(_RANK_VARIABLES)[1]
-    if variable is None or (num_ranks == 1 and "TORCHELASTIC_RUN_ID" in environment):
-        # The second case is `srun torchrun` with one task, where Slurm's variables report a single rank.
-        (name, size), (_, torchrun_rank) = first((SIZE_OF_TORCHRUN,)), first(("RANK",))
-        if size is not None and torchrun_rank is not None:
-            return Launch(size, first(("LOCAL_WORLD_SIZE",))[1] or size, torchrun_rank, name)
-    num_ranks = num_ranks or 1
-    return Launch(
-        num_ranks,
-        first(_LOCAL_SIZE_VARIABLES)[1] or num_ranks,
-        rank or 0,
-        variable,
-        # Without a rank, the variable comes from an outer launcher.
-        0 if rank is None else first((_LOCAL_RANK_VARIABLE,))[1] or 0,
-    )
 
 
 def time_limit_seconds(environment: Mapping[str, str]) -> int:

@@ -14,16 +14,14 @@ from typing import Any
 
 from pushreduce.communication.mpi.startup import mpi_settings
 from pushreduce.communication.runtime import emulated_host, host_facts
+from pushreduce.communication.runtime.launch import StartupError, num_cores, one_line, this_launch
 
 settings_made: dict[str, str] = {}
 """The environment variables that were set before MPI started."""
 
 INSTALL_COMMAND = "`pushreduce install-horovod --replace`"
 """The command that installs matching builds of mpi4py and Horovod."""
-
-
-class StartupError(ValueError):
-    """MPI or Horovod cannot be used as installed. All ranks raise it, with the remedy in a one-line message."""
+REMEDY = f"run {INSTALL_COMMAND}, or start the job with torchrun, which needs neither MPI nor Horovod"
 
 
 def start_mpi() -> Any:
@@ -35,11 +33,11 @@ def start_mpi() -> Any:
         mpi4py.rc.finalize = True
         from mpi4py import MPI
     except (ImportError, RuntimeError) as error:
-        raise StartupError(f"MPI cannot be loaded ({one_line(error)}); run {INSTALL_COMMAND}") from error
+        raise StartupError(f"MPI cannot be loaded ({one_line(error)}); {REMEDY}") from error
     if not MPI.Is_initialized():
         import psutil
 
-        launch = read_launch()
+        launch = this_launch()
         if launch.rank < launch.local_rank:  # MPICH would wait forever for the missing rank.
             raise StartupError(
                 f"process {launch.local_rank} of this host (counted from 0) has rank {launch.rank}, so two processes "
@@ -80,7 +78,7 @@ def rank_without_horovod() -> int:
 
     If MPI cannot start, it returns the rank from the launcher's variables, or 0.
     """
-    launch = read_launch()
+    launch = this_launch()
     try:
         world = start_mpi().COMM_WORLD
     except Exception:  # The code that needs MPI reports this error.
@@ -89,22 +87,7 @@ def rank_without_horovod() -> int:
     return launch.rank if world.size == 1 else world.rank
 
 
-def read_launch() -> mpi_settings.Launch:
-    """Returns the job layout according to this process's launcher."""
-    return mpi_settings.read_launch(os.environ, on_terminal=os.isatty(0))
-
-
 def mpi_library() -> str:
     """Starts MPI and returns the first line of `MPI_Get_library_version`."""
     start_mpi()
     return host_facts.mpi_library()
-
-
-def num_cores() -> int:
-    """Returns the host's number of CPU cores. It ignores the affinity, as launchers bind each rank to a core or two."""
-    return os.cpu_count() or 1
-
-
-def one_line(error: BaseException) -> str:
-    """Returns the first line of an error's message, or the name of its type if the message is empty."""
-    return str(error).strip().split("\n")[0] or type(error).__name__

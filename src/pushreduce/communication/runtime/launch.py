@@ -1,0 +1,107 @@
+"""Reads the layout of a job from the variables of its launcher. It imports neither MPI nor torch."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+SIZE_OF_TORCHRUN = "WORLD_SIZE"
+"""Set together with RANK by torchrun, `accelerate launch` and other launchers that start ranks without MPI."""
+
+SIZE_OF_SRUN = "SLURM_STEP_NUM_TASKS"
+"""Set by srun, whether or not it also provides MPI's process management interface."""
+
+SIZE_OF_GLOO = "HOROVOD_SIZE"
+"""Set by `horovodrun --gloo`, which starts ranks without MPI."""
+
+DEFAULT_GROUP = "torch.distributed"
+"""Stands in for a variable if the script has started torch's default process group without a launcher."""
+
+BRIDGE = re.compile(r"(docker|br-|virbr|cni|flannel)")
+"""Matches the names of network interfaces that lead only to a host's own containers."""
+
+_SIZE_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", SIZE_OF_SRUN, SIZE_OF_GLOO)
+_LOCAL_SIZE_VARIABLES = ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")
+_LOCAL_RANK_VARIABLE = "MPI_LOCALRANKID"
+"""Only MPICH's variable is used, because Open MPI's local ranks do not follow the order of the global ranks."""
+_RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID", "HOROVOD_RANK")
+
+
+class StartupError(ValueError):
+    """The ranks cannot be connected. The message is one line and includes the remedy."""
+
+
+@dataclass(frozen=True)
+class Launch:
+    """The job layout according to the launcher's variables. It serves for set-up and checks before ranks connect."""
+
+    num_ranks: int
+    num_local_ranks: int
+    """The number of ranks on this host, or `num_ranks` if the launcher does not report it."""
+    rank: int
+    variable: str | None
+    """The variable that `num_ranks` comes from, or None without a launcher."""
+    local_rank: int = 0
+    """The index of this process on its host, in rank order, or 0 if the launcher does not report it."""
+
+
+def read_launch(environment: Mapping[str, str], *, on_terminal: bool) -> Launch:
+    """Reads the variables of mpirun (Open MPI, MPICH), srun, horovodrun --gloo and torchrun. The default is one rank.
+
+    Args:
+        on_terminal: whether standard input is a terminal. The only srun task with a terminal is the shell of `srun
+            --pty bash`, whose Slurm variables describe that shell and not the programs started from it.
+    """
+    if on_terminal:
+        environment = {name: value for name, value in environment.items() if not name.startswith("SLURM_")}
+
+    def first(names: Iterable[str]) -> tuple[str | None, int | None]:
+        for name in names:
+            if environment.get(name, "").isdigit():
+                return name, int(environment[name])
+        return None, None
+
+    variable, num_ranks = first(_SIZE_VARIABLES)
+    rank = first(_RANK_VARIABLES)[1]
+    (name, size), (_, torchrun_rank) = first((SIZE_OF_TORCHRUN,)), first(("RANK",))
+    # Under `srun torchrun`, Slurm's variables describe the launchers and not the ranks that those start.
+    is_nested = is_torchrun(environment) or (variable == SIZE_OF_SRUN and num_ranks == 1)
+    if size is not None and torchrun_rank is not None and (variable is None or is_nested):
+        return Launch(size, first(("LOCAL_WORLD_SIZE",))[1] or size, torchrun_rank, name)
+    num_ranks = num_ranks or 1
+    return Launch(
+        num_ranks,
+        first(_LOCAL_SIZE_VARIABLES)[1] or num_ranks,
+        rank or 0,
+        variable,
+        # Without a rank, the variable comes from an outer launcher.
+        0 if rank is None else first((_LOCAL_RANK_VARIABLE,))[1] or 0,
+    )
+
+
+def this_launch() -> Launch:
+    """Returns the job layout according to this process's launcher."""
+    launch = read_launch(os.environ, on_terminal=os.isatty(0))
+    dist = sys.modules.get(DEFAULT_GROUP)
+    if launch.num_ranks == 1 and dist is not None and dist.is_available() and dist.is_initialized():
+        size = dist.get_world_size()  # The script has used `torch.multiprocessing.spawn`, for example.
+        return Launch(size, size, dist.get_rank(), DEFAULT_GROUP) if size > 1 else launch
+    return launch
+
+
+def is_torchrun(environment: Mapping[str, str] = os.environ) -> bool:
+    """Returns whether torchrun itself has started this process."""
+    return "TORCHELASTIC_RUN_ID" in environment
+
+
+def num_cores() -> int:
+    """Returns the host's number of CPU cores. It ignores the affinity, as launchers bind each rank to a core or two."""
+    return os.cpu_count() or 1
+
+
+def one_line(error: BaseException) -> str:
+    """Returns the first line of an error's message, or the name of its type if the message is empty."""
+    return str(error).strip().split("\n")[0] or type(error).__name__

@@ -1,0 +1,88 @@
+"""Waiting in real time. Every wait polls, so that signal handlers can run and an exiting rank is noticed."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
+from pushreduce.communication.runtime import shutdown
+
+if TYPE_CHECKING:
+    import torch
+
+_SHORTEST_PAUSE_SECONDS = 20e-6
+_LONGEST_PAUSE_SECONDS = 1e-3  # This is Horovod's cycle time, so faster polling finds nothing new.
+_PAUSE_SHARE = 1 / 8
+"""The pause between polls as a fraction of the time waited so far. It bounds how late a completion is noticed."""
+_FIRST_EXIT_CHECK_SECONDS = 1.0  # Most waits are shorter and never pay for this check.
+_STALL_SECONDS = 1.0  # A longer pause between polls means that the process could not run.
+
+stalled_seconds = 0.0
+"""The part of this process's waiting time during which it could not run."""
+
+
+class WallClock:
+    """The machine's monotonic clock."""
+
+    def now(self) -> float:
+        return time.perf_counter()
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+
+class SingleRankHandle:
+    """The handle for a job with a single rank. It is complete from the start."""
+
+    def __init__(self, mean: torch.Tensor) -> None:
+        self._mean = mean
+
+    def done(self) -> bool:
+        return True
+
+    def wait(self) -> torch.Tensor:
+        return self._mean
+
+
+def wait_until(
+    predicate: Callable[[], bool],
+    timeout_seconds: float = math.inf,
+    pause_for: Callable[[float], object] = time.sleep,
+) -> bool:
+    """Implements `Communicator.wait_until`. `pause_for` takes a number of seconds, and may return earlier."""
+    global stalled_seconds
+    start = time.perf_counter()
+    deadline, next_exit_check = start + timeout_seconds, start + _FIRST_EXIT_CHECK_SECONDS
+    has_exiting_rank = has_reported = False
+    while not (is_true := predicate()):
+        now = time.perf_counter()
+        if now >= deadline:
+            break
+        if now >= next_exit_check:
+            if has_exiting_rank:  # Its last messages have had time to arrive.
+                has_reported = shutdown.report_blocked()
+                if not has_reported:
+                    raise RankEndedError(
+                        "another rank has ended while this one waits for it: look for the first error in the other "
+                        "ranks' output"
+                    )
+            has_exiting_rank = shutdown.has_exiting_rank()
+            next_exit_check = now + shutdown.exit_patience_seconds()
+        pause = _PAUSE_SHARE * (now - start)
+        pause_for(min(max(pause, _SHORTEST_PAUSE_SECONDS), _LONGEST_PAUSE_SECONDS))
+        if (paused := time.perf_counter() - now) > _STALL_SECONDS:
+            stalled_seconds += paused
+    if has_reported:
+        shutdown.report_unblocked()
+    return is_true
+
+
+def waited_too_long(rank: int, limit_seconds: float, variable: str) -> TimeLimitError:
+    """Returns the error for an average that the other ranks have not joined within the limit that `variable` sets."""
+    return TimeLimitError(
+        f"rank {rank} has waited more than {limit_seconds} s for the other ranks: if one of them works alone for "
+        f"that long, for example to evaluate or save, raise {variable} (0 means no limit)"
+    )

@@ -1,0 +1,173 @@
+"""Turns objects into bytes and back without pickle, so that a message from the network cannot run code.
+
+The format is MessagePack. A type that it lacks is an extension that holds the name of a kind and its contents. Classes
+are only looked up in modules that the receiver has already imported, and no constructor of a user's class is called.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import sys
+from argparse import Namespace
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgpack
+import numpy as np
+import torch
+
+from pushreduce.communication.interface.errors import UsageError
+
+_Convert = Callable[[Any], Any]
+
+
+def encode(value: Any) -> bytes:
+    """Returns `value` as bytes. It raises UsageError if `value` contains anything other than plain data."""
+    data: bytes = msgpack.packb(
+        value, default=_to_extension, strict_types=True, unicode_errors="surrogatepass"
+    )
+    return data
+
+
+def decode(data: bytes) -> Any:
+    """Returns the value that `encode` has turned into `data`. Tensors are on the CPU."""
+    return msgpack.unpackb(
+        data, ext_hook=_from_extension, strict_map_key=False, unicode_errors="surrogatepass"
+    )
+
+
+def _of_tensor(tensor: torch.Tensor) -> list[Any]:
+    dense = tensor.detach().to_dense().cpu().clone(memory_format=torch.contiguous_format)
+    return [dense.dtype, list(dense.shape), dense.view(-1).view(torch.uint8).numpy().tobytes()]
+
+
+def _to_tensor(parts: list[Any]) -> torch.Tensor:
+    dtype, shape, data = parts
+    if not data:
+        return torch.empty(shape, dtype=dtype)
+    return torch.frombuffer(bytearray(data), dtype=dtype).view(shape).clone()
+
+
+def _to_torch_dtype(name: str) -> torch.dtype:
+    dtype = vars(torch).get(name.removeprefix("torch."))
+    if not isinstance(dtype, torch.dtype):
+        raise _unknown(name)
+    return dtype
+
+
+def _of_array(array: Any) -> list[Any]:
+    if array.dtype.kind in "OV":  # The bytes of such an array may be pointers.
+        raise _refused(array)
+    return [array.dtype.str, list(array.shape), array.tobytes()]
+
+
+def _to_array(parts: list[Any]) -> Any:
+    dtype, shape, data = parts
+    return np.frombuffer(data, dtype).reshape(shape).copy()  # NumPy refuses to make objects from a buffer.
+
+
+def _items(mapping: Any) -> list[list[Any]]:
+    return [list(item) for item in mapping.items()]
+
+
+_EXACT_TYPES: dict[type, tuple[_Convert, _Convert]] = {
+    tuple: (list, tuple),
+    set: (list, set),
+    frozenset: (list, frozenset),
+    int: (hex, lambda text: int(text, 16)),  # MessagePack's own integers have at most 64 bits.
+    complex: (lambda number: [number.real, number.imag], lambda parts: complex(*parts)),
+    range: (lambda numbers: [numbers.start, numbers.stop, numbers.step], lambda parts: range(*parts)),
+    OrderedDict: (_items, OrderedDict),
+    Counter: (dict, Counter),
+    Namespace: (vars, lambda attributes: Namespace(**attributes)),
+    SimpleNamespace: (vars, lambda attributes: SimpleNamespace(**attributes)),
+    torch.Size: (list, torch.Size),
+    torch.device: (str, torch.device),
+    torch.dtype: (str, _to_torch_dtype),
+}
+_BASE_TYPES: dict[type, tuple[_Convert, _Convert]] = {
+    torch.Tensor: (_of_tensor, _to_tensor),
+    np.ndarray: (_of_array, _to_array),
+    np.generic: (lambda number: _of_array(np.asarray(number)), lambda parts: _to_array(parts)[()]),
+    Path: (str, Path),
+    dict: (dict, dict),
+    list: (list, list),
+    str: (str.__str__, str),
+}
+"""An instance of a subclass of one of these types arrives as an instance of the type itself."""
+_DECODERS = {kind.__name__: pair[1] for kind, pair in (_EXACT_TYPES | _BASE_TYPES).items()}
+
+
+def _to_extension(value: Any) -> msgpack.ExtType:
+    kind = type(value)
+    parts: list[Any]
+    if kind in _EXACT_TYPES:
+        parts = [kind.__name__, _EXACT_TYPES[kind][0](value)]
+    elif _is_record(kind) and "<locals>" not in kind.__qualname__:
+        parts = [f"{kind.__module__}:{kind.__qualname__}", _of_record(value)]
+    elif base := next((each for each in _BASE_TYPES if isinstance(value, each)), None):
+        parts = [base.__name__, _BASE_TYPES[base][0](value)]
+    else:
+        raise _refused(value)
+    return msgpack.ExtType(0, encode(parts))
+
+
+def _from_extension(_code: int, data: bytes) -> Any:
+    name, contents = decode(data)
+    if name in _DECODERS:
+        return _DECODERS[name](contents)
+    module, _, path = name.partition(":")
+    kind: Any = sys.modules.get(module)
+    for part in path.split("."):
+        kind = getattr(kind, "__dict__", {}).get(part)  # getattr could import a module or run a property.
+    if not isinstance(kind, type) or not _is_record(kind):
+        raise _unknown(name)
+    return _to_record(kind, contents)
+
+
+def _is_record(kind: type) -> bool:
+    """Returns whether the instances of a class consist of nothing but their data."""
+    is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_fields")
+    is_dataclass = dataclasses.is_dataclass(kind) and not issubclass(kind, dict)
+    return is_named_tuple or is_dataclass or issubclass(kind, (enum.Enum, UsageError))
+
+
+def _of_record(value: Any) -> Any:
+    if isinstance(value, enum.Enum):
+        return value.value
+    if isinstance(value, UsageError):
+        return str(value)
+    if isinstance(value, tuple):
+        return list(value)
+    return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+
+
+def _to_record(kind: Any, contents: Any) -> Any:
+    if issubclass(kind, enum.Enum):
+        return kind(contents)
+    if issubclass(kind, UsageError):
+        return ValueError.__new__(kind, contents)
+    if issubclass(kind, tuple):
+        return tuple.__new__(kind, contents)
+    record = object.__new__(kind)
+    for field in dataclasses.fields(kind):
+        object.__setattr__(record, field.name, contents[field.name])
+    return record
+
+
+def _refused(value: Any) -> UsageError:
+    return UsageError(
+        f"the torch backend cannot send an object of type {type(value).__qualname__}, because it does not unpickle: "
+        "send plain data (numbers, text, containers, tensors or a dataclass), such as the object's state_dict()"
+    )
+
+
+def _unknown(name: str) -> UsageError:
+    return UsageError(
+        f"another rank has sent an object of type {name}, which this rank does not know as plain data: import or "
+        "define that class on all ranks"
+    )

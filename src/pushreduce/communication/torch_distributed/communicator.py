@@ -1,0 +1,167 @@
+"""The `Communicator` on torch.distributed. `job.py` creates it."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn
+
+import torch
+
+from pushreduce.communication.interface.byte_channel import ByteChannel
+from pushreduce.communication.interface.communicator import Clock, Communicator, Handle, HostSplit
+from pushreduce.communication.interface.errors import NoLockedVectorsError
+from pushreduce.communication.interface.mailbox import Mailbox
+from pushreduce.communication.interface.rounding import split_rounded
+from pushreduce.communication.interface.side_channel import SideChannel
+from pushreduce.communication.interface.topology import Topology
+from pushreduce.communication.runtime import shutdown, waiting
+from pushreduce.communication.runtime.host_memory import HostMemory
+from pushreduce.communication.runtime.waiting import SingleRankHandle, WallClock
+from pushreduce.communication.torch_distributed import codec, links
+from pushreduce.communication.torch_distributed.channels import TorchByteChannel, TorchSideChannel
+from pushreduce.communication.torch_distributed.mailbox import PointToPointMailbox
+from pushreduce.communication.torch_distributed.operations import Operation
+from pushreduce.communication.torch_distributed.ranks import Ranks
+from pushreduce.communication.torch_distributed.scheduler import Scheduler
+
+TIME_LIMIT_VARIABLE = "PUSHREDUCE_TIME_LIMIT_SECONDS"
+"""Sets how long a rank waits for others that have not started or not entered an average. 0 means no limit."""
+_DEFAULT_TIME_LIMIT_SECONDS = 600
+
+
+def time_limit_seconds() -> int:
+    """Returns the time limit, where 0 means none."""
+    value = os.environ.get(TIME_LIMIT_VARIABLE, "")
+    return int(value) if value.isdecimal() else _DEFAULT_TIME_LIMIT_SECONDS
+
+
+class TorchDistributed(Communicator):
+    """The communicator over gloo and NCCL. The constructor is collective.
+
+    Args:
+        ranks: the ranks that take part.
+        machines: a value for each rank that is equal for the ranks that share memory.
+        local: this rank's index on its host, and the number of ranks there.
+    """
+
+    has_locked_vectors = False
+
+    def __init__(self, ranks: Ranks, machines: Sequence[str], local: tuple[int, int]) -> None:
+        self._ranks, self._machines = ranks, list(machines)
+        self.rank, self.size = ranks.rank, ranks.size
+        self.local_rank, self.local_size = local
+        self.clock: Clock = WallClock()
+        self._scheduler = Scheduler(ranks) if ranks.size > 1 else None
+        self._outstanding: set[str] = set()
+
+    def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
+        if self.size == 1:
+            return SingleRankHandle(buffer.clone() if out is None else out.copy_(buffer))
+        result = torch.empty_like(buffer) if out is None else out
+        return self._post(Operation(name, "average", buffer, result), result)
+
+    def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> Handle:
+        if self.size == 1:
+            return SingleRankHandle(split_rounded(buffer, dtype, 1)[0])
+        means = torch.empty(self.size, -(-buffer.numel() // self.size), dtype=dtype, device=buffer.device)
+        return self._post(Operation(name, "rounded average", buffer, means), means.view(-1)[: buffer.numel()])
+
+    def broadcast(self, buffer: torch.Tensor, name: str) -> None:
+        if buffer.numel() > 0 and self.size > 1:
+            self._post(Operation(name, "broadcast", buffer, buffer), buffer).wait()
+
+    def allgather(self, value: Any) -> list[Any]:
+        return self._ranks.allgather(value)
+
+    def serialise(self, value: Any) -> bytes:
+        return codec.encode(value)
+
+    def deserialise(self, data: bytes) -> Any:
+        return codec.decode(data)
+
+    def barrier(self) -> None:
+        self._ranks.barrier()
+
+    @property
+    def stood_still_seconds(self) -> float:  # type: ignore[override]
+        return waiting.stalled_seconds
+
+    def wait_until(self, predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
+        return links.wait_until(predicate, timeout_seconds)
+
+    def open_mailbox(self, topology: Topology, *, num_payload_bytes: int, num_slot_rounds: int) -> Mailbox:
+        return PointToPointMailbox(
+            self._ranks, topology, num_payload_bytes=num_payload_bytes, num_slot_rounds=num_slot_rounds
+        )
+
+    def open_vectors(self, own: torch.Tensor) -> NoReturn:
+        raise NoLockedVectorsError(
+            "needs remote locks, which the torch backend does not have: choose another algorithm, or install Horovod "
+            "and start the job with mpirun or horovodrun"
+        )
+
+    def open_side_channel(self) -> SideChannel:
+        return TorchSideChannel(self._ranks, time_limit_seconds(), TIME_LIMIT_VARIABLE)
+
+    def open_byte_channel(self) -> ByteChannel:
+        return TorchByteChannel(self._ranks)
+
+    def split_by_host(self) -> HostSplit:
+        hosts = list(dict.fromkeys(self._machines))
+        own = self._machines[self.rank]
+        in_host = self._ranks.subset([rank for rank, each in enumerate(self._machines) if each == own])
+        leaders = self._ranks.subset([self._machines.index(host) for host in hosts])
+        assert in_host is not None
+        return HostSplit(
+            host=HostMemory(in_host.rank, in_host.size, barrier=in_host.barrier, allgather=in_host.allgather),
+            leaders=None if leaders is None else TorchDistributed(leaders, hosts, (0, 1)),
+            host_of_rank=[hosts.index(each) for each in self._machines],
+        )
+
+    def at_end(self, left_undone: Callable[[], str]) -> None:
+        shutdown.at_end(left_undone)
+
+    def abort(self, message: str, exit_code: int = 1) -> NoReturn:
+        shutdown.abort(message, exit_code)
+
+    def _post(self, operation: Operation, result: torch.Tensor) -> _Handle:
+        if operation.name in self._outstanding:
+            raise RuntimeError(
+                f"'{operation.name}' is already in flight: wait for it before you start it again"
+            )
+        self._outstanding.add(operation.name)
+        assert self._scheduler is not None
+        self._scheduler.post(operation)
+        return _Handle(self, operation, result)
+
+
+class _Handle:
+    """An operation in flight, which leaves its outcome in `result`."""
+
+    def __init__(self, communicator: TorchDistributed, operation: Operation, result: torch.Tensor) -> None:
+        self._communicator, self._result = communicator, result
+        self._operation: Operation | None = operation
+        self._limit_seconds = time_limit_seconds()
+        self._stalled_before = waiting.stalled_seconds
+
+    def done(self) -> bool:
+        operation = self._operation
+        if operation is None or operation.is_done or operation.failure is not None:
+            return True
+        waited = time.perf_counter() - operation.posted_at - (waiting.stalled_seconds - self._stalled_before)
+        if not operation.is_scheduled and 0 < self._limit_seconds < waited:
+            rank = self._communicator.rank
+            operation.failure = waiting.waited_too_long(rank, self._limit_seconds, TIME_LIMIT_VARIABLE)
+        return operation.failure is not None
+
+    def wait(self) -> torch.Tensor:
+        if (operation := self._operation) is not None:
+            links.wait_until(self.done)
+            if operation.failure is not None:
+                raise operation.failure
+            self._operation = None
+            self._communicator._outstanding.discard(operation.name)
+        return self._result

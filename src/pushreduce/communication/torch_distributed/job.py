@@ -1,0 +1,177 @@
+"""Starts and ends a job on torch.distributed. This module implements `runtime.backend.Backend`.
+
+It imports torch only inside functions, so that it can report an error in that import.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from pushreduce.communication.runtime import heartbeat, shutdown
+from pushreduce.communication.runtime.launch import Launch, StartupError, is_torchrun, one_line, this_launch
+from pushreduce.communication.runtime.startup_checks import (
+    check_consistency,
+    raise_first_problem,
+    warn_if_crowded,
+)
+
+if TYPE_CHECKING:
+    from pushreduce.communication.interface.communicator import Communicator
+    from pushreduce.communication.torch_distributed.ranks import Ranks
+
+_SECONDS_UNDER_TORCHRUN = 120
+"""The time limit for start-up under torchrun, which starts all ranks together and can try again with fewer hosts."""
+
+_world: Ranks | None = None
+_aborts: Ranks | None = None
+_machines: list[str] = []
+_settings_made: dict[str, str] = {}
+_is_aborting = threading.Event()
+
+
+def connect(problem: str, worker: str, settings: Mapping[str, str]) -> Communicator:
+    one_thread = os.environ.setdefault("OMP_NUM_THREADS", "1") == "1"
+    import torch
+
+    from pushreduce.communication.torch_distributed.communicator import TorchDistributed
+
+    if one_thread:
+        torch.set_num_threads(1)
+    try:
+        world = _world or _start(this_launch())
+    except StartupError as error:
+        raise StartupError(problem or str(error)) from error
+    raise_first_problem(world, problem)
+    check_consistency(world, settings, with_mpi=False)
+    local = _place_on_host(world.rank)
+    warn_if_crowded(world, local[1])
+    return TorchDistributed(world.Dup(), _machines, local)
+
+
+def _start(job: Launch) -> Ranks:
+    """Connects the ranks, and starts watching them."""
+    global _world, _aborts
+    from pushreduce.communication.torch_distributed import bootstrap
+    from pushreduce.communication.torch_distributed.ranks import Ranks, Topics
+    from pushreduce.communication.torch_distributed.store import check_elastic_store
+
+    check_elastic_store()
+    if job.rank >= job.num_ranks:
+        raise StartupError(
+            f"this process is rank {job.rank} of {job.num_ranks}: correct RANK or {job.variable}"
+        )
+    if job.num_ranks == 1:
+        topics, addresses = Topics(None, 0, 1), [bootstrap.LOOPBACK]
+        _machines.append("")
+    else:
+        topics, addresses = _meet(job)
+    world = Ranks(topics, "world", range(job.num_ranks))
+    _aborts = world.Dup()
+    _aborts.listen(_follow_abort)
+    shutdown.register_exit_handler()
+    world.barrier()
+    _world = world
+    shutdown.install_exit_barrier(world)
+    if (warning := heartbeat.start(world, addresses[0])) and world.rank == 0:
+        shutdown.say(f"warning: {warning}")
+    return world
+
+
+def _meet(job: Launch) -> tuple[Any, list[str]]:
+    """Returns the connected `Topics` of this rank, and the address of every rank."""
+    from pushreduce.communication.torch_distributed import bootstrap
+    from pushreduce.communication.torch_distributed.communicator import time_limit_seconds
+    from pushreduce.communication.torch_distributed.groups import FOREVER, Groups
+    from pushreduce.communication.torch_distributed.ranks import Topics
+    from pushreduce.communication.torch_distributed.store import open_store
+
+    seconds = time_limit_seconds() or FOREVER.total_seconds()
+    store, store_host = open_store(job, min(seconds, _SECONDS_UNDER_TORCHRUN) if is_torchrun() else seconds)
+    try:
+        own = bootstrap.own_greeting(store_host)
+        store, greetings = bootstrap.exchange_greetings(store, job, own, seconds)
+        addresses = bootstrap.choose_addresses(greetings)
+        topics = Topics(Groups(store, job.rank, addresses[job.rank]), job.rank, job.num_ranks)
+    except (RuntimeError, OSError) as error:
+        raise StartupError(
+            f"rank {job.rank} cannot connect to the other ranks ({one_line(error)}): check that all hosts are up, and "
+            "allow TCP connections on all ports between them"
+        ) from error
+    _machines.extend(each.machine for each in greetings)
+    if len(set(_machines)) > 1 and "NCCL_SOCKET_IFNAME" not in os.environ:
+        _settings_made["NCCL_SOCKET_IFNAME"] = "=" + own.interfaces[addresses[job.rank]]
+        os.environ.update(_settings_made)
+    return topics, addresses
+
+
+def _place_on_host(own_rank: int) -> tuple[int, int]:
+    """Returns the local rank and size. torchrun's own values come first, as a host may run one torchrun per GPU."""
+    given: Sequence[str] = [os.environ.get(name, "") for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")]
+    if is_torchrun() and all(each.isdecimal() for each in given):
+        return int(given[0]), int(given[1])
+    own = _machines[own_rank]
+    return _machines[:own_rank].count(own), _machines.count(own)
+
+
+def rank() -> int:
+    return this_launch().rank if _world is None else _world.rank
+
+
+def _shares_terminal_with(other: int) -> bool:
+    """Returns whether the output of rank `other` appears where this rank's does. Each torchrun shows only its own."""
+    return not is_torchrun() or _machines[other] == _machines[rank()]
+
+
+def _is_first_on_terminal() -> bool:
+    return not any(map(_shares_terminal_with, range(rank())))
+
+
+def report_together(message: str, exit_code: int) -> None:
+    if _world is None:
+        job = this_launch()
+        if os.environ.get("LOCAL_RANK", "0") != "0":
+            time.sleep(
+                shutdown.SECONDS_FOR_RANK_0
+            )  # The launcher ends this rank if the first has the same problem.
+        shutdown.say(message + (f" (on {socket.gethostname()})" if job.num_ranks > 1 else ""))
+        shutdown.notify_launcher(exit_code)
+        return
+    if _is_first_on_terminal():
+        shutdown.say(message)
+    _world.barrier()
+
+
+def abort(message: str, exit_code: int) -> NoReturn:
+    _is_aborting.set()
+    if _world is None or _aborts is None:
+        shutdown.notify_launcher(exit_code)
+    elif _world.size > 1:
+        for to in range(_world.size):
+            if to != _world.rank:
+                _aborts.isend([message, exit_code], to)
+        time.sleep(shutdown.SECONDS_TO_FORWARD)
+    os._exit(exit_code)
+
+
+def _follow_abort(source: int, order: list[Any]) -> NoReturn:
+    """Ends this rank because rank `source` has aborted the job."""
+    message, exit_code = order
+    heartbeat.announce_exit()
+    if not _is_aborting.is_set() and _is_first_on_terminal() and not _shares_terminal_with(source):
+        _is_aborting.set()
+        shutdown.say(message)
+    time.sleep(shutdown.SECONDS_TO_FORWARD)  # A launcher ends the other ranks as soon as one exits.
+    os._exit(exit_code)
+
+
+def stop() -> None:
+    """Does nothing. The waits of other ranks notice an exiting rank, and each connection closes itself at shutdown."""
+
+
+def describe() -> dict[str, Any]:
+    return {"all_reduce": "gloo on CPUs, NCCL on GPUs", "settings_made": dict(_settings_made)}

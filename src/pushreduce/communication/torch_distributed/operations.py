@@ -1,0 +1,181 @@
+"""Averages and broadcasts of tensors on a gloo or NCCL group. `scheduler.py` decides in which order they run."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+import torch
+
+from pushreduce.communication.interface.averages import SEGMENT_BYTES
+from pushreduce.communication.interface.communicator import dtype_of_sum
+from pushreduce.communication.interface.rounding import part_of, rounded_mean, split_rounded
+from pushreduce.communication.torch_distributed.links import ending_job_on_failure
+
+_SEGMENTS_IN_FLIGHT = 2
+"""One segment is prepared or finished while another one is being sent."""
+
+
+@dataclass(eq=False)
+class Operation:
+    """One rank's part of an average or a broadcast."""
+
+    name: str
+    kind: Literal["average", "rounded average", "broadcast"]
+    source: torch.Tensor
+    target: torch.Tensor
+    """The tensor for the result. That of a rounded average is padded to [size, part]."""
+    posted_at: float = field(default_factory=time.perf_counter)
+    is_scheduled: bool = False
+    """Whether all ranks have posted the operation."""
+    is_done: bool = False
+    failure: Exception | None = None
+    computed: torch.cuda.Event | None = None
+    """On a GPU, marks the end of the work that was queued before the operation."""
+
+    def __post_init__(self) -> None:
+        if self.source.device.type == "cuda":
+            self.computed = torch.cuda.Event()
+            self.computed.record(torch.cuda.current_stream(self.source.device))
+
+
+class Runner:
+    """Runs operations on a process group, in a background thread. All ranks must run the same ones in the same order.
+
+    Args:
+        gloo: the group for CPU tensors, and for CUDA tensors if NCCL cannot be used.
+        make_nccl: takes this rank's GPU, and returns an NCCL group of the same ranks or None.
+    """
+
+    def __init__(self, gloo: Any, make_nccl: Callable[[torch.device], Any]) -> None:
+        self._gloo, self._make_nccl = gloo, make_nccl
+        self._rank, self._size = gloo.rank(), gloo.size()
+        self._nccl: Any = None
+        self._stream: torch.cuda.Stream | None = None
+        self._fusion_buffers: dict[tuple[torch.device, torch.dtype], torch.Tensor] = {}
+
+    def run(self, operations: Sequence[Operation]) -> None:
+        """Runs one operation, or several averages of one dtype and device as one. It returns when they are complete."""
+        first = operations[0]
+        # This mode also allows writing to tensors that the caller has made in inference mode.
+        with torch.inference_mode(), self._group_for(operations) as group:
+            if first.kind == "broadcast":
+                _pipeline([self._broadcast(group, first.target)])
+            elif first.kind == "rounded average":
+                _pipeline(self._rounded_segments(group, first.source, first.target))
+            elif len(operations) == 1 and first.source.is_contiguous() and first.target.is_contiguous():
+                length = SEGMENT_BYTES // dtype_of_sum(first.source.dtype).itemsize
+                pairs = zip(
+                    first.source.view(-1).split(length), first.target.view(-1).split(length), strict=True
+                )
+                _pipeline(self._average(group, *pair) for pair in pairs)
+            else:
+                self._average_fused(group, operations)
+
+    def close(self) -> None:
+        """Releases NCCL's resources. All ranks must have completed their operations."""
+        if self._nccl is not None:
+            self._nccl.abort()
+
+    @contextmanager
+    def _group_for(self, operations: Sequence[Operation]) -> Iterator[Any]:
+        """Yields the group for the operations' device. On a GPU, it also orders them after the caller's work."""
+        device = operations[0].source.device
+        if device.type != "cuda":
+            yield self._gloo
+            return
+        torch.cuda.set_device(device)  # A new thread starts with GPU 0 as its current device.
+        if self._stream is None:
+            self._stream, self._nccl = torch.cuda.Stream(device), self._make_nccl(device)
+        with torch.cuda.stream(self._stream):
+            for operation in operations:
+                assert operation.computed is not None
+                self._stream.wait_event(operation.computed)
+            yield self._nccl or self._gloo
+            finished = torch.cuda.Event(blocking=True)  # A blocking event does not spin on a core.
+            finished.record(self._stream)
+        finished.synchronize()
+
+    def _average(self, group: Any, source: torch.Tensor, target: torch.Tensor) -> Iterator[Any]:
+        wire = dtype_of_sum(source.dtype)
+        if wire != source.dtype:
+            total = source.to(wire)
+        else:
+            total = target if target.data_ptr() == source.data_ptr() else target.copy_(source)
+        yield lambda: group.allreduce(total)
+        torch.div(total, self._size, out=target)  # Dividing last keeps sums of whole numbers exact.
+
+    def _average_fused(self, group: Any, operations: Sequence[Operation]) -> None:
+        sizes = [operation.source.numel() for operation in operations]
+        device, dtype = operations[0].source.device, dtype_of_sum(operations[0].source.dtype)
+        buffer = self._fusion_buffers.get((device, dtype))
+        if buffer is None or buffer.numel() < sum(sizes):
+            buffer = torch.empty(sum(sizes), dtype=dtype, device=device)
+            if buffer.nbytes <= SEGMENT_BYTES:
+                self._fusion_buffers[device, dtype] = buffer
+        fused = buffer[: sum(sizes)]
+        parts = [
+            part.view(each.source.shape) for part, each in zip(fused.split(sizes), operations, strict=True)
+        ]
+        torch._foreach_copy_(parts, [operation.source for operation in operations])
+        _pipeline([self._average(group, fused, fused)])
+        torch._foreach_copy_([operation.target for operation in operations], parts)
+
+    def _broadcast(self, group: Any, tensor: torch.Tensor) -> Iterator[Any]:
+        dense = tensor.contiguous()
+        yield lambda: group.broadcast(_as_bytes(dense), 0)
+        if dense is not tensor and self._rank > 0:
+            tensor.copy_(dense)
+
+    def _rounded_segments(
+        self, group: Any, buffer: torch.Tensor, means: torch.Tensor
+    ) -> Iterator[Iterator[Any]]:
+        """Yields the stages of `Communicator.average_rounded_async` for each slice of the parts."""
+        parts = split_rounded(buffer, means.dtype, self._size)
+        residual = part_of(buffer, self._rank, self._size)
+
+        def stages(columns: slice) -> Iterator[Any]:
+            sent = parts[:, columns].contiguous()
+            received = torch.empty_like(sent)
+            yield lambda: group.alltoall_base(_as_bytes(received), _as_bytes(sent), [], [])
+            mean = rounded_mean(received.unbind(), residual[columns])
+            yield lambda: group.allgather([_as_bytes(row) for row in means[:, columns]], _as_bytes(mean))
+
+        length = max(1, SEGMENT_BYTES // (self._size * means.element_size()))
+        for start in range(0, parts.shape[1], length):
+            yield stages(slice(start, start + length))
+
+
+def _pipeline(segments: Iterable[Iterator[Any]]) -> None:
+    """Runs generators in turn, in an order that does not depend on timing.
+
+    A generator yields a function that starts a collective call, and it continues once that call is complete.
+    """
+    in_flight: deque[tuple[Iterator[Any], Any]] = deque()
+
+    def advance(segment: Iterator[Any]) -> None:
+        if (start := next(segment, None)) is not None:
+            with ending_job_on_failure("another rank"):
+                in_flight.append((segment, start()))
+
+    def complete_oldest() -> None:
+        segment, work = in_flight.popleft()
+        with ending_job_on_failure("another rank"):
+            work.wait()
+        advance(segment)
+
+    for segment in segments:
+        advance(segment)
+        while len(in_flight) >= _SEGMENTS_IN_FLIGHT:
+            complete_oldest()
+    while in_flight:
+        complete_oldest()
+
+
+def _as_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a view of a contiguous tensor as bytes, which every group can send."""
+    return tensor.view(-1).view(torch.uint8)

@@ -1,0 +1,141 @@
+"""Matches operations by name, although gloo and NCCL match them by order.
+
+Every rank tells rank 0 when it posts an operation. Once all have, rank 0 gives the operation a place in the order, and
+each rank runs it in a background thread. Small averages that become ready while others are being sent are fused, as in
+Horovod. No collective call ever waits for a slow rank, so none blocks the others or keeps a GPU busy.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+from typing import Any
+
+from pushreduce.communication.interface.averages import SEGMENT_BYTES
+from pushreduce.communication.interface.errors import CoordinationError
+from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.torch_distributed import links
+from pushreduce.communication.torch_distributed.operations import Operation, Runner
+from pushreduce.communication.torch_distributed.ranks import Ranks
+
+_BATCHES_AHEAD = 2
+"""With a second batch queued, the link is not idle while the next order travels from rank 0."""
+
+
+class Scheduler:
+    """One rank's queue of operations. The constructor is collective, and `shutdown.shut_down` ends it."""
+
+    def __init__(self, ranks: Ranks) -> None:
+        self._ranks = ranks.Dup()
+        self._posted: dict[str, Operation] = {}
+        self._batches: queue.SimpleQueue[list[Operation] | None] = queue.SimpleQueue()
+        self._order = _Order(self._ranks) if ranks.rank == 0 else None
+        self._ranks.listen(self._handle_message)
+        self._runner = Runner(ranks.new_gloo_group(), ranks.nccl_group_maker())
+        self._thread = threading.Thread(target=self._run, name="averages", daemon=True)
+        self._thread.start()
+        shutdown.before_shut_down(self._close)
+
+    def post(self, operation: Operation) -> None:
+        """Queues an operation whose name is not in flight. It does not block."""
+        source = operation.source
+        sent = operation.target.dtype if operation.kind == "rounded average" else source.dtype
+        form = f"{operation.kind} of {str(sent).removeprefix('torch.')} on {source.device.type}"
+        self._posted[operation.name] = operation
+        self._ranks.isend(["posted", operation.name, form, source.numel(), source.nbytes], 0)
+
+    def _handle_message(self, source: int, message: list[Any]) -> None:
+        match message:
+            case ["posted", name, form, num_elements, num_bytes]:
+                assert self._order is not None
+                self._order.add(source, name, form, num_elements, num_bytes)
+            case ["run", names]:
+                batch = [self._posted.pop(name) for name in names]
+                for operation in batch:
+                    operation.is_scheduled = True
+                self._batches.put(batch)
+            case ["refuse", name, reason]:
+                self._posted.pop(name).failure = CoordinationError(reason)
+            case ["close"]:
+                self._batches.put(None)
+
+    def _run(self) -> None:
+        while (batch := self._batches.get()) is not None:
+            self._runner.run(batch)
+            _mark_done(batch)
+            del batch  # It would keep the tensors alive until the next one arrives.
+            links.notify()
+            if self._order is not None:
+                self._order.batch_done()
+
+    def _close(self) -> None:
+        """Completes the operations that have a place in the order, and drops the others."""
+        if self._order is not None:
+            self._order.close()
+        self._thread.join()
+        self._ranks.barrier()
+        self._runner.close()
+
+
+def _mark_done(batch: list[Operation]) -> None:
+    for operation in batch:
+        operation.is_done = True
+
+
+class _Order:
+    """Rank 0's record of the posted operations. It is thread-safe."""
+
+    def __init__(self, ranks: Ranks) -> None:
+        self._ranks = ranks
+        self._lock = threading.Lock()
+        self._partly_posted: dict[str, dict[int, tuple[str, int]]] = {}
+        self._ready: list[tuple[str, str, int]] = []  # the name, form and bytes of each operation
+        self._num_batches = 0
+        self._is_closed = False
+
+    def add(self, rank: int, name: str, form: str, num_elements: int, num_bytes: int) -> None:
+        """Records that `rank` has posted an operation."""
+        with self._lock:
+            by_rank = self._partly_posted.setdefault(name, {})
+            by_rank[rank] = form, num_elements
+            if len(by_rank) < self._ranks.size:
+                return
+            del self._partly_posted[name]
+            if other := next((each for each in sorted(by_rank) if by_rank[each] != by_rank[0]), None):
+                found = "; ".join(
+                    "rank {}: {}, {} elements".format(each, *by_rank[each]) for each in (0, other)
+                )
+                remedy = "use the same model, dtype and kind of device on all ranks"
+                self._tell_all(["refuse", name, f"the ranks differ in '{name}' ({found}): {remedy}"])
+                return
+            self._ready.append((name, form, num_bytes))
+            self._schedule()
+
+    def batch_done(self) -> None:
+        """Records that rank 0 has completed a batch."""
+        with self._lock:
+            self._num_batches -= 1
+            self._schedule()
+
+    def close(self) -> None:
+        """Ends the order on all ranks."""
+        with self._lock:
+            self._is_closed = True
+            self._tell_all(["close"])
+
+    def _schedule(self) -> None:
+        while self._ready and self._num_batches < _BATCHES_AHEAD and not self._is_closed:
+            (name, form, num_bytes), *later = self._ready
+            names, self._ready = [name], []
+            for each in later:
+                if form.startswith("average") and each[1] == form and num_bytes + each[2] <= SEGMENT_BYTES:
+                    names.append(each[0])
+                    num_bytes += each[2]
+                else:
+                    self._ready.append(each)
+            self._num_batches += 1
+            self._tell_all(["run", names])
+
+    def _tell_all(self, message: list[Any]) -> None:
+        for to in reversed(range(self._ranks.size)):
+            self._ranks.isend(message, to)
