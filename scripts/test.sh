@@ -121,6 +121,10 @@ on_ranks() {
   return "$code"
 }
 
+# on_torch_ranks NUM_RANKS PYTEST_ARGUMENTS...: does the same on the torch.distributed backend.
+# shellcheck disable=SC2317
+on_torch_ranks() { PUSHREDUCE_BACKEND=torch on_ranks "$@"; }
+
 # shellcheck disable=SC2317
 on_ranks_of_other_mpi() {
   (
@@ -176,6 +180,7 @@ parts_that_wait() {
     -k "equals and (sgp-0 or sgp-1 or ring or sgp-tau) and not (patience or num_peers or biased)"
   part "parallel tests, 4 ranks" yielding on_ranks 4 tests/parallel --cluster real --default-settings
   part "parallel tests, 2 ranks" yielding on_ranks 2 tests/parallel --cluster real
+  part "parallel tests, 3 ranks, torch.distributed" on_torch_ranks 3 tests/parallel --cluster real --default-settings
   part "parallel tests, 1 rank" on_ranks 1 tests/parallel --cluster real --default-settings
   part "mailbox tests, 4 ranks" yielding on_ranks 4 tests/mailbox # The multi-host tests cover two ranks.
   # Also tests the other MPI, in a separate environment without torch and Horovod. With --mpi all, that is unnecessary.

@@ -1,4 +1,4 @@
-"""Starts MPI jobs with time limits, captures their output, and ends all their processes."""
+"""Starts jobs with time limits, captures their output, and ends all their processes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from experiments.harness import warm_start
 from experiments.harness.checkout import TRAIN, activated_environment
 from pushreduce.communication.mpi.startup.mpi_settings import launcher_is_open_mpi
 
-RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK")
+RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "RANK")
 TIMEOUT_SECONDS = 150.0
 
 # horovodrun prefixes every line with the rank, and under Open MPI also with the stream.
@@ -136,6 +136,15 @@ def launched(num_ranks: int, program: Sequence[str], launcher: str = "mpirun") -
     """Returns the command that runs `program` on `num_ranks` ranks. With mpirun, a single rank runs directly."""
     if launcher == "mpirun" and num_ranks == 1:
         return list(program)
+    if launcher == "torchrun":
+        return [
+            launcher,
+            "--standalone",
+            "--local-addr=127.0.0.1",
+            f"--nproc-per-node={num_ranks}",
+            "--no-python",
+            *program,
+        ]
     return [launcher, "-np", str(num_ranks), *program]
 
 

@@ -1,4 +1,4 @@
-"""Launches a program of `programs/` once per number of ranks, and compares what its scenarios returned."""
+"""Launches a program of `programs/` once per launcher and number of ranks, and compares what its scenarios returned."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ from launch import ROOT, launched, python, run_command
 
 PROGRAMS = Path(__file__).parent / "programs"
 TIMEOUT_SECONDS = 900.0
+LAUNCHES = {"torch-2": ("torchrun", 2), "mpi-2": ("mpirun", 2), "mpi-3": ("mpirun", 3)}
+COMPARED = ["torch-2", "mpi-3"]
+"""The launches that run the comparisons with DDP. Each backend gets one, because they take the most time."""
 
 
 def scenarios(program: str, decorator: str) -> list[str]:
@@ -23,10 +26,10 @@ def scenarios(program: str, decorator: str) -> list[str]:
     ]
 
 
-def run(program: str, num_ranks: int, folder: Path, chosen: list[str]) -> list[dict]:
+def run(program: str, launcher: str, num_ranks: int, folder: Path, chosen: list[str]) -> list[dict]:
     """Runs the program, and returns the results that each rank saved."""
     finished = run_command(
-        launched(num_ranks, python(str(PROGRAMS / program), *chosen)),
+        launched(num_ranks, python(str(PROGRAMS / program), *chosen), launcher),
         cwd=folder,
         timeout_seconds=TIMEOUT_SECONDS,
         env={"PYTHONPATH": str(ROOT / "src"), "HF_HUB_OFFLINE": "1"},
@@ -61,12 +64,13 @@ def tests_of(program: str):
 
     @pytest.fixture(scope="module")
     def results(request, tmp_path_factory):
-        chosen = compared + only_ours * (request.param == 2)
-        return run(program, request.param, tmp_path_factory.mktemp("conformance"), chosen)
+        launcher, num_ranks = LAUNCHES[request.param]
+        chosen = compared * (request.param in COMPARED) + only_ours * (num_ranks == 2)
+        return run(program, launcher, num_ranks, tmp_path_factory.mktemp("conformance"), chosen)
 
     @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
     @pytest.mark.parametrize("scenario", compared)
-    @pytest.mark.parametrize("results", [2, 3], indirect=True, scope="module")
+    @pytest.mark.parametrize("results", COMPARED, indirect=True, scope="module")
     def test_equals_ddp(results, scenario):
         assert results[0]["ddp"][scenario], "the scenario returns nothing to compare"
         for rank, sides in enumerate(results):
@@ -74,7 +78,7 @@ def tests_of(program: str):
 
     @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
     @pytest.mark.parametrize("scenario", only_ours)
-    @pytest.mark.parametrize("results", [2], indirect=True, scope="module")
+    @pytest.mark.parametrize("results", ["torch-2", "mpi-2"], indirect=True, scope="module")
     def test_passes_its_own_checks(results, scenario):
         assert all(scenario in sides["pushreduce"] for sides in results)
 

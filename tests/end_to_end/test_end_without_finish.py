@@ -16,7 +16,7 @@ OWN_LOOP = """
 import sys, time
 from pathlib import Path
 from pushreduce.communication.runtime import shutdown
-from pushreduce.communication.mpi import connection
+from pushreduce.communication.runtime import connection
 communicator = connection.connect()
 import torch
 from pushreduce import algorithms
@@ -38,10 +38,10 @@ def train(algorithm, num_steps):
 """
 
 
-def run(tmp_path, num_ranks, body):
+def run(tmp_path, num_ranks, body, **variables):
     (tmp_path / "own_loop.py").write_text(OWN_LOOP + body)
     command = launched(num_ranks, python("own_loop.py"))
-    return run_command(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
+    return run_command(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src"), **variables})
 
 
 UNEQUAL_STEPS = """
@@ -56,9 +56,18 @@ main()
 """
 
 
-@pytest.mark.parametrize(("name", "num_ranks"), [("allreduce", 3), ("lasgd", 2), ("sgp", 3)])
-def test_a_rank_that_exits_while_others_need_it_reports_an_error(name, num_ranks, tmp_path):
-    finished = run(tmp_path, num_ranks, UNEQUAL_STEPS.format(name=name))
+@pytest.mark.parametrize(
+    ("name", "num_ranks", "backend"),
+    [
+        ("allreduce", 3, "mpi"),
+        ("lasgd", 2, "mpi"),
+        ("sgp", 3, "mpi"),
+        ("lasgd", 2, "torch"),
+        ("sgp", 3, "torch"),
+    ],
+)
+def test_a_rank_that_exits_while_others_need_it_reports_an_error(name, num_ranks, backend, tmp_path):
+    finished = run(tmp_path, num_ranks, UNEQUAL_STEPS.format(name=name), PUSHREDUCE_BACKEND=backend)
     assert finished.exit_code == 2, finished.output
     assert finished.error_lines == [
         f"error: rank {num_ranks - 1} ended without finish() after 17 steps: call finish() "
@@ -82,8 +91,9 @@ train(algorithm, 1)
 """
 
 
-def test_ranks_with_equal_steps_exit_cleanly_however_late_one_is(tmp_path):
-    finished = run(tmp_path, 3, EQUAL_STEPS)
+@pytest.mark.parametrize("backend", ["mpi", "torch"])
+def test_ranks_with_equal_steps_exit_cleanly_however_late_one_is(backend, tmp_path):
+    finished = run(tmp_path, 3, EQUAL_STEPS, PUSHREDUCE_BACKEND=backend)
     assert finished.exit_code == 0, finished.output
     assert "error" not in finished.output.lower()
 
@@ -106,6 +116,7 @@ def train():
 
 train()
 """
+TIME_LIMITS = {"mpi": "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS", "torch": "PUSHREDUCE_TIME_LIMIT_SECONDS"}
 MISTAKES = {
     "a call on one rank": (
         "if pushreduce.rank() == 0:\n    pushreduce.mean(1.0)\n",
@@ -117,11 +128,11 @@ MISTAKES = {
     ),
     "long work before a step": (
         "if pushreduce.rank() == 0:\n    time.sleep(100)\ntrain()\n",
-        "rank 1 has waited more than 2 s .* raise HOROVOD_STALL_SHUTDOWN_TIME_SECONDS",
+        "rank 1 has waited more than 2 s .* raise {variable}",
     ),
     "long work before a call": (
         "if pushreduce.rank() == 0:\n    time.sleep(100)\npushreduce.barrier()\n",
-        r"rank 1 has waited more than 2 s in barrier\(\) .* raise HOROVOD_STALL_SHUTDOWN_TIME_SECONDS",
+        r"rank 1 has waited more than 2 s in barrier\(\) .* raise {variable}",
     ),
 }
 
@@ -132,11 +143,14 @@ def run_script(tmp_path, body, num_ranks=2, **variables):
     return run_command(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src"), **variables})
 
 
+@pytest.mark.parametrize("backend", ["mpi", "torch"])
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_script_that_leaves_a_rank_waiting_ends_with_one_line(mistake, tmp_path):
+def test_a_script_that_leaves_a_rank_waiting_ends_with_one_line(mistake, backend, tmp_path):
     body, message = MISTAKES[mistake]
-    limits = {"HOROVOD_STALL_CHECK_TIME_SECONDS": "1", "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS": "2"}
-    finished = run_script(tmp_path, body, **limits if mistake.startswith("long work") else {})
+    message = message.format(variable=TIME_LIMITS[backend])
+    limits = {"HOROVOD_STALL_CHECK_TIME_SECONDS": "1", TIME_LIMITS[backend]: "2"}
+    variables = limits if mistake.startswith("long work") else {}
+    finished = run_script(tmp_path, body, PUSHREDUCE_BACKEND=backend, **variables)
     assert finished.exit_code == 2, finished.output
     (line,) = finished.error_lines
     assert re.search(message, line), line
@@ -167,13 +181,6 @@ def test_one_rank_may_run_a_backward_pass_after_training(tmp_path):
     finished = run_script(tmp_path, ALONE_AFTER_TRAINING)
     assert finished.exit_code == 0, finished.output
     assert "gradient 1.0" in finished.output
-
-
-def test_a_start_by_torchrun_is_refused(tmp_path):
-    finished = run_script(tmp_path, "", num_ranks=1, RANK="0", WORLD_SIZE="2", TORCHELASTIC_RUN_ID="none")
-    assert finished.exit_code == 2
-    (line,) = finished.error_lines
-    assert re.search("torchrun .* 2 processes .* mpirun -np 2", line)
 
 
 SEVERAL = """

@@ -149,15 +149,14 @@ def test_gradients_that_are_none_on_some_ranks(ranks):
 @pytest.mark.real
 def test_equals_pytorch_ddp(ranks, tmp_path_factory):
     """Trains with the same data, seed and optimizer under DistributedDataParallel with gloo."""
-    from mpi4py import MPI
 
     def network():
         torch.manual_seed(1)
         return nn.Sequential(nn.Linear(7, 16), nn.Tanh(), nn.Linear(16, 3))
 
-    def train(model, take_step):
+    def train(model, take_step, rank):
         for step in range(10):
-            generator = torch.Generator().manual_seed(100 * step + MPI.COMM_WORLD.rank)
+            generator = torch.Generator().manual_seed(100 * step + rank)
             x = torch.randn(8, 7, generator=generator)
             model.zero_grad()
             nn.functional.cross_entropy(model(x), x.argmax(1) % 3).backward()
@@ -167,20 +166,20 @@ def test_equals_pytorch_ddp(ranks, tmp_path_factory):
         model = network()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
         algorithm = AllReduceSGD(model, optimizer, communicator)
-        train(model, lambda: algorithm.step(8))
+        train(model, lambda: algorithm.step(8), communicator.rank)
         return nn.utils.parameters_to_vector(model.parameters()).detach().clone()
 
     def theirs(communicator):
         import torch.distributed as dist
 
-        (store,) = {MPI.COMM_WORLD.bcast(str(tmp_path_factory.mktemp("gloo") / "store"))}
+        store = communicator.allgather(tmp_path_factory.mktemp("gloo") / "store")[0]
         dist.init_process_group(
             "gloo", init_method=f"file://{store}", rank=communicator.rank, world_size=communicator.size
         )
         try:
             model = nn.parallel.DistributedDataParallel(network())
             optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-            train(model, optimizer.step)
+            train(model, optimizer.step, communicator.rank)
             return nn.utils.parameters_to_vector(model.parameters()).detach().clone()
         finally:
             dist.destroy_process_group()

@@ -17,9 +17,10 @@ import torch
 import torch.distributed as dist
 
 import pushreduce
+from pushreduce.communication.runtime import backend
+from pushreduce.communication.runtime.launch import this_launch
 
-RANK = int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"])
-SIZE = int(os.environ.get("OMPI_COMM_WORLD_SIZE") or os.environ["PMI_SIZE"])
+RANK, SIZE = this_launch().rank, this_launch().num_ranks
 _compared, _only_pushreduce = [], []
 
 
@@ -38,6 +39,12 @@ def compared(scenario):
 def only_pushreduce(scenario):
     _only_pushreduce.append(scenario)
     return scenario
+
+
+def supported(names):
+    """Returns the names without those of the algorithms that this job's backend refuses."""
+    with_locks = ("adpsgd", "easgd", "parameter-server", "preduce")
+    return [name for name in names if backend.name() == "mpi" or name not in with_locks]
 
 
 def gather(value):

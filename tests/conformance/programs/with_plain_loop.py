@@ -17,6 +17,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import pushreduce
+from pushreduce.communication.runtime import backend
 
 INPUTS = torch.randn(96, 6, generator=torch.Generator().manual_seed(1))
 TARGETS = (INPUTS[:, :3].sum(1) > 0).long()
@@ -348,14 +349,11 @@ def sync_batchnorm_equals_one_process(side):
 @only_pushreduce
 def barriers_of_other_libraries(side):
     """Rank 0 runs ahead and waits in another library's barrier, while rank 1's steps need its messages."""
-    from mpi4py import MPI
-
-    for name, settings in [
-        ("lasgd", {"tau_max": 4}),
-        ("preduce", {"group_steps": 0}),
-        ("parameter-server", {"staleness_bound": 1}),
-        ("sgp", {"tau": 1}),
-    ]:
+    cases = [("lasgd", {"tau_max": 4}), ("sgp", {"tau": 1})]
+    if backend.name() == "mpi":
+        cases += [("preduce", {"group_steps": 0}), ("parameter-server", {"staleness_bound": 1})]
+    other_library = dist.ProcessGroupGloo(dist.FileStore(str(side.folder / "store"), SIZE), RANK, SIZE)
+    for name, settings in cases:
         model = network()
         optimizer = pushreduce.DistributedOptimizer(sgd(model), model, name, **settings)
         for step in range(24):
@@ -365,7 +363,7 @@ def barriers_of_other_libraries(side):
             optimizer.step()
             if step % 8 == 7:
                 before = weights(model)
-                MPI.COMM_WORLD.Barrier()
+                other_library.barrier().wait()
                 torch.testing.assert_close(weights(model), before, rtol=0, atol=0)
         with optimizer.consensus():
             assert_same_on_all_ranks(model)
@@ -374,6 +372,8 @@ def barriers_of_other_libraries(side):
 
 @only_pushreduce
 def horovod_calls_equal_horovods(side):
+    if backend.name() != "mpi":  # The reference is Horovod itself.
+        return
     import horovod.torch as hvd
 
     results = []

@@ -15,7 +15,7 @@ import trl
 from accelerate import Accelerator, DistributedType
 from accelerate.utils import ProjectConfiguration
 from safetensors.torch import load_file
-from sides import RANK, SIZE, assert_same_on_all_ranks, compared, gather, only_pushreduce, weights
+from sides import RANK, SIZE, assert_same_on_all_ranks, compared, gather, only_pushreduce, supported, weights
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -195,7 +195,7 @@ class Watcher(transformers.TrainerCallback):
 
 @only_pushreduce
 def trainer_evaluates_and_saves_the_consensus(side):
-    for algorithm in ("lasgd", "sgp", "easgd", "pipesgd"):
+    for algorithm in supported(["lasgd", "sgp", "easgd", "pipesgd"]):
         folder, watcher = side.folder / algorithm, Watcher()
         options = {"max_steps": 6, "eval_strategy": "steps", "eval_steps": 2, "save_steps": 2}
         best = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
@@ -376,7 +376,7 @@ def accelerate_loop(side):
 
 @only_pushreduce
 def accelerate_saves_and_loads_during_training(side):
-    for algorithm in algorithms.specs():
+    for algorithm in supported(algorithms.specs()):
         loop = Loop(side.folder / algorithm, algorithm)
         loop.epoch()
         loop.accelerator.save_state()  # outside consensus(), this is rank 0's own model

@@ -24,8 +24,10 @@ if TYPE_CHECKING:
     from pushreduce.communication.interface.communicator import Communicator
     from pushreduce.communication.torch_distributed.ranks import Ranks
 
-_SECONDS_UNDER_TORCHRUN = 120
-"""The time limit for start-up under torchrun, which starts all ranks together and can try again with fewer hosts."""
+_SECONDS_TO_START = 120
+"""The least time that ranks get to start. It is all that they get under torchrun, which starts them together and can
+try again with fewer hosts.
+"""
 
 _world: Ranks | None = None
 _aborts: Ranks | None = None
@@ -90,8 +92,9 @@ def _meet(job: Launch) -> tuple[Any, list[str]]:
     from pushreduce.communication.torch_distributed.ranks import Topics
     from pushreduce.communication.torch_distributed.store import open_store
 
-    seconds = time_limit_seconds() or FOREVER.total_seconds()
-    store, store_host = open_store(job, min(seconds, _SECONDS_UNDER_TORCHRUN) if is_torchrun() else seconds)
+    seconds = max(time_limit_seconds() or FOREVER.total_seconds(), _SECONDS_TO_START)
+    seconds = _SECONDS_TO_START if is_torchrun() else seconds
+    store, store_host = open_store(job, seconds)
     try:
         own = bootstrap.own_greeting(store_host)
         store, greetings = bootstrap.exchange_greetings(store, job, own, seconds)

@@ -1,0 +1,1 @@
+"""The torch.distributed backend: its speed beside Horovod, and elastic training under torchrun."""
