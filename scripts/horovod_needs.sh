@@ -28,4 +28,6 @@ require_compilers() { python=$1 toolchain 'require_compilers(int(sys.argv[1]))' 
 require_cache() { toolchain 'print(require_cache())' || exit; }
 
 has_gpu() { toolchain 'sys.exit(not has_gpu())'; }
+# Prints what changes when a CUDA toolkit is installed or replaced.
+nvcc_version() { toolchain 'from pushreduce.cluster.horovod_build.cuda_toolkit import installed; print(*installed())'; }
 require_gpu() { toolchain 'require_gpu()' || exit; }

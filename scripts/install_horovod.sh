@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs `pushreduce install-horovod` from this checkout in the active environment, even if pushreduce is not installed there.
 #
-#   scripts/install_horovod.sh [--mpi mpich|openmpi] [--gpu|--cpu] [--replace] [--dry-run|--check]
+#   scripts/install_horovod.sh [--mpi mpich|openmpi] [--gpu|--cpu|--nvcc-from-pypi] [--replace] [--dry-run|--check]
 #
 # --help explains the options.
 set -euo pipefail

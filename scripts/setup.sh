@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
 # Creates this checkout's environment, with the Python packages, MPI, Horovod and an editable install of pushreduce.
 #
-#   scripts/setup.sh [--mpi auto|system|mpich|openmpi] [--gpu|--cpu]
+#   scripts/setup.sh [--mpi auto|system|mpich|openmpi] [--gpu|--cpu|--nvcc-from-pypi]
 #
 # --mpi   system uses the MPI whose mpicxx and mpirun are on PATH (Open MPI >= 4.1 or MPICH >= 4). mpich and openmpi install
 #         that MPI from PyPI. The default, auto, means system if there is one and mpich otherwise.
 #         The environment for the first MPI is .venv, and the environment for any other is .venv-MPI.
-# --gpu   builds Horovod with NCCL. This is the default if nvidia-smi and nvcc are found.
+# --gpu   builds Horovod with NCCL. This is the default if a GPU and an nvcc that suits torch are found.
 # --cpu   builds Horovod without NCCL.
+# --nvcc-from-pypi  builds Horovod with NCCL, and downloads NVIDIA's CUDA compiler from PyPI for that.
 #
 # It does not need root. Run it again after changing requirements.txt. Afterwards run: source .venv/bin/activate
 set -euo pipefail
@@ -25,6 +26,7 @@ while [ $# -gt 0 ]; do
     --mpi=*) mpi=${1#--mpi=} ;;
     --gpu) gpu=yes ;;
     --cpu) gpu=no ;;
+    --nvcc-from-pypi) gpu=pypi ;;
     -h | --help) print_help "${BASH_SOURCE[0]}"; exit ;;
     *) refuse "unknown option $1; see scripts/setup.sh --help" ;;
   esac
@@ -75,12 +77,12 @@ esac
 venv=$root/.venv
 [ -z "$first_mpi" ] || [ "$first_mpi" = "$mpi" ] || venv=$root/.venv-$mpi
 
-[ $gpu != yes ] || require_gpu
+case $gpu in yes | pypi) require_gpu ;; esac
 
 # --- check the prerequisites ------------------------------------------------------------------------------------------
 
 stamp=$(
-  echo "$root" "$mpi" "$found" "$mpich_version" "$openmpi_version" "gpu $gpu $(! has_gpu || echo there)" "$("$python" --version)"
+  echo "$root" "$mpi" "$found" "$mpich_version" "$openmpi_version" "gpu $gpu $(! has_gpu || nvcc_version)" "$("$python" --version)"
   cd "$root"
   sha256sum requirements.txt pyproject.toml scripts/{setup,environment,horovod_needs,install_horovod}.sh \
     src/pushreduce/cli/install_horovod.py src/pushreduce/cluster/horovod_build/*.py
@@ -145,7 +147,7 @@ if [ "$mpi" = system ]; then
 else
   horovod+=(--mpi "$mpi")
 fi
-case $gpu in yes) horovod+=(--gpu) ;; no) horovod+=(--cpu) ;; esac
+case $gpu in yes) horovod+=(--gpu) ;; no) horovod+=(--cpu) ;; pypi) horovod+=(--nvcc-from-pypi) ;; esac
 allow_more_ranks_than_cores "$venv"
 echo "$mpi" >"$venv/mpi"
 enter_environment "$venv"

@@ -32,9 +32,14 @@ def build_parser() -> argparse.ArgumentParser:
         "--gpu",
         action="store_const",
         const=True,
-        help="build with NCCL (the default if torch has CUDA, and nvidia-smi and nvcc are found)",
+        help="build with NCCL (the default if torch has CUDA, and a GPU and a matching nvcc are found)",
     )
     parser.add_argument("--cpu", dest="gpu", action="store_const", const=False, help="build without NCCL")
+    parser.add_argument(
+        "--nvcc-from-pypi",
+        action="store_true",
+        help="build with NCCL, and download NVIDIA's CUDA compiler from PyPI into the cache for that",
+    )
     parser.add_argument(
         "--replace",
         action="store_true",
@@ -57,7 +62,11 @@ def main() -> int:
                 install.check()
             else:
                 install.install(
-                    mpi_wheel=options.mpi, gpu=options.gpu, replace=options.replace, dry_run=options.dry_run
+                    mpi_wheel=options.mpi,
+                    gpu=options.gpu,
+                    nvcc_from_pypi=options.nvcc_from_pypi,
+                    replace=options.replace,
+                    dry_run=options.dry_run,
                 )
         except BuildError as error:
             print(f"error: {error}", file=sys.stderr)

@@ -65,7 +65,6 @@ def test_every_missing_or_repeated_text_is_refused_and_named(source: Path) -> No
 
 def test_gpu_builds_keep_cuda() -> None:
     without, with_gpu = horovod_edits.edits("2.14.1", gpu=False), horovod_edits.edits("2.14.1", gpu=True)
-    assert set(with_gpu) < set(without)
     assert set(without) - set(with_gpu) == {edit for edit in without if "CUDA" in edit.old}
 
 

@@ -15,9 +15,17 @@ from pathlib import Path
 import pytest
 from bare_machine import MPICH, ROOT, Machine
 
-from pushreduce.cluster.horovod_build import target, toolchain
+from pushreduce.cluster.horovod_build import cuda_toolkit, target, toolchain, wheel
 
 pytestmark = pytest.mark.slow  # Most tests create a virtual environment.
+
+
+def fake_nvcc(home: Path, release: str) -> None:
+    (home / "bin").mkdir(parents=True, exist_ok=True)
+    (home / "bin" / "nvcc").write_text(
+        f"#!/bin/sh\necho 'Cuda compilation tools, release {release}, V{release}.88'\n"
+    )
+    (home / "bin" / "nvcc").chmod(0o755)
 
 
 class Environment(Machine):
@@ -55,6 +63,16 @@ class Environment(Machine):
         (information / "METADATA").write_text("Metadata-Version: 2.1\nName: horovod\nVersion: 0.28.1\n")
         if key is not None:
             (self.site_packages / "horovod" / "built_for.py").write_text(f'KEY = """{key}"""\n')
+
+    def gpu(self, nvcc: str | None, torch_cuda: str = "13.0") -> None:
+        """Adds a GPU, a torch for it and, unless `nvcc` is None, a toolkit of that release in CUDA_HOME."""
+        self.torch("2.14.1", cuda=torch_cuda)
+        self.replace("nvidia-smi", "echo GPU 0")
+        if nvcc is not None:
+            fake_nvcc(self.directory / "cuda", nvcc)
+
+    def run(self, script: str, *options: str, **environment: str) -> subprocess.CompletedProcess[str]:
+        return super().run(script, *options, CUDA_HOME=str(self.directory / "cuda"), **environment)
 
     @property
     def path(self) -> str:
@@ -95,13 +113,13 @@ def test_it_says_what_it_found_and_would_do(environment: Environment) -> None:
 
 
 def test_a_cached_wheel_is_used_only_for_the_same_torch(environment: Environment) -> None:
-    wheel = environment.wheel_dir()
-    wheel.mkdir()
-    (wheel / "key.txt").touch()
-    assert f"will be installed from the cache: {wheel}" in environment.plan()
+    cached = environment.wheel_dir()
+    cached.mkdir()
+    (cached / "key.txt").touch()
+    assert f"will be installed from the cache: {cached}" in environment.plan()
     environment.torch("2.13.0+cpu")
     assert "torch 2.13.0+cpu (C++17)" in environment.plan()
-    assert environment.wheel_dir() != wheel
+    assert environment.wheel_dir() != cached
 
 
 def test_a_matching_horovod_is_not_installed_again(environment: Environment) -> None:
@@ -261,6 +279,59 @@ def test_gpu_without_cuda_or_without_gpu(environment: Environment) -> None:
     environment.torch("2.14.1+cu130", cuda="13.0")
     assert "nvidia-smi does not list a GPU" in environment.refused("--gpu")
     assert "without NCCL" in environment.plan()
+
+
+def test_nvcc_must_suit_torch_and_is_in_the_key(environment: Environment) -> None:
+    environment.gpu(nvcc="13.0")
+    assert f"with NCCL (CUDA 13.0 at {environment.directory}/cuda/bin/nvcc)" in environment.plan()
+    first = environment.wheel_dir()
+    environment.gpu(nvcc="13.1")
+    assert environment.wheel_dir() != first
+    environment.gpu(nvcc="12.8")
+    assert "belongs to CUDA 12.8, but torch is built for CUDA 13.0" in environment.refused("--gpu")
+    assert "without NCCL" in environment.plan()
+
+
+def test_without_a_toolkit_the_one_on_pypi_is_offered(environment: Environment) -> None:
+    environment.gpu(nvcc=None)
+    said = environment.plan()
+    assert "through host memory instead of NCCL: there is no working nvcc" in said
+    assert "add --nvcc-from-pypi" in said
+    home = environment.cache / "pushreduce" / "cuda-13.0"
+    assert f"with NCCL (CUDA 13.0 at {home}/bin/nvcc)" in environment.plan("--nvcc-from-pypi")
+    assert not home.exists()
+    fake_nvcc(home, "13.0")
+    assert "with NCCL" in environment.plan(), "a later installation must not fall back to the CPU build"
+    assert "omit either" in environment.refused("--cpu", "--nvcc-from-pypi")
+    environment.gpu(nvcc=None, torch_cuda="12.8")
+    assert "PyPI has nvcc only for CUDA 13 and newer" in environment.refused("--nvcc-from-pypi")
+    assert "--nvcc-from-pypi" not in environment.refused("--gpu")
+
+
+def test_the_packages_from_pypi_become_a_toolkit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def pip(command: str, option: str, directory: str, requirement: str) -> None:
+        assert (command, option, requirement) == (
+            "install",
+            "--target",
+            "cuda-toolkit[nvcc,cccl,cudart]==13.0.*",
+        )
+        home = Path(directory, "nvidia", "cu13")
+        fake_nvcc(home, "13.0")
+        (home / "lib").mkdir()
+        (home / "lib" / "libcudart.so.13").write_text("the runtime")
+
+    monkeypatch.setattr(wheel, "pip", pip)
+    toolkit = cuda_toolkit.pypi_toolkit("13.0", tmp_path)
+    wheel.fetch_cuda_toolkit(toolkit)
+    assert list(tmp_path.iterdir()) == [toolkit.home]
+    assert (toolkit.home / "lib64" / "libcudart.so").read_text() == "the runtime"
+
+    fake_nvcc(tmp_path / "older", "12.8")
+    assert toolkit.build_variables(f"{tmp_path}/older/bin") == {
+        "HOROVOD_CUDA_HOME": str(toolkit.home),
+        "CUDA_HOME": str(toolkit.home),
+        "PATH": f"{toolkit.home}/bin:{tmp_path}/older/bin",
+    }
 
 
 def test_unknown_options(environment: Environment) -> None:

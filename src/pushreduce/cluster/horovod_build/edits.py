@@ -103,7 +103,26 @@ def edits(torch_version: str, gpu: bool) -> list[Edit]:
             "Python 3.12 has distutils only if setuptools is installed",
         ),
     ]
-    if not gpu:
+    if gpu:
+        chosen += [
+            Edit(
+                "horovod/torch/cuda_util.cc",
+                'dlopen("libcuda.so", RTLD_LAZY)',
+                'dlopen("libcuda.so.1", RTLD_LAZY)',
+                "without CUDA's development files, the driver's library may have only its versioned name",
+            ),
+            Edit(
+                "horovod/torch/adapter_v2.cc",
+                "  outputs_.at(output_index).resize_(shape_vector);\n",
+                "  if (outputs_.at(output_index).sizes() == ::torch::IntArrayRef(shape_vector)) {\n"
+                "    *tensor = std::make_shared<TorchTensor>(outputs_.at(output_index));\n"
+                "    return Status::OK();\n"
+                "  }\n"
+                "  outputs_.at(output_index).resize_(shape_vector);\n",
+                "an all-gather would wait for the default stream even if its output needs no allocation there",
+            ),
+        ]
+    else:
         chosen += [
             Edit(
                 "cmake/Modules/FindPytorch.cmake",

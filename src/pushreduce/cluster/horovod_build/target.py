@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pushreduce.cluster.horovod_build import edits
+from pushreduce.cluster.horovod_build.cuda_toolkit import CudaToolkit
 from pushreduce.cluster.horovod_build.edits import HOROVOD_VERSION
 from pushreduce.cluster.horovod_build.toolchain import PrerequisiteError
 
@@ -44,6 +45,8 @@ class Target:
     """The name and version, such as "mpich 5.0.2"."""
     mpi_library: str
     gpu: bool
+    cuda: CudaToolkit | None = None
+    """The toolkit that compiles a build with NCCL."""
 
     @property
     def rpath(self) -> str:
@@ -53,16 +56,18 @@ class Target:
     @property
     def key(self) -> str:
         """The cache key, with one line per dependency. The wheel stores it as `horovod.built_for.KEY`."""
-        return "\n".join(
-            (
-                f"horovod {HOROVOD_VERSION}",
-                f"torch {self.torch_version}",
-                f"mpi {self.mpi} rpath {self.rpath}",
-                f"python {sys.implementation.cache_tag} {sysconfig.get_platform()}",
-                f"operations {'nccl' if self.gpu else 'cpu'}",
-                f"edits {edits.fingerprint(edits.edits(self.torch_version, self.gpu))}",
-            )
-        )
+        lines = [
+            f"horovod {HOROVOD_VERSION}",
+            f"torch {self.torch_version}",
+            f"mpi {self.mpi} rpath {self.rpath}",
+            f"python {sys.implementation.cache_tag} {sysconfig.get_platform()}",
+            f"operations {'nccl' if self.gpu else 'cpu'}",
+            f"edits {edits.fingerprint(edits.edits(self.torch_version, self.gpu))}",
+        ]
+        if self.cuda is not None:
+            architectures = os.environ.get("HOROVOD_BUILD_CUDA_CC_LIST", "all")  # Horovod's build reads it.
+            lines.append(f"nvcc {self.cuda.version} architectures {architectures}")
+        return "\n".join(lines)
 
     def wheel_directory(self, cache: Path) -> Path:
         """Returns the directory of the cache that holds this wheel once it has been built."""

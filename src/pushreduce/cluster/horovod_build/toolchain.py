@@ -150,20 +150,15 @@ def require_cache() -> Path:
     return cache
 
 
-def nvcc_path() -> str:
-    """Returns the path at which CUDA's compiler is expected."""
-    return shutil.which("nvcc") or f"{os.environ.get('CUDA_HOME') or '/usr/local/cuda'}/bin/nvcc"
-
-
 def has_gpu() -> bool:
-    """Returns whether there are a GPU and CUDA's compiler, which a build with NCCL needs."""
-    return output_of("nvidia-smi", "-L") is not None and os.access(nvcc_path(), os.X_OK)
+    """Returns whether NVIDIA's driver lists a GPU."""
+    return output_of("nvidia-smi", "-L") is not None
 
 
 def require_gpu() -> None:
-    """Raises PrerequisiteError unless Horovod can be built with NCCL."""
+    """Raises PrerequisiteError unless this machine has a GPU."""
     if not has_gpu():
         raise PrerequisiteError(
-            f"--gpu was given, but nvidia-smi does not list a GPU or there is no nvcc at {nvcc_path()}; "
-            "install the NVIDIA driver and the CUDA toolkit, or omit --gpu"
+            "a build with NCCL was requested, but nvidia-smi does not list a GPU; "
+            "install the NVIDIA driver, or omit --gpu and --nvcc-from-pypi"
         )

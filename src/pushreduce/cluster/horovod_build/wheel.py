@@ -16,7 +16,8 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from pushreduce.cluster.horovod_build import edits, toolchain
+from pushreduce.cluster.horovod_build import cuda_toolkit, edits
+from pushreduce.cluster.horovod_build.cuda_toolkit import CudaToolkit
 from pushreduce.cluster.horovod_build.edits import HOROVOD_VERSION
 from pushreduce.cluster.horovod_build.target import Target
 
@@ -52,8 +53,23 @@ def pip(*arguments: str, variables: Mapping[str, str] | None = None) -> None:
         raise BuildError(f"`pip {shlex.join(arguments)}` exited with code {exit_code}; see its message above")
 
 
-def build(target: Target, cache: Path) -> None:
-    """Builds the wheel for the target and moves it to `target.wheel_directory(cache)`."""
+def fetch_cuda_toolkit(toolkit: CudaToolkit) -> None:
+    """Downloads `cuda_toolkit.pypi_toolkit` into the cache, unless it is there. The environment stays as it is."""
+    if toolkit.nvcc.exists():
+        return
+    requirement = cuda_toolkit.pypi_requirement(toolkit)
+    print(f"  downloading {requirement} into {toolkit.home}", flush=True)
+    with tempfile.TemporaryDirectory(prefix="download-", dir=toolkit.home.parent) as packages:
+        pip("install", "--target", packages, requirement)
+        cuda_toolkit.assemble(Path(packages), toolkit)
+
+
+def build(target: Target, cache: Path, jobs: int | None = None) -> None:
+    """Builds the wheel for the target and moves it to `target.wheel_directory(cache)`.
+
+    Args:
+        jobs: The number of compilers that run at once. If it is None, the cores and the memory decide.
+    """
     log = cache / "build-horovod.log"
     with tempfile.TemporaryDirectory(prefix="build-", dir=cache) as name:
         work = Path(name)
@@ -64,7 +80,7 @@ def build(target: Target, cache: Path) -> None:
             f'"""The target that pushreduce built this Horovod for."""\n\nKEY = """{target.key}"""\n'
         )
         memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-        jobs = max(1, min(len(os.sched_getaffinity(0)), memory // _BYTES_PER_COMPILER))
+        jobs = jobs or max(1, min(len(os.sched_getaffinity(0)), memory // _BYTES_PER_COMPILER))
         variables.pop("HOROVOD_GPU_OPERATIONS", None)
         variables |= {
             "CMAKE_POLICY_VERSION_MINIMUM": "3.5",  # CMake 4 refuses the bundled libraries otherwise.
@@ -77,7 +93,8 @@ def build(target: Target, cache: Path) -> None:
             "HOROVOD_WITHOUT_MXNET": "1",
         }
         if target.gpu:
-            variables |= _nccl_variables(work, target.rpath)
+            assert target.cuda is not None
+            variables |= target.cuda.build_variables(variables["PATH"]) | _nccl_variables(work, target.rpath)
         print(f"  compiling with {jobs} parallel jobs; the log is {log}", flush=True)
         output = work / "wheel"
         options = ["-v", "--no-deps", "--no-build-isolation", "-w", str(output)]
@@ -163,11 +180,7 @@ def _fetch_source(work: Path, variables: Mapping[str, str]) -> Path:
 
 def _nccl_variables(work: Path, rpath: str) -> dict[str, str]:
     """Returns the variables for a build with NCCL. It uses the NCCL that was installed with PyTorch, if any."""
-    variables = {
-        "CUDA_HOME": os.environ.get("CUDA_HOME") or str(Path(toolchain.nvcc_path()).resolve().parents[1]),
-        "HOROVOD_GPU_OPERATIONS": "NCCL",
-        "HOROVOD_NCCL_LINK": "SHARED",
-    }
+    variables = {"HOROVOD_GPU_OPERATIONS": "NCCL", "HOROVOD_NCCL_LINK": "SHARED"}
     spec = importlib.util.find_spec("nvidia") and importlib.util.find_spec("nvidia.nccl")
     if spec is None or not spec.submodule_search_locations:
         return variables
