@@ -22,6 +22,7 @@ with explain_missing_extras():
     from accelerate.state import DistributedType, PartialState
 
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime import gpus
 from pushreduce.integrations import trainers
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.worker.parameters import parameters_of
@@ -56,6 +57,8 @@ def _problem_of(accelerator: Any, num_ranks: int) -> str | None:
             f"model: turn {sharding} off"
         )
     if accelerator.num_processes < num_ranks and accelerator not in with_own_data:
+        if problem := gpus.driver_problem():
+            return f"Accelerate sees {accelerator.num_processes} of {num_ranks} ranks, because {problem}"
         return (
             f"Accelerate sees {accelerator.num_processes} of {num_ranks} ranks, so they would train on the same "
             "batches: call pushreduce.init() first, and on CPUs use Accelerator(cpu=True) or "

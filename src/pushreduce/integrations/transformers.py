@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from numbers import Real
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import nn
@@ -31,6 +32,7 @@ with explain_missing_extras():
 
 from pushreduce import algorithms
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime import gpus
 from pushreduce.integrations import process
 from pushreduce.integrations.accelerate import check_accelerator, distributed_optimizer_in, with_own_data
 from pushreduce.integrations.collectives.coordinator import coordinator_of
@@ -111,7 +113,7 @@ class TrainingArguments(transformers.TrainingArguments):
     """Training arguments for scripts that give each rank its own share of the data.
 
     The class takes the same arguments as `transformers.TrainingArguments`. Create it after `pushreduce.init()`. The
-    trainer then sees a single process and does not shard the data. Only rank 0 writes files.
+    trainer then sees a single process and does not shard the data. It uses one GPU, and only rank 0 writes files.
     """
 
     def __post_init__(self) -> None:
@@ -121,10 +123,19 @@ class TrainingArguments(transformers.TrainingArguments):
         if process.rank() > 0:  # Rank 0 saves and loads, and sends the result to the other ranks.
             self.save_only_model, self.load_best_model_at_end = True, False
 
-    @property
+    @functools.cached_property
     def _setup_devices(self) -> Any:
-        with _alone():
-            return super()._setup_devices
+        """Chooses one device. A trainer that sees a single process would use all GPUs of the host, from `cuda:0`."""
+        # The base class selects `cuda:0`, which would leave a CUDA context of every rank on that GPU.
+        with _alone(), mock.patch.object(torch.cuda, "set_device"):
+            device = super()._setup_devices
+        self._n_gpu = 0 if device.type == "cpu" else 1
+        if device.type == "cuda":
+            selected = torch.cuda.current_device()  # If it is not the default, the script has chosen it.
+            device = torch.device("cuda", selected) if selected else gpus.gpu_of(process.local_rank())
+            torch.cuda.set_device(device)
+            self.distributed_state.device = device
+        return device
 
     @property
     def process_index(self) -> int:
@@ -330,6 +341,12 @@ def _check_trainer(trainer: Trainer) -> None:
     check_accelerator(
         trainer.accelerator, process.size() if optimizer is None else optimizer.communicator.size
     )
+    if trainer.args.n_gpu > 1:
+        raise UsageError(
+            gpus.driver_problem()
+            or f"the trainer would use {trainer.args.n_gpu} GPUs with DataParallel, but each rank must use one: call "
+            "pushreduce.init() before you create the TrainingArguments, and start one rank per GPU"
+        )
     name = getattr(trainer.args.optim, "value", trainer.args.optim)
     if name.endswith(("lomo", "layerwise")):
         raise UsageError(

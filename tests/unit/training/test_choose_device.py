@@ -10,11 +10,11 @@ import torch
 
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.rank_setup import choose_device
+from pushreduce.training.device import choose_device
 
 
 def choose(monkeypatch, wanted: str, visible: list[list[str]], ranks_per_host: int) -> list[str]:
-    """Returns each rank's device or error message. `visible` lists the GPUs that each rank sees."""
+    """Returns each rank's device or error message. `visible` lists each rank's GPUs, where "old" has an old driver."""
     seen: dict[greenlet.greenlet, list[str]] = {}
     chosen: dict[greenlet.greenlet, int] = {}
 
@@ -22,9 +22,11 @@ def choose(monkeypatch, wanted: str, visible: list[list[str]], ranks_per_host: i
         return seen[greenlet.getcurrent()]
 
     def properties(index: int) -> SimpleNamespace:
+        assert "old" not in own(), "torch would raise"
         return SimpleNamespace(uuid=own()[index])
 
     monkeypatch.setattr(torch.cuda, "device_count", lambda: len(own()))
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: bool(own()) and "old" not in own())
     monkeypatch.setattr(torch.cuda, "get_device_properties", properties)
     monkeypatch.setattr(torch.cuda, "set_device", lambda index: chosen.update({greenlet.getcurrent(): index}))
 
@@ -67,3 +69,21 @@ def test_a_gpu_each_or_none(visible, ranks_per_host, expected, monkeypatch):
 def test_a_machine_without_gpus_is_told_to_use_the_cpu(monkeypatch):
     refusals = choose(monkeypatch, "cuda", [[], []], 2)
     assert refusals == ["--device cuda: PyTorch finds no GPU: use --device cpu"] * 2
+
+
+@pytest.mark.parametrize("visible", [[["a"], ["old"]], [["old"], ["old"]]])
+def test_an_old_driver_is_explained(visible, monkeypatch, capsys):
+    assert choose(monkeypatch, "cpu", visible, 1) == ["cpu"] * 2
+    assert capsys.readouterr().err == ""
+    assert choose(monkeypatch, "auto", visible, 1) == ["cpu"] * 2
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert warning.startswith(f"warning: all ranks use the CPU: on rank {visible.index(['old'])}, ")
+    for line in (warning, *choose(monkeypatch, "cuda", visible, 1)):
+        assert "the NVIDIA driver is too old: update the driver" in line
+
+
+def test_only_unused_gpus_are_worth_a_warning(monkeypatch, capsys):
+    choose(monkeypatch, "auto", [[], []], 2)
+    assert capsys.readouterr().err == ""
+    choose(monkeypatch, "auto", [["a"], ["a"]], 2)
+    assert capsys.readouterr().err.count("all ranks use the CPU: no GPU for rank 1") == 1

@@ -105,23 +105,18 @@ def read(output: str, hangs: bool) -> Outcome:
 def main() -> None:
     """Runs one rank of the job."""
     communicator = connection.connect()
-    import torch
-
     from pushreduce.communication.interface.topology import build_topology
     from pushreduce.communication.mpi.collectives.plain_mpi import PlainMPI
-    from pushreduce.communication.runtime import shutdown
+    from pushreduce.communication.mpi.self_test import check_averages
+    from pushreduce.communication.runtime import gpus, shutdown
 
     def tell(part: str, result: Any) -> None:
         if communicator.rank == 0:
             print(_MARK + json.dumps({part: result}), flush=True)
 
-    tell("MPI", communicator.allgather(torch.cuda.device_count()))
-    rank, size = communicator.rank, communicator.size
-    mean = communicator.average(torch.full((_PAYLOAD_BYTES // 4,), float(rank)), "check_cluster")
-    if not all(communicator.allgather(bool((mean == (size - 1) / 2).all()))):
-        shutdown.exit_with_bad_input(
-            "Horovod's averages are wrong: build it again with `pushreduce install-horovod --replace`"
-        )
+    tell("MPI", communicator.allgather(gpus.num_usable_gpus()))
+    size = communicator.size
+    check_averages(communicator)
     tell("Horovod", True)
     tell("links", measure_links(communicator, PlainMPI(communicator)))
     try:

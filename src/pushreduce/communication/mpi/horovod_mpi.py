@@ -11,6 +11,7 @@ import os
 import pickle
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, NoReturn, cast
 
 import horovod.torch as hvd
@@ -18,7 +19,7 @@ import mpi4py
 import numpy as np
 import torch
 from horovod.common.exceptions import HorovodInternalError
-from horovod.torch.mpi_ops import _allreduce_async
+from horovod.torch.mpi_ops import _allreduce_async, _broadcast_async
 
 from pushreduce.communication.interface.averages import SEGMENT_BYTES
 from pushreduce.communication.interface.communicator import (
@@ -33,8 +34,9 @@ from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.rounding import split_rounded
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.mpi.collectives import host_leaders
+from pushreduce.communication.mpi.collectives import horovod_thread, host_leaders
 from pushreduce.communication.mpi.collectives.side_channel import MPISideChannel
+from pushreduce.communication.mpi.collectives.transfers import Transfers, raise_first_error
 from pushreduce.communication.mpi.collectives.two_stage_averages import TwoStageAverages
 from pushreduce.communication.mpi.rma import one_sided
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
@@ -42,6 +44,7 @@ from pushreduce.communication.runtime import shutdown
 from pushreduce.communication.runtime.host_memory import HostMemory
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
+mpi4py.rc.finalize = True  # mpi4py reads this only on its first import, which may be the next line.
 from mpi4py import MPI  # noqa: E402
 
 _SHORTEST_PAUSE_SECONDS = 20e-6
@@ -81,7 +84,10 @@ class HorovodMPI(Communicator):
         self.rank, self.size = self._ranks.rank, self._ranks.size
         self.clock: Clock = WallClock()
         self._outstanding: set[str] = set()
-        self._rounded: TwoStageAverages | None = None  # created on first use, because it starts a thread
+        builds = _allgather(self._ranks, (hvd.rank(), hvd.nccl_built()))
+        self._transfers = Transfers([rank for rank, has_nccl in builds if not has_nccl])
+        self._rounded = TwoStageAverages(self.rank, self.size, self._process_set, self._transfers)
+        shutdown.before_shut_down(horovod_thread.close, first=True)
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
         if self.size == 1:  # Horovod would wait up to a millisecond for its next cycle, only to copy it.
@@ -92,24 +98,18 @@ class HorovodMPI(Communicator):
             source = work = buffer.to(wire)
         elif buffer.stride() != work.stride():
             source = work.copy_(buffer)
-        self._claim(name)
-        # Horovod has no public call with separate input and output. This private one copies in Horovod's thread.
-        try:
-            handles = [
-                _allreduce_async(*segment, f"{name}.{index}", hvd.Average, 1.0, 1.0, self._process_set)
-                for index, segment in enumerate(_segments(_linear(source), _linear(work)))
-            ]
-        except HorovodInternalError as error:
-            raise _other_rank_ended(name, self.rank, error) from error
-        return self._in_flight(name, handles, work, result)
+        return self._start(
+            name, self._average_segment, _segments(_linear(source), _linear(work)), work, result
+        )
 
     def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> Handle:
         if self.size == 1:
             return SingleRankHandle(split_rounded(buffer, dtype, 1)[0])
-        if self._rounded is None:
-            self._rounded = TwoStageAverages(self.rank, self.size, self._process_set)
         self._claim(name)
-        averages, segments = self._rounded, self._rounded.start(buffer, name, dtype)
+        try:
+            averages, segments = self._rounded, self._rounded.start(buffer, name, dtype)
+        except HorovodInternalError as error:
+            raise _other_rank_ended(name, self.rank, error) from error
         return HorovodHandle(
             self,
             name,
@@ -120,16 +120,11 @@ class HorovodMPI(Communicator):
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
         if buffer.numel() == 0 or self.size == 1:
             return
-        self._claim(name)
         has_gaps = not torch.ops.aten.is_non_overlapping_and_dense(buffer)
         work = buffer.clone() if has_gaps else buffer
         as_bytes = _linear(work).view(torch.uint8)  # This copies any dtype bit for bit.
-        root = self._process_set.ranks[0]
-        handles = [  # Segments also keep the size below MPI's limit of 2^31 elements.
-            hvd.broadcast_async_(segment, root, name=f"{name}.{index}", process_set=self._process_set)
-            for index, segment in enumerate(as_bytes.split(SEGMENT_BYTES))
-        ]
-        self._in_flight(name, handles, work, buffer).wait()
+        # Segments also keep the size below MPI's limit of 2^31 elements.
+        self._start(name, self._broadcast_segment, _segments(as_bytes, as_bytes), work, buffer).wait()
 
     def allgather(self, value: Any) -> list[Any]:
         return _allgather(self._ranks, value)
@@ -138,7 +133,7 @@ class HorovodMPI(Communicator):
         _complete(self._ranks.Ibarrier())
 
     def wait_until(self, predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
-        return _wait_until(predicate, timeout_seconds)
+        return _wait_until(_while_horovod_runs(predicate), timeout_seconds)
 
     def open_mailbox(self, topology: Topology, *, num_payload_bytes: int, num_slot_rounds: int) -> Mailbox:
         return one_sided.open_mailbox(
@@ -185,6 +180,42 @@ class HorovodMPI(Communicator):
             raise RuntimeError(f"'{name}' is already in flight: wait for it before you start it again")
         self._outstanding.add(name)
 
+    def _start(
+        self,
+        name: str,
+        operation: Callable[[str, torch.Tensor, torch.Tensor], int],
+        segments: Iterable[tuple[torch.Tensor, torch.Tensor]],
+        work: torch.Tensor,
+        result: torch.Tensor,
+    ) -> HorovodHandle:
+        """Starts `operation` on every segment's input and output. The outputs make up `work`."""
+        self._claim(name)
+        named = [(partial(operation, f"{name}.{index}"), pair) for index, pair in enumerate(segments)]
+        if not self._transfers.stages(work):
+            try:
+                return self._in_flight(name, [start(*pair) for start, pair in named], work, result)
+            except HorovodInternalError as error:
+                raise _other_rank_ended(name, self.rank, error) from error
+        transfers = self._transfers
+        staged = [
+            transfers.start(transfers.exchange(start, *pair, in_place=True), work.device)
+            for start, pair in named
+        ]
+
+        def take() -> torch.Tensor:
+            raise_first_error(staged)
+            return result if result is work else result.copy_(work)
+
+        return HorovodHandle(self, name, lambda: transfers.are_done(staged), take)
+
+    def _average_segment(self, name: str, source: torch.Tensor, result: torch.Tensor) -> int:
+        # Horovod has no public call with separate input and output. This private one copies in Horovod's thread.
+        # Over MPI, `hvd.Average` is this sum and scaling. NCCL would scale each term first, which rounds counters.
+        return _allreduce_async(source, result, name, hvd.Sum, 1.0, 1.0 / self.size, self._process_set)
+
+    def _broadcast_segment(self, name: str, source: torch.Tensor, result: torch.Tensor) -> int:
+        return _broadcast_async(source, result, self._process_set.ranks[0], name, self._process_set)
+
     def _in_flight(
         self, name: str, handles: list[int], work: torch.Tensor, result: torch.Tensor
     ) -> HorovodHandle:
@@ -213,7 +244,8 @@ class HorovodHandle:
         is_done: Callable[[], bool],
         take: Callable[[], torch.Tensor],
     ) -> None:
-        self._communicator, self._name, self._is_done, self._take = communicator, name, is_done, take
+        self._communicator, self._name, self._take = communicator, name, take
+        self._is_done = _while_horovod_runs(is_done)
         self._result: torch.Tensor | None = None
         self._posted_at = time.perf_counter()
 
@@ -288,8 +320,20 @@ def _wait_until(predicate: Callable[[], bool], timeout_seconds: float = math.inf
     return is_true
 
 
+def _while_horovod_runs(predicate: Callable[[], bool]) -> Callable[[], bool]:
+    """Makes `predicate` raise once Horovod's thread has failed. Even a barrier may wait for a rank that needs it."""
+    start = time.perf_counter()
+
+    def checked() -> bool:
+        if not (is_true := predicate()):
+            horovod_thread.check(start)
+        return is_true
+
+    return checked
+
+
 def _complete(request: MPI.Request) -> None:
-    _wait_until(request.Test)
+    _wait_until(_while_horovod_runs(request.Test))
 
 
 def _allgather(ranks: MPI.Intracomm, value: Any) -> list[Any]:

@@ -78,6 +78,21 @@ def test_bridges_are_left_out_between_hosts_only() -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("interfaces", "num_local_ranks", "expected"),
+    [
+        ("lo eth0 docker0 br-17 cni0", 2, "^=lo,br-17,cni0,docker0"),
+        ("lo eth0 docker0", 4, None),
+        ("lo eth0", 2, None),
+        ("lo docker0", 2, None),
+        ("lo eth0 ib0 docker0", 2, None),
+    ],
+)
+def test_bridges_are_left_out_for_nccl(interfaces: str, num_local_ranks: int, expected: str | None) -> None:
+    launch = Launch(4, num_local_ranks, 0, "PMI_SIZE")
+    assert before_mpi(MPICH, launch, 2, interfaces.split(), False, {}).get("NCCL_SOCKET_IFNAME") == expected
+
+
 def test_mpich_is_given_the_other_interfaces_unless_it_has_better_ones() -> None:
     two_hosts, interfaces = Launch(4, 2, 0, "PMI_SIZE"), ["lo", "eth0", "docker0", "eth1"]
     assert before_mpi(MPICH, two_hosts, 2, interfaces, False, {})["UCX_NET_DEVICES"] == "eth0,eth1"

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
+from pushreduce.communication.runtime.nccl_settings import nccl_variables
 
 CYCLE_MILLISECONDS = 1.0
 """The cycle time of Horovod's background thread. This is Horovod's default."""
@@ -167,6 +168,8 @@ def before_mpi(
     if library == "mpich" and several_hosts and bridges and not has_rdma:
         # UCX cannot exclude devices. With RDMA we set nothing, because this list would hide the InfiniBand devices.
         wanted["UCX_NET_DEVICES"] = ",".join(name for name in interfaces if name not in ("lo", *bridges))
+    if several_hosts:
+        wanted |= nccl_variables(interfaces, bridges, environment)
     return {name: value for name, value in wanted.items() if value and name not in environment}
 
 

@@ -1,0 +1,174 @@
+"""Horovod operations that take several steps, and the staging of CUDA tensors for a Horovod without NCCL.
+
+A transfer is a generator. It yields a function that tells whether the event that it waits for has happened, and a
+helper thread resumes it then. The calling thread therefore waits neither for the device nor for the network.
+
+A staged tensor is copied to pinned host memory, sent from there, and copied back. Each segment is a transfer of its
+own, so the copies overlap with the network. PyTorch keeps freed pinned buffers and hands them out again, so only the
+first round of a size allocates any.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
+from functools import cache
+
+import horovod.torch as hvd
+import torch
+from horovod.common.exceptions import HorovodInternalError
+
+from pushreduce.communication.mpi.helper_thread import HelperThread
+from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.side_stream import SideStream
+
+Steps = Iterator[Callable[[], bool]]
+Operation = Callable[[torch.Tensor, torch.Tensor], int]
+"""Starts a Horovod operation with an input and an output, and returns its handle."""
+
+
+class Transfer:
+    """The progress of one generator of steps."""
+
+    def __init__(self, steps: Steps, device: torch.device) -> None:
+        self._steps, self._device = steps, device
+        self._is_ready: Callable[[], bool] = lambda: True
+        self.is_done = False
+        self.error: HorovodInternalError | None = None
+        """The error that ended it. The main thread raises it when it asks for the result."""
+
+    def advance(self) -> bool:
+        """Runs the steps that are ready, and returns whether there were any."""
+        has_advanced = False
+        # A new thread starts with GPU 0 as its current device, and would create a context there.
+        with torch.cuda.device(self._device) if self._device.type == "cuda" else nullcontext():
+            while not self.is_done and self._is_ready():
+                has_advanced = True
+                try:
+                    with (
+                        torch.inference_mode()
+                    ):  # Only this mode may write to tensors that were created in it.
+                        self._is_ready = next(self._steps)
+                except StopIteration:
+                    self.is_done = True
+                except HorovodInternalError as error:
+                    self.error, self.is_done = error, True
+        return has_advanced
+
+
+class Transfers:
+    """The transfers of one communicator. Its thread starts with the first of them.
+
+    Args:
+        ranks_without_nccl: the ranks whose Horovod cannot send CUDA tensors. If there are any, all ranks stage, because
+            Horovod refuses an operation whose tensor is on a GPU on only some ranks.
+    """
+
+    def __init__(self, ranks_without_nccl: Sequence[int] = ()) -> None:
+        self._ranks_without_nccl = tuple(ranks_without_nccl)
+        self._in_flight: list[Transfer] = []  # The main thread appends, and the helper thread removes.
+        self._helper: HelperThread | None = None
+        self._streams: dict[tuple[torch.device, str], SideStream] = {}
+
+    def stages(self, tensor: torch.Tensor) -> bool:
+        """Returns whether `tensor` has to go through host memory."""
+        return tensor.is_cuda and bool(self._ranks_without_nccl)
+
+    def arrival_stream(self, device: torch.device) -> SideStream:
+        """Returns the stream for work on received data. It never waits for the computation."""
+        return self._stream(device, "arrivals")
+
+    def exchange(
+        self,
+        operation: Operation,
+        source: torch.Tensor,
+        result: torch.Tensor,
+        *,
+        in_place: bool = False,
+        stream: SideStream | None = None,
+    ) -> Steps:
+        """Begins `operation` on `source` as the current stream's work leaves it, and returns the remaining steps.
+
+        After those steps `result` is complete, and any stream may read it. Both tensors must be contiguous.
+
+        Args:
+            in_place: whether the operation accepts one tensor as both its input and its output.
+            stream: the stream for the copy to the host. The default is one that only such copies use.
+        """
+        if not self.stages(source):
+            return _completion(operation(source, result))
+        _announce_staging(self._ranks_without_nccl[0])
+        sent = _pinned_like(source)
+        received = sent if in_place else _pinned_like(result)
+        stream = stream or self._stream(source.device, "departures")
+        with stream.after_queued_work():
+            sent.copy_(source.detach(), non_blocking=True)
+        has_left, arrivals = stream.mark(), self.arrival_stream(result.device)
+
+        def steps(source: torch.Tensor) -> Steps:
+            yield has_left
+            del source  # Its memory had to stay allocated until now.
+            yield from _completion(operation(sent, received))
+            with arrivals.at_once():
+                result.data.copy_(
+                    received, non_blocking=True
+                )  # Like Horovod's writes, this bypasses autograd.
+            yield arrivals.mark()
+
+        return steps(source)
+
+    def start(self, steps: Steps, device: torch.device) -> Transfer:
+        """Hands `steps` to the helper thread."""
+        if self._helper is None:
+            self._helper = HelperThread("transfers", self._advance, lambda: not self._in_flight)
+            self._helper.start()
+            shutdown.before_shut_down(self._helper.close)
+        transfer = Transfer(steps, device)
+        self._in_flight.append(transfer)
+        self._helper.wake()
+        return transfer
+
+    def are_done(self, transfers: Sequence[Transfer]) -> bool:
+        """Returns whether all have completed or failed. It raises RuntimeError if the helper thread has failed."""
+        if self._helper is not None and self._helper.failure is not None:
+            raise RuntimeError(
+                "the thread that copies and sums for Horovod has failed"
+            ) from self._helper.failure
+        return all(each.is_done for each in transfers)
+
+    def _advance(self) -> bool:
+        advanced = [each for each in list(self._in_flight) if each.advance()]
+        for each in advanced:
+            if each.is_done:
+                self._in_flight.remove(each)
+        return bool(advanced)
+
+    def _stream(self, device: torch.device, purpose: str) -> SideStream:
+        if (device, purpose) not in self._streams:
+            self._streams[device, purpose] = SideStream(device)
+        return self._streams[device, purpose]
+
+
+def raise_first_error(transfers: Sequence[Transfer]) -> None:
+    """Raises the HorovodInternalError of the first transfer that has failed, if there is one."""
+    for each in transfers:
+        if each.error is not None:
+            raise each.error
+
+
+def _completion(handle: int) -> Steps:
+    yield lambda: hvd.poll(handle)
+    hvd.synchronize(handle)
+
+
+def _pinned_like(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
+
+
+@cache
+def _announce_staging(rank_without_nccl: int) -> None:
+    if hvd.rank() == 0:
+        shutdown.say(
+            f"note: Horovod has no NCCL on rank {rank_without_nccl}, so GPU tensors are sent through host memory: to "
+            "send them directly, run `pushreduce install-horovod --gpu --replace` on every host"
+        )
