@@ -7,9 +7,11 @@ module, because `trainers.py` loads it.
 from __future__ import annotations
 
 import functools
+import logging
 import math
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
@@ -28,6 +30,8 @@ from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.worker.parameters import parameters_of
 
 _SHARDING = {"FSDP": "FSDP", "DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM"}
+_LAUNCHER_VARIABLES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE", "WORLD_SIZE", "LOCAL_RANK")
+"""The environment variables from which Accelerate concludes that it is one of several processes."""
 
 with_own_data: WeakSet[Any] = WeakSet()
 """Accelerators that are meant to see one process, because the script gives each rank its own share of the data."""
@@ -44,6 +48,23 @@ def check_accelerator(accelerator: Any, num_ranks: int) -> None:
     """Raises UsageError if the accelerator shards the model, or does not split the data among all ranks."""
     if problem := _problem_of(accelerator, num_ranks):
         raise UsageError(problem)
+
+
+@contextmanager
+def hide_other_ranks() -> Iterator[None]:
+    """Hides the other ranks from Accelerate, and drops the Trainer's warning that it does not use them."""
+
+    def is_wanted(record: logging.LogRecord) -> bool:
+        return "process group is initialized, but" not in record.getMessage()
+
+    logger = logging.getLogger("transformers.training_args")
+    kept = {name: os.environ.pop(name) for name in _LAUNCHER_VARIABLES if name in os.environ}
+    logger.addFilter(is_wanted)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_wanted)
+        os.environ.update(kept)
 
 
 def _problem_of(accelerator: Any, num_ranks: int) -> str | None:

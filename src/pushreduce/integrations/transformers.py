@@ -12,10 +12,8 @@ trainer's arguments decides how the data is split:
 from __future__ import annotations
 
 import functools
-import logging
-import os
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from numbers import Real
 from typing import Any
 from unittest import mock
@@ -34,15 +32,17 @@ from pushreduce import algorithms
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import gpus
 from pushreduce.integrations import process
-from pushreduce.integrations.accelerate import check_accelerator, distributed_optimizer_in, with_own_data
+from pushreduce.integrations.accelerate import (
+    check_accelerator,
+    distributed_optimizer_in,
+    hide_other_ranks,
+    with_own_data,
+)
 from pushreduce.integrations.collectives.coordinator import coordinator_of
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import Rendezvous
 
 __all__ = ["PushReduceCallback", "TrainingArguments", "distribute"]
-
-_LAUNCHER_VARIABLES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE", "WORLD_SIZE", "LOCAL_RANK")
-"""The environment variables from which Accelerate concludes that it is one of several processes."""
 
 
 def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings: Any) -> None:
@@ -92,23 +92,6 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
     trainer.create_optimizer = create_optimizer
 
 
-@contextmanager
-def _alone() -> Iterator[None]:
-    """Hides the other ranks from Accelerate, and drops the Trainer's warning that it does not use them."""
-
-    def is_wanted(record: logging.LogRecord) -> bool:
-        return "process group is initialized, but" not in record.getMessage()
-
-    logger = logging.getLogger("transformers.training_args")
-    kept = {name: os.environ.pop(name) for name in _LAUNCHER_VARIABLES if name in os.environ}
-    logger.addFilter(is_wanted)
-    try:
-        yield
-    finally:
-        logger.removeFilter(is_wanted)
-        os.environ.update(kept)
-
-
 class TrainingArguments(transformers.TrainingArguments):
     """Training arguments for scripts that give each rank its own share of the data.
 
@@ -118,7 +101,7 @@ class TrainingArguments(transformers.TrainingArguments):
 
     def __post_init__(self) -> None:
         process.own_communicator()  # Raises an error if init() has not been called.
-        with _alone():
+        with hide_other_ranks():
             super().__post_init__()
         if process.rank() > 0:  # Rank 0 saves and loads, and sends the result to the other ranks.
             self.save_only_model, self.load_best_model_at_end = True, False
@@ -127,7 +110,7 @@ class TrainingArguments(transformers.TrainingArguments):
     def _setup_devices(self) -> Any:
         """Chooses one device. A trainer that sees a single process would use all GPUs of the host, from `cuda:0`."""
         # The base class selects `cuda:0`, which would leave a CUDA context of every rank on that GPU.
-        with _alone(), mock.patch.object(torch.cuda, "set_device"):
+        with hide_other_ranks(), mock.patch.object(torch.cuda, "set_device"):
             device = super()._setup_devices
         self._n_gpu = 0 if device.type == "cpu" else 1
         if device.type == "cuda":
