@@ -1,16 +1,21 @@
 """Sends tensors of a mock GPU through the real Horovod: first with NCCL missing on rank 1, then as if all had it."""
 
+from importlib import import_module
+
 import horovod.torch as hvd
 import lazy_gpu
 import torch
 from horovod.torch import mpi_ops
 from lazy_gpu import long_kernel, on_gpu
 
-from pushreduce.communication.mpi import connection, horovod_mpi, self_test
+from pushreduce.communication.mpi import connection, self_test
 from pushreduce.communication.mpi.collectives import two_stage_averages
 from pushreduce.communication.mpi.self_test import check_averages
 
 process = connection.start(quiet=True)
+horovod_mpi = import_module(
+    "pushreduce.communication.mpi.horovod_mpi"
+)  # It loads MPI, which must start first.
 rank, size = process.rank, process.size
 lazy_gpu.install(uuid=rank)
 horovod_mpi.SEGMENT_BYTES = two_stage_averages.SEGMENT_BYTES = 512

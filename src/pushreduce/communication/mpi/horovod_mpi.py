@@ -45,7 +45,6 @@ from pushreduce.communication.runtime.host_memory import HostMemory
 from pushreduce.communication.runtime.waiting import SingleRankHandle, WallClock
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
-mpi4py.rc.finalize = True  # mpi4py reads this only on its first import, which may be the next line.
 from mpi4py import MPI  # noqa: E402
 
 

@@ -15,7 +15,6 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.host_memory import HostMemory
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
-mpi4py.rc.finalize = True  # mpi4py reads this only on its first import, which may be the next line.
 from mpi4py import MPI  # noqa: E402
 
 _NUM_SUMS = 20
