@@ -7,9 +7,11 @@ module, because `trainers.py` loads it.
 from __future__ import annotations
 
 import functools
+import logging
 import math
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
@@ -22,11 +24,14 @@ with explain_missing_extras():
     from accelerate.state import DistributedType, PartialState
 
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime import gpus
 from pushreduce.integrations import trainers
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.worker.parameters import parameters_of
 
 _SHARDING = {"FSDP": "FSDP", "DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM"}
+_LAUNCHER_VARIABLES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE", "WORLD_SIZE", "LOCAL_RANK")
+"""The environment variables from which Accelerate concludes that it is one of several processes."""
 
 with_own_data: WeakSet[Any] = WeakSet()
 """Accelerators that are meant to see one process, because the script gives each rank its own share of the data."""
@@ -45,6 +50,23 @@ def check_accelerator(accelerator: Any, num_ranks: int) -> None:
         raise UsageError(problem)
 
 
+@contextmanager
+def hide_other_ranks() -> Iterator[None]:
+    """Hides the other ranks from Accelerate, and drops the Trainer's warning that it does not use them."""
+
+    def is_wanted(record: logging.LogRecord) -> bool:
+        return "process group is initialized, but" not in record.getMessage()
+
+    logger = logging.getLogger("transformers.training_args")
+    kept = {name: os.environ.pop(name) for name in _LAUNCHER_VARIABLES if name in os.environ}
+    logger.addFilter(is_wanted)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_wanted)
+        os.environ.update(kept)
+
+
 def _problem_of(accelerator: Any, num_ranks: int) -> str | None:
     sharding = _SHARDING.get(accelerator.distributed_type.name)
     parallelism = getattr(accelerator, "parallelism_config", None)
@@ -56,6 +78,8 @@ def _problem_of(accelerator: Any, num_ranks: int) -> str | None:
             f"model: turn {sharding} off"
         )
     if accelerator.num_processes < num_ranks and accelerator not in with_own_data:
+        if problem := gpus.driver_problem():
+            return f"Accelerate sees {accelerator.num_processes} of {num_ranks} ranks, because {problem}"
         return (
             f"Accelerate sees {accelerator.num_processes} of {num_ranks} ranks, so they would train on the same "
             "batches: call pushreduce.init() first, and on CPUs use Accelerator(cpu=True) or "
