@@ -11,6 +11,7 @@ nav:
       - Training: docs/training.md
       - Your own data: docs/own_data.md
       - Algorithms: docs/algorithms.md
+      - GPUs: docs/gpus.md
       - Several hosts: docs/several_hosts.md
       - Simulating and planning: docs/simulate_and_plan.md
       - Emulated cluster: docs/emulated_cluster.md

@@ -15,7 +15,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 
 from pushreduce.cli.entry import clean_exit
-from pushreduce.cluster.horovod_build import edits, target, toolchain
+from pushreduce.cluster.horovod_build import cuda_toolkit, edits, target, toolchain
 
 
 def environment(options: argparse.Namespace) -> dict[str, str]:
@@ -33,7 +33,9 @@ def environment(options: argparse.Namespace) -> dict[str, str]:
 
 def wheel(options: argparse.Namespace) -> dict[str, str]:
     library = toolchain.find_mpi_library(options.link_line, options.default_library)
-    wanted = target.Target(options.torch, options.mpi, library, gpu=options.operations == "nccl")
+    gpu = options.operations == "nccl"
+    cuda = cuda_toolkit.require_toolkit(target.require_torch().cuda, Path(options.cache)) if gpu else None
+    wanted = target.Target(options.torch, options.mpi, library, gpu, cuda)
     state, difference = target.find_horovod(wanted.key)
     return {
         "mpi_library": library,

@@ -30,6 +30,7 @@ with explain_missing_extras():
     from lightning.pytorch.trainer.states import TrainerFn
 
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime import gpus
 from pushreduce.communication.runtime.launch import is_torchrun, this_launch
 from pushreduce.integrations import process
 from pushreduce.integrations.optimizer import DistributedOptimizer
@@ -157,7 +158,11 @@ class PushReduceStrategy(ParallelStrategy):
     def root_device(self) -> torch.device:
         if not isinstance(self.accelerator, CUDAAccelerator):
             return torch.device("cpu")
-        return torch.device("cuda", process.local_rank() % torch.cuda.device_count())
+        if (
+            gpu := gpus.gpu_of(process.local_rank())
+        ) is None:  # Lightning also counts GPUs that cannot be used.
+            raise UsageError(f'{gpus.driver_problem()}, or use Trainer(accelerator="cpu")')
+        return gpu
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from pushreduce.communication.interface.agreement import AgreedError
+from pushreduce.communication.runtime.environment import describe_process
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.training.device import choose_device
 
@@ -87,3 +88,9 @@ def test_only_unused_gpus_are_worth_a_warning(monkeypatch, capsys):
     assert capsys.readouterr().err == ""
     choose(monkeypatch, "auto", [["a"], ["a"]], 2)
     assert capsys.readouterr().err.count("all ranks use the CPU: no GPU for rank 1") == 1
+
+
+def test_the_record_of_a_run_leaves_out_gpus_that_cannot_be_used(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    assert describe_process(1)["host"]["gpus"] == []

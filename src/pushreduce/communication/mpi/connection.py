@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pushreduce.communication.mpi.collectives import host_leaders
-from pushreduce.communication.mpi.startup import mpi_settings
+from pushreduce.communication.mpi.startup import mpi_settings, visible_gpus
 from pushreduce.communication.mpi.startup.mpi_start import (
     INSTALL_COMMAND,
     REMEDY,
@@ -102,6 +102,8 @@ def start(
     raise_first_problem(world, problem)
     check_consistency(world, settings or {}, with_mpi=True)
     unlink_shared_memory()
+    if (about_gpus := visible_gpus.restore(world.allgather)) and world.rank == 0:
+        shutdown.say(about_gpus)
     shutdown.install_exit_barrier(world)
     heartbeat_problem = heartbeat.start(world)
     if heartbeat_problem and world.rank == 0:

@@ -45,6 +45,8 @@ def describe_process(num_ranks: int) -> dict[str, Any]:
     """Returns the part of `environment.json` that does not depend on the backend."""
     import torch
 
+    from pushreduce.communication.runtime.gpus import num_usable_gpus
+
     host = emulated_host.this_host()
     return {
         "commit": find_commit(),
@@ -56,7 +58,7 @@ def describe_process(num_ranks: int) -> dict[str, Any]:
         "host": {
             "name": socket.gethostname(),
             "cores": num_cores(),
-            "gpus": [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())],
+            "gpus": [torch.cuda.get_device_name(index) for index in range(num_usable_gpus())],
             "slowness": host.slowness,
         },
         "time_stretch": host.time_stretch,
