@@ -27,6 +27,7 @@ from pushreduce.cluster.launch import (
 )
 from pushreduce.cluster.launcher import Launcher
 from pushreduce.settings.command_line import Parser
+from pushreduce.settings.error_text import in_one_line
 
 
 def build_parser() -> Parser:
@@ -65,12 +66,14 @@ def main() -> None:
         num_ranks = number_of_ranks(hosts, arguments.num_ranks)
         is_open_mpi = mpirun_is_open_mpi()
         command = mpirun_command(is_open_mpi, hosts, num_ranks, arguments.program)
-    except ValueError as error:
-        fail(str(error))
+    except (ValueError, OSError) as error:
+        fail(in_one_line(error))
     if arguments.dry_run:
         print(shlex.join(command))
         return
-    advice = f"run `pushreduce check-cluster {arguments.hostfile}` for a diagnosis of each host"
+    advice = (
+        f"run `pushreduce check-cluster {shlex.quote(str(arguments.hostfile))}` for a diagnosis of each host"
+    )
     if problems := unreachable(hosts):
         fail("\nerror: ".join([*problems.values(), advice]))
     # The advice must come first, because ranks behind a firewall wait for each other without a message.

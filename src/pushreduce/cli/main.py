@@ -36,6 +36,9 @@ COMMANDS = {
     "check-cluster": Command("Check that the hosts of a hostfile can train together."),
     "emulate": Command("Emulate several hosts with a slow network on this machine (needs root)."),
     "replay": Command("Check a traced run against the float64 oracle of its algorithm."),
+    "self-test": Command(
+        "Check every algorithm against its oracle on this machine's GPU, or under a launcher."
+    ),
     "topology": Command("Show how fast a communication graph reaches consensus."),
     "prepare-text": Command("Tokenise plain text for training a language model."),
     "prepare-translation": Command("Tokenise parallel text for training a translation model."),

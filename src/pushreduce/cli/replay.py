@@ -49,6 +49,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _judge(run_dir: Path) -> int:
+    if not run_dir.is_dir():
+        raise ValueError(f"{run_dir} is not a directory: give the directory of a run made with --trace")
     # These import torch, which takes seconds that --help should not wait for.
     from pushreduce.simulation.replay import replay_run
     from pushreduce.simulation.traces import read_num_ranks

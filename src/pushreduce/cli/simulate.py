@@ -165,7 +165,7 @@ def _cluster_of(run: Path) -> ClusterModel:
 
     path = run / "environment.json"
     try:
-        simulated = json.loads(path.read_text(encoding="utf-8")).get("simulated")
+        simulated = json.loads(path.read_bytes()).get("simulated")
     except (OSError, ValueError) as error:
         raise SettingsError(f"{path} cannot be read ({error}): give --cluster FILE") from error
     if simulated is None:

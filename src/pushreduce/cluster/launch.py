@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import getpass
+import hashlib
 import os
 import re
 import shlex
@@ -10,14 +12,19 @@ import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
 from pushreduce.cluster import hostfile
+from pushreduce.cluster.horovod_build.toolchain import require_cache
 from pushreduce.cluster.hostfile import Host
 from pushreduce.communication.mpi.startup.mpi_settings import launcher_is_open_mpi
+from pushreduce.settings.atomic_file import write_atomically
 
 _ANSWERS_WITHIN_SECONDS = 60.0
+_MAX_HOST_LIST_LENGTH = 100_000
+"""Linux limits one argument of a program to 128 KiB."""
 # These variables belong to this host or this shell, not to the job.
 _NOT_FORWARDED = re.compile(
     r"(_|PWD|OLDPWD|SHLVL|HOME|HOSTNAME|HOST|USER|LOGNAME|MAIL|TERM|DISPLAY|LS_COLORS|TMPDIR|BASH_FUNC_.*"
@@ -31,10 +38,20 @@ def read_hosts(path: Path | None, num_ranks: int | None) -> list[Host]:
         if num_ranks is None:
             raise ValueError("give the number of ranks (-np 4) or a hostfile (--hostfile FILE)")
         return [Host("localhost", max(num_ranks, 1), 1)]
-    try:
-        return hostfile.parse(path.read_text(), str(path))
-    except (OSError, UnicodeDecodeError) as error:
-        raise ValueError(f"cannot read the hostfile {path}: {error}") from error
+    return [_with_usable_user(host, path) for host in hostfile.parse(hostfile.read_text(path), str(path))]
+
+
+def _with_usable_user(host: Host, path: Path) -> Host:
+    """Refuses another user for a host that mpirun does not reach by ssh, where it would silently ignore that user."""
+    if host.user is None or reached_by_ssh([host]):
+        return host
+    if host.user != getpass.getuser():
+        where = "in a Slurm job" if "SLURM_JOB_ID" in os.environ else f"on this machine ({host.name})"
+        raise ValueError(
+            f"{path}:{host.line}: mpirun starts ranks {where} without ssh, so they cannot run as {host.user}; "
+            f"remove the user, or start the job as {host.user}"
+        )
+    return replace(host, user=None)
 
 
 def number_of_ranks(hosts: list[Host], wanted: int | None) -> int:
@@ -66,16 +83,32 @@ def mpirun_is_open_mpi() -> bool:
 
 def mpirun_command(is_open_mpi: bool, hosts: list[Host], num_ranks: int, program: list[str]) -> list[str]:
     """Returns the mpirun command. Ranks are not bound to cores, as the threads of Horovod and MPI need cores too."""
-    command = ["mpirun", "-np", str(num_ranks)]
+    command = ["mpirun", "-np", str(num_ranks), *_host_options(is_open_mpi, hosts)]
     if is_open_mpi:
-        command += ["--host", hostfile.host_list(hosts), "--bind-to", "none", "--map-by", "slot"]
+        command += ["--bind-to", "none", "--map-by", "slot"]
         # Unlike MPICH's, this mpirun forwards nothing but its own variables.
         for name in sorted(os.environ):
             if not _NOT_FORWARDED.fullmatch(name):
                 command += ["-x", name]
     else:
-        command += ["-hosts", hostfile.host_list(hosts), "-bind-to", "none"]
+        command += ["-bind-to", "none"]
     return command + program
+
+
+def _host_options(is_open_mpi: bool, hosts: list[Host]) -> list[str]:
+    """Returns mpirun's options for the hosts. If a list on the command line cannot hold them, it writes a hostfile."""
+    names, has_users = hostfile.host_list(hosts), any(host.user for host in hosts)
+    if not has_users and len(names) <= _MAX_HOST_LIST_LENGTH:
+        return ["--host" if is_open_mpi else "-hosts", names]
+    # In a list, both kinds of mpirun take `user@host` for the name of the host. The file has to outlive this process,
+    # which may be replaced by mpirun or only print the command.
+    content = hostfile.for_mpirun(hosts, is_open_mpi=is_open_mpi).encode()
+    path = require_cache() / f"hostfile-{hashlib.sha256(content).hexdigest()[:16]}"
+    write_atomically(path, content)
+    if not is_open_mpi:
+        return ["-f", str(path)]
+    # In a large job, Open MPI's daemons start further daemons, and they do not know the users.
+    return ["--hostfile", str(path), *(["--mca", "plm_rsh_no_tree_spawn", "1"] if has_users else [])]
 
 
 def reached_by_ssh(hosts: list[Host]) -> list[Host]:
@@ -85,7 +118,7 @@ def reached_by_ssh(hosts: list[Host]) -> list[Host]:
     """
     if "SLURM_JOB_ID" in os.environ:
         return []
-    return [host for host in hosts if host.name not in own_names()]
+    return [host for host in hosts if not is_this_machine(host)]
 
 
 def unreachable(hosts: list[Host]) -> dict[Host, str]:
@@ -101,7 +134,12 @@ def unreachable(hosts: list[Host]) -> dict[Host, str]:
 
 def ssh_command(host: Host, command: str) -> list[str]:
     """Returns a command that runs a shell command on `host`, and fails instead of asking for a password."""
-    return ["ssh", "-o", "BatchMode=yes", "-o", "ConnectTimeout=20", host.name, command]
+    return ["ssh", "-o", "BatchMode=yes", "-o", "ConnectTimeout=20", host.login, command]
+
+
+def is_this_machine(host: Host) -> bool:
+    """Returns whether `host` has one of this machine's names."""
+    return host.name.lower() in map(str.lower, own_names())
 
 
 @cache
@@ -126,7 +164,7 @@ def why_unreachable(host: Host) -> str | None:
     where = f"host {host.name} (line {host.line}):"
     try:
         # ssh's own configuration may give the host another name, port or a jump host.
-        lines = subprocess.run(["ssh", "-G", host.name], capture_output=True, text=True, check=True).stdout
+        lines = subprocess.run(["ssh", "-G", host.login], capture_output=True, text=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError) as error:
         return f"{where} ssh cannot be run on this machine ({error}); install an ssh client"
     config = dict(line.split(" ", 1) for line in lines.splitlines() if " " in line)
@@ -153,7 +191,7 @@ def why_unreachable(host: Host) -> str | None:
         )
     if ssh.returncode == 255:
         reason = (ssh.stderr.strip().splitlines() or ["no reason given"])[-1]
-        return f"{where} ssh cannot log in without a password ({reason}); try: ssh-copy-id {host.name}"
+        return f"{where} ssh cannot log in without a password ({reason}); try: ssh-copy-id {host.login}"
     if ssh.returncode != 0:
         return (
             f"{where} {Path.cwd()} or {sys.executable} is missing there; "

@@ -16,12 +16,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
 from functools import partial
 from pathlib import Path
-from types import NoneType, UnionType
-from typing import Any, Literal, NoReturn, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, NoReturn, TypeVar, get_args, get_origin, get_type_hints
 
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.help_text import help_of, title_of
 from pushreduce.settings.section import BAD_INPUT, SettingsError, is_hidden, option
+from pushreduce.settings.spelling import comma_advice, meant_name, meant_value, without_none
 
 T = TypeVar("T")
 
@@ -44,6 +44,15 @@ class Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         """Raises a SettingsError instead of exiting, so that the ranks of a job can report it once."""
         raise SettingsError(f"{message}; see `{self.prog} --help`")
+
+    def _get_value(self, action: argparse.Action, arg_string: str) -> Any:
+        """Reads the choices and numbers of options that a command adds itself like those of `add_settings`."""
+        if action.type in (int, float):
+            try:
+                return from_word(action.type, arg_string)
+            except argparse.ArgumentTypeError as error:
+                raise argparse.ArgumentError(action, str(error)) from error
+        return super()._get_value(action, meant_name(arg_string, action.choices or ()))
 
     def print_help(self, file: Any = None) -> None:
         """Prints the help. Unlike argparse, it lets the error of a closed pipe reach the caller."""
@@ -80,7 +89,7 @@ class Parser(argparse.ArgumentParser):
     def parse_given(self, argv: Sequence[str]) -> dict[str, Any]:
         """Returns the values that `argv` gives for the options of `add_settings`, by name.
 
-        Options may be written with underscores, and the first of several values may follow an equals sign.
+        Options may be written with underscores and capitals, and the first of several values may follow an equals sign.
 
         Raises:
             SettingsError: if the arguments contain a mistake.
@@ -89,7 +98,7 @@ class Parser(argparse.ArgumentParser):
         words = []
         for word in argv:
             flag, equals, value = word.partition("=")
-            flag = flag.replace("_", "-")
+            flag = meant_name(flag, actions) if word.startswith("--") else flag
             if not word.startswith("--") or flag not in actions:
                 words.append(word)
             elif equals and isinstance(actions[flag], _StoreTuple):
@@ -127,9 +136,9 @@ class _StoreTuple(argparse.Action):
     """Stores the values of an option as a tuple. `const` holds the tuple's type annotation."""
 
     def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
-        annotation, is_optional = _without_none(self.const)
+        annotation, is_optional = without_none(self.const)
         try:
-            is_none = is_optional and values == ["None"]
+            is_none = is_optional and len(values) == 1 and meant_value(values[0], self.const) is None
             value = None if is_none else tuple(from_word(get_args(annotation)[0], word) for word in values)
         except argparse.ArgumentTypeError as error:
             raise argparse.ArgumentError(self, str(error)) from error
@@ -164,7 +173,7 @@ def add_settings(parser: Parser, settings: Any, *, title: str = "", positional: 
 
 def _how_to_read(annotation: Any) -> dict[str, Any]:
     """Returns the arguments of `add_argument` for a field of this type."""
-    inner, _ = _without_none(annotation)
+    inner, _ = without_none(annotation)
     if inner is bool:
         return {"action": argparse.BooleanOptionalAction}
     if get_origin(inner) is tuple:
@@ -181,7 +190,7 @@ def _how_to_read(annotation: Any) -> dict[str, Any]:
 
 def metavar_of(annotation: Any) -> str:
     """Returns the placeholder that the help shows for a value of this type."""
-    inner, _ = _without_none(annotation)
+    inner, _ = without_none(annotation)
     if get_origin(inner) is Literal:
         choices = ",".join(map(str, get_args(inner)))
         return f"{{{choices}}}" if len(choices) < 60 else "NAME"
@@ -194,26 +203,20 @@ def from_word(annotation: Any, word: str) -> Any:
     Raises:
         argparse.ArgumentTypeError: if the word is not a value of that type.
     """
-    inner, is_optional = _without_none(annotation)
-    if is_optional and word == "None":
+    inner, _ = without_none(annotation)
+    meant = meant_value(word, annotation)
+    if meant is None:
         return None
     if get_origin(inner) is Literal:
         choices = {str(choice): choice for choice in get_args(inner)}
-        if word not in choices:
+        if meant not in choices:
             raise argparse.ArgumentTypeError(f"{word!r} is not one of {', '.join(choices)}")
-        return choices[word]
+        return choices[meant]
     try:
-        return inner(word)
+        return inner(str(meant))  # From text, int refuses a fraction instead of cutting it off.
     except ValueError as error:
         expected = {int: "a whole number", float: "a number"}.get(inner, "a valid value")
-        raise argparse.ArgumentTypeError(f"{word!r} is not {expected}") from error
-
-
-def _without_none(annotation: Any) -> tuple[Any, bool]:
-    """Returns (T, True) for `T | None`, and (T, False) for any other T."""
-    if get_origin(annotation) in (Union, UnionType):
-        return next(each for each in get_args(annotation) if each is not NoneType), True
-    return annotation, False
+        raise argparse.ArgumentTypeError(f"{word!r} is not {expected}{comma_advice(word)}") from error
 
 
 def with_values(settings: T, values: Mapping[str, Any]) -> T:

@@ -1,25 +1,28 @@
 """Writes settings and other frozen dataclasses as YAML, and reads them back with strict type checks.
 
-Scalars follow the core schema of YAML 1.2, which is what users expect. For example, `1e-3` is a number, while `no`,
-`2024-01-01` and a quoted number are strings.
+`yaml_text.py` has the syntax and the limits of a file, and `spelling.py` interprets names and values that are written
+in another way than the program would write them.
 """
 
 from __future__ import annotations
 
 import difflib
-import re
 import reprlib
 import types
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import MISSING, asdict, fields, is_dataclass
 from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 import yaml
 
-from pushreduce._compat.formats.version import FormatError, with_format
+from pushreduce._compat.formats.version import FORMAT_KEY, FormatError, with_format
+from pushreduce.settings import yaml_text
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import Alias, SettingsError
+from pushreduce.settings.spelling import comma_advice, meant_name, meant_value, without_none
+from pushreduce.settings.text_file import read_small_text
 
 T = TypeVar("T")
 Migration = Callable[[Any], Any]
@@ -30,7 +33,7 @@ _MAX_LISTED = 30
 _shortened = reprlib.Repr()
 _shortened.maxlevel, _shortened.maxstring = 2, 200
 _brief = _shortened.repr
-"""Like `repr`, but shortens long values. YAML aliases that refer to each other can make a value endless."""
+"""Like `repr`, but shortens long values."""
 
 
 class UnreadableFileError(SettingsError):
@@ -44,7 +47,7 @@ class MissingKeysError(SettingsError):
 def to_yaml(settings: Any, *, versioned: bool = False) -> str:
     """Returns all fields of a dataclass in the order of their definition, after the format version if `versioned`."""
     content = with_format(asdict(settings)) if versioned else asdict(settings)
-    return yaml.dump(content, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=110)
+    return yaml_text.dump(content)
 
 
 def load_dataclass(dataclass: type[T], path: Path, *, kind: str, migrate: Migration | None = None) -> T:
@@ -53,28 +56,52 @@ def load_dataclass(dataclass: type[T], path: Path, *, kind: str, migrate: Migrat
     Raises:
         SettingsError: if the file cannot be read, or for the reasons of `dataclass_from_yaml`.
     """
-    try:
-        text = path.read_text(encoding="utf-8")
-    except OSError as error:
-        raise UnreadableFileError(f"{kind} {path} cannot be read: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        raise SettingsError(f"{kind} {path} is not UTF-8 text: save it as UTF-8") from error
-    return dataclass_from_yaml(dataclass, text, source=str(path), migrate=migrate)
+    return dataclass_from_yaml(dataclass, _read(path, kind), source=str(path), migrate=migrate)
+
+
+def load_values(dataclass: type, path: Path, *, kind: str, migrate: Migration | None = None) -> Any:
+    """Returns the content that `load_dataclass` would check. It has no defaults, and may have unknown names.
+
+    Raises:
+        SettingsError: if the file cannot be read or is not valid YAML, or if `migrate` refuses the format.
+    """
+    text = _read(path, kind)
+    with _naming(str(path)):
+        return _content(dataclass, text, migrate)
 
 
 def dataclass_from_yaml(dataclass: type[T], text: str, *, source: str, migrate: Migration | None = None) -> T:
     """Returns a dataclass, which may be nested, with the values in `text` and defaults for the other fields.
 
     Raises:
-        SettingsError: if the text is not valid YAML, if a key is repeated, unknown or required but missing, if a value
-            has the wrong type or the dataclass refuses it with a ValueError, or if `migrate` refuses the format.
+        SettingsError: if the text is not valid YAML or exceeds a limit, if a key is repeated, unknown or required but
+            missing, if a value has the wrong type or the dataclass refuses it with a ValueError, or if `migrate`
+            refuses the format.
     """
+    with _naming(source):
+        return _build(dataclass, _content(dataclass, text, migrate), dataclass, place="")
+
+
+def _read(path: Path, kind: str) -> str:
     try:
-        # This is safe, because _Loader is yaml's SafeLoader with a different table of scalars.
-        content = yaml.load(text, Loader=_Loader)
-        if migrate is not None:
-            content = migrate(content)
-        return _build(dataclass, {} if content is None else content, dataclass, place="")
+        return read_small_text(path, max_bytes=yaml_text.MAX_BYTES)
+    except OSError as error:
+        raise UnreadableFileError(f"{kind} {path} cannot be read: {error.strerror}") from error
+    except ValueError as error:
+        raise SettingsError(f"{kind} {error}") from error
+
+
+def _content(dataclass: type, text: str, migrate: Migration | None) -> Any:
+    content = _as_meant(dataclass, yaml_text.parse(text))
+    # The type of a value that the migration moves is known only in its new section.
+    return content if migrate is None else _as_meant(dataclass, migrate(content))
+
+
+@contextmanager
+def _naming(source: str) -> Iterator[None]:
+    """Turns every error in the content of a file into a SettingsError that starts with `source`."""
+    try:
+        yield
     except yaml.MarkedYAMLError as error:
         line = f", line {error.problem_mark.line + 1}" if error.problem_mark else ""
         raise SettingsError(f"{source}{line}: {error.problem}") from error
@@ -96,7 +123,7 @@ def dataclass_from_yaml(dataclass: type[T], text: str, *, source: str, migrate: 
 
 
 def dataclass_from_values(dataclass: type[T], values: dict[str, Any]) -> T:
-    """Like `dataclass_from_yaml`, but takes the parsed content. A tuple may stand for a list.
+    """Like `dataclass_from_yaml`, but takes Python values, whose types must be right. A tuple may stand for a list.
 
     Raises:
         SettingsError: for the reasons of `dataclass_from_yaml`.
@@ -105,52 +132,27 @@ def dataclass_from_values(dataclass: type[T], values: dict[str, Any]) -> T:
     return _build(dataclass, plain, dataclass, place="")
 
 
-_Resolvers = dict[str, list[tuple[str, re.Pattern[str]]]]
-
-
-class _Loader(yaml.SafeLoader):
-    """Refuses a repeated key, of which yaml's own loader would silently keep the last value."""
-
-    yaml_implicit_resolvers: _Resolvers = {}  # noqa: RUF012
-
-    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Hashable, Any]:
-        keys = [key.value for key, _ in node.value]
-        for index, (key, _) in enumerate(node.value):
-            if key.value in keys[:index]:
-                raise yaml.constructor.ConstructorError(
-                    None, None, f"{key.value!r} is given twice: keep one", key.start_mark
-                )
-        return super().construct_mapping(node, deep)
-
-
-class _Dumper(yaml.SafeDumper):
-    """Quotes exactly those strings that `_Loader` would not read as strings, and writes sections as blocks."""
-
-    yaml_implicit_resolvers: _Resolvers = {}  # noqa: RUF012
-
-    def ignore_aliases(self, data: Any) -> bool:
-        return True
-
-
-for _tag, _pattern, _first in (
-    ("null", r"null|Null|NULL|~|", ["n", "N", "~", ""]),
-    ("bool", r"true|True|TRUE|false|False|FALSE", list("tTfF")),
-    ("int", r"[-+]?(0|[1-9][0-9]*)", list("-+0123456789")),
-    ("float", r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?", list("-+.0123456789")),
-    ("float", r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)", list("-+.")),
-):
-    for _class in (_Loader, _Dumper):
-        _class.add_implicit_resolver(f"tag:yaml.org,2002:{_tag}", re.compile(f"(?:{_pattern})$"), _first)
-# Double quotes escape every line break that YAML knows, such as U+0085. Single quotes would fold it.
-_Dumper.add_representer(
-    str,
-    lambda dumper, data: dumper.represent_scalar(
-        "tag:yaml.org,2002:str", data, style=None if data.isprintable() else '"'
-    ),
-)
-_Dumper.add_representer(
-    tuple, lambda dumper, data: dumper.represent_sequence("tag:yaml.org,2002:seq", data, flow_style=True)
-)
+def _as_meant(section: type, content: Any, place: str = "") -> Any:
+    """Returns parsed content in which the names and values of `section` have their proper spelling and type."""
+    if content is None:  # The file or the section is empty, or has only comments.
+        return {}
+    if not isinstance(content, dict):
+        return content
+    types_by_name = _types_by_name(section)
+    types_by_name |= {name: types_by_name.get(alias.setting) for name, alias in _aliases(section).items()}
+    if not place:
+        types_by_name.setdefault(FORMAT_KEY, int)
+    meant = {}
+    for key, value in content.items():
+        name = meant_name(key, types_by_name)
+        if name in meant:
+            raise SettingsError(f"{place}{name} is given twice, in different spellings: keep one")
+        annotation = types_by_name.get(name)
+        if isinstance(annotation, type) and is_dataclass(annotation):
+            meant[name] = _as_meant(annotation, value, f"{place}{name}.")
+        else:
+            meant[name] = meant_value(value, annotation)
+    return meant
 
 
 def _build(section: type[T], content: Any, root: type, place: str) -> T:
@@ -164,7 +166,9 @@ def _build(section: type[T], content: Any, root: type, place: str) -> T:
     for key, value in content.items():
         name = aliases[key].setting if key in aliases else key
         if name not in types_by_name:
-            raise SettingsError(f"unknown setting {place}{key}{_suggestion(str(key), root)}")
+            raise SettingsError(
+                f"unknown setting {place}{key}{_suggestion(str(key).lower().replace('-', '_'), root)}"
+            )
         annotation = types_by_name[name]
         if isinstance(annotation, type) and is_dataclass(annotation):
             given[name] = _build(annotation, value, root, place=f"{place}{name}.")
@@ -172,8 +176,9 @@ def _build(section: type[T], content: Any, root: type, place: str) -> T:
         try:
             given[name] = _convert(value, annotation)
         except (TypeError, OverflowError) as error:
+            advice = comma_advice(value) if without_none(annotation)[0] in (int, float) else ""
             raise SettingsError(
-                f"{place}{key} must be {_words(annotation)}, but is {_brief(value)}"
+                f"{place}{key} must be {_words(annotation)}, but is {_brief(value)}{advice}"
             ) from error
         if key in aliases:
             section.check_alias(aliases[key].shared, given[name])  # type: ignore[attr-defined]  # It is a Section.

@@ -7,10 +7,11 @@ does not check them. `traces.py` reads the files, and `cli/replay.py` judges the
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -18,12 +19,34 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from pushreduce import algorithms
+from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.algorithms.oracles.global_view import SGD, Adam, Event, Rule, Vector
 from pushreduce.simulation.traces import read_trace, read_vector
 from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.batches import Batch
 from pushreduce.workloads.interface import Workload
+
+
+class Problem(Protocol):
+    """The part of a `Workload` from which gradients are computed."""
+
+    def build_model(self) -> nn.Module: ...
+
+    def train_batches(self) -> Iterable[Batch]: ...
+
+    def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor: ...
+
+
+@dataclass(frozen=True)
+class Recording:
+    """The events and parameters of a run. Parameters are float64 vectors in the order of `model.parameters()`."""
+
+    traces: Sequence[Sequence[Event]]
+    """The events of each rank."""
+    initial: Vector
+    finals: Sequence[Vector]
+    """The final parameters of each rank."""
 
 
 @dataclass(frozen=True)
@@ -50,32 +73,55 @@ def replay_run(run_dir: Path, settings: Settings, workloads: Sequence[Workload])
         ValueError: The directory holds no complete trace of such a run, or the run cannot be replayed.
         OSError: A file is missing.
     """
-    replayed, num_steps = _replay(run_dir, settings, workloads)
-    differences = []
-    for rank, expected in enumerate(replayed):
-        final = read_vector(run_dir / f"trace.final.rank{rank}.pt", len(expected))
-        absolute = float(np.abs(final - expected).max())
-        relative = absolute / float(np.abs(expected).max())
-        differences.append(Difference(rank, num_steps[rank], absolute, relative))
-    return differences
+    size = len(workloads)
+    num_parameters = sum(parameter.numel() for parameter in workloads[0].build_model().parameters())
+    traces = [read_trace(run_dir, rank, size) for rank in range(size)]
+    initial = read_vector(run_dir / "trace.initial.pt", num_parameters)
+    finals = [read_vector(run_dir / f"trace.final.rank{rank}.pt", num_parameters) for rank in range(size)]
+    return replay_recording(
+        Recording(traces, initial, finals),
+        workloads,
+        algorithms.spec(settings.algorithm),
+        settings.of_algorithm,
+        settings.optimizer,
+        seed=settings.seed,
+    )
 
 
-def _replay(run_dir: Path, settings: Settings, workloads: Sequence[Workload]) -> tuple[Vector, list[int]]:
-    """Returns the oracle's final parameters, float64 [num_ranks, d], and each rank's number of steps."""
-    traces = [read_trace(run_dir, rank, len(workloads)) for rank in range(len(workloads))]
-    workers = _ranks_of_workers(traces)
-    events = [[e for e in traces[ranks[0]] if e["event"] != "worker"] for ranks in workers]
-    num_samples = [[e["num_samples"] for e in trace if e.get("num_samples", 0) > 0] for trace in events]
-    gradient = _Gradient(workloads, workers, num_samples, settings.optimizer.accumulation_steps)
-    initial = read_vector(run_dir / "trace.initial.pt", gradient.num_parameters)
-    spec = algorithms.spec(settings.algorithm)
+def replay_recording(
+    recording: Recording,
+    problems: Sequence[Problem],
+    spec: AlgorithmSpec,
+    settings: Any,
+    optimizer: OptimizerSettings,
+    *,
+    seed: int,
+) -> list[Difference]:
+    """Replays a recording through the oracle of `spec`, and returns one difference per rank.
+
+    Args:
+        problems: The data, model and loss of each rank.
+        settings: The algorithm's own settings.
+
+    Raises:
+        ValueError: The run cannot be replayed, or the oracle rejects its events.
+    """
     if spec.oracle is None:
         raise ValueError(f"{spec.title} has no oracle, so its runs cannot be replayed")
-    replay, rule = algorithms.load(spec.oracle), build_rule(settings.optimizer, gradient.parameters)
-    replayed = replay(initial, events, gradient, rule, settings.of_algorithm, seed=settings.seed)
+    workers = _ranks_of_workers(recording.traces)
+    events = [[e for e in recording.traces[ranks[0]] if e["event"] != "worker"] for ranks in workers]
+    num_samples = [[e["num_samples"] for e in trace if e.get("num_samples", 0) > 0] for trace in events]
+    gradient = _Gradient(problems, workers, num_samples, optimizer.accumulation_steps)
+    replay, rule = algorithms.load(spec.oracle), build_rule(optimizer, gradient.parameters)
+    expected = replay(recording.initial, events, gradient, rule, settings, seed=seed)
     worker_of_rank = {rank: worker for worker, ranks in enumerate(workers) for rank in ranks}
-    by_rank = [worker_of_rank[rank] for rank in range(len(workloads))]
-    return replayed[by_rank], [len(num_samples[worker]) for worker in by_rank]
+    differences = []
+    for rank, final in enumerate(recording.finals):
+        worker = worker_of_rank[rank]
+        absolute = float(np.abs(final - expected[worker]).max())
+        relative = absolute / float(np.abs(expected[worker]).max())
+        differences.append(Difference(rank, len(num_samples[worker]), absolute, relative))
+    return differences
 
 
 def _ranks_of_workers(traces: Sequence[Sequence[Event]]) -> list[list[int]]:
@@ -123,7 +169,7 @@ class _Gradient:
 
     def __init__(
         self,
-        workloads: Sequence[Workload],
+        workloads: Sequence[Problem],
         workers: list[list[int]],
         num_samples: list[list[int]],
         accumulation_steps: int,

@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 
 from pushreduce.algorithms.oracles.global_view import Event, Vector
+from pushreduce.settings.text_file import encoding_of
 
 
 def read_num_ranks(run_dir: Path) -> int:
@@ -26,17 +27,23 @@ def read_trace(run_dir: Path, rank: int, size: int) -> list[Event]:
 
 
 def _read_events(path: Path) -> list[Event]:
-    lines = path.read_text().splitlines()
-    if not lines:
-        raise ValueError(f"{path} is empty; the run may have been interrupted")
+    content = path.read_bytes()
     events = []
-    for number, line in enumerate(lines, start=1):
+    # A damaged byte then shows as a line that is not JSON or not a known event.
+    for number, line in enumerate(content.decode(encoding_of(content), "replace").splitlines(), start=1):
+        if not line.strip():
+            continue
         try:
-            events.append(json.loads(line))
+            event = json.loads(line)
         except json.JSONDecodeError as error:
             raise ValueError(
                 f"{path}, line {number}, is not valid JSON ({error.msg}); the run may have been interrupted"
             ) from error
+        if not isinstance(event, dict) or "event" not in event:
+            raise ValueError(f"{path}, line {number}, is not an event of a trace; restore the file")
+        events.append(event)
+    if not events:
+        raise ValueError(f"{path} is empty; the run may have been interrupted")
     return events
 
 

@@ -50,7 +50,7 @@ def _ask(host: Host) -> Answer:
     program = Path(host_facts.__file__).read_text()
     # The program is passed as one line, because csh accepts no line breaks between quotes.
     command = [sys.executable, "-c", f"exec({program!r})"]
-    if host.name not in launch.own_names():
+    if not launch.is_this_machine(host):
         if problem := launch.why_unreachable(host):
             return Answer(host, problem)
         variables = [f"{name}={os.environ[name]}" for name in _VARIABLES if name in os.environ]

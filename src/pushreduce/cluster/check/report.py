@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from pathlib import Path
 
@@ -29,7 +30,8 @@ def report_on_hosts(hostfile: Path) -> bool:
         print(f"{versions}\n")
     print(findings.table(answers, outcome, fit, problems))
     if not problems:
-        print(f"\nall checks passed; to train, run: pushreduce launch --hostfile {hostfile} pushreduce train")
+        command = f"pushreduce launch --hostfile {shlex.quote(str(hostfile))} pushreduce train"
+        print(f"\nall checks passed; to train, run: {command}")
         return True
     print(f"\nproblems to fix before checking again ({len(problems)}):")
     for problem in problems:

@@ -34,7 +34,7 @@ class SimulatedVectors(LockedVectors):
     """One rank's side of the `LockedVectors` of a simulated run.
 
     Args:
-        own: the initial value of this rank's vector, which is copied.
+        own: the initial value of this rank's vector, which is copied to CPU memory.
         put, put_counter: the methods of `Transport` with these names.
         barrier: the communicator's barrier.
     """
@@ -49,7 +49,7 @@ class SimulatedVectors(LockedVectors):
         barrier: Callable[[], None],
     ) -> None:
         self.rank = rank
-        self._vector = own.detach().clone()
+        self._vector = own.detach().to("cpu", copy=True)
         self._put, self._put_counter, self._barrier = put, put_counter, barrier
         self._all: Mapping[int, SimulatedVectors] = {}
         self._queue: deque[_Change] = deque()  # for this rank's vector; the first holds the lock

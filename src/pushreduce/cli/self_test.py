@@ -1,0 +1,73 @@
+"""Checks every algorithm and its main variants against its float64 oracle, on this machine's GPU or CPU.
+
+    pushreduce self-test                    simulates four ranks on one device, and needs neither MPI nor Horovod
+    mpirun -np 2 pushreduce self-test       uses real ranks with one device each, which tests the backend too
+
+It also runs under horovodrun and torchrun. It prints one line for each check, and a summary to paste into a bug report.
+The exit code is 0 if no check fails, 1 if one does, and 2 if an option is wrong or the device is missing.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from pushreduce.cli.entry import fail
+from pushreduce.communication.mpi import connection
+from pushreduce.communication.mpi.startup.mpi_start import read_launch
+from pushreduce.communication.runtime import shutdown
+from pushreduce.settings.command_line import Parser
+from pushreduce.settings.section import SettingsError
+
+
+def build_parser() -> Parser:
+    """Returns the argument parser of the command."""
+    parser = Parser("pushreduce self-test", description=__doc__)
+    parser.add_argument(
+        "--device",
+        choices=("auto", "cpu", "cuda"),
+        default="auto",
+        help="The device to check. auto uses GPUs if every rank has one of its own. (default: %(default)s)",
+    )
+    return parser
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Runs the command with `argv`, which defaults to the arguments of the process, and returns the exit code."""
+    os.environ["NVIDIA_TF32_OVERRIDE"] = (
+        "0"  # NVIDIA's libraries read it at start-up. It overrides torch's settings.
+    )
+    return _on_ranks(argv) if read_launch().num_ranks > 1 else _alone(argv)
+
+
+def _alone(argv: Sequence[str] | None) -> int:
+    device = build_parser().parse_args(argv).device
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # More threads only slow such a small model down.
+    # These import torch, which takes seconds that --help should not wait for.
+    from pushreduce.communication.interface.agreement import AgreedError
+    from pushreduce.simulation.self_test.checks import all_checks
+    from pushreduce.simulation.self_test.report import check_alone
+
+    try:
+        return 0 if check_alone(all_checks(), device) else 1
+    except AgreedError as error:
+        fail(str(error))
+
+
+def _on_ranks(argv: Sequence[str] | None) -> int:
+    device, problem = "auto", ""
+    try:
+        device = build_parser().parse_or_raise(argv).device
+    except SettingsError as error:
+        problem = str(error)
+    communicator = connection.connect(problem, worker="host", settings={"--device": device})
+    from pushreduce.communication.interface.agreement import AgreedError
+    from pushreduce.simulation.self_test.checks import all_checks
+    from pushreduce.simulation.self_test.report import check_on_ranks
+
+    try:
+        has_passed = check_on_ranks(all_checks(), device, communicator)
+    except AgreedError as error:
+        shutdown.exit_with_bad_input(str(error))
+    shutdown.shut_down()
+    return 0 if has_passed else 1

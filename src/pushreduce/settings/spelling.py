@@ -1,0 +1,94 @@
+"""Interprets names and values as people write them, where only one meaning is possible.
+
+For example, `"0.05"` in quotes is a number, `Digits` is the choice `digits`, and `Base-LR` is the name `base_lr`.
+Anything else is returned unchanged, so that the strict checks of the caller report it. Text values are never changed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from types import NoneType, UnionType
+from typing import Any, Literal, Union, get_args, get_origin
+
+_QUOTES = "\"'\u201c\u201d\u201e\u2018\u2019"
+"""Straight quotes, and those that word processors put in their place."""
+_DASHES = str.maketrans(dict.fromkeys("\u2010\u2011\u2013\u2212", "-"))
+_TRUTH = {
+    "true": True,
+    "yes": True,
+    "on": True,
+    "1": True,
+    "false": False,
+    "no": False,
+    "off": False,
+    "0": False,
+}
+_EXACT_INTEGERS = 2**53
+"""From here on, a float may differ from the whole number that was written."""
+
+
+def without_none(annotation: Any) -> tuple[Any, bool]:
+    """Returns (T, True) for `T | None`, and (T, False) for any other T."""
+    if get_origin(annotation) in (Union, UnionType):
+        return next(each for each in get_args(annotation) if each is not NoneType), True
+    return annotation, False
+
+
+def meant_name(word: Any, names: Iterable[Any]) -> Any:
+    """Returns the one of `names` that equals `word` apart from case, quotes and separators, or else `word`."""
+    names = list(names)
+    if not isinstance(word, str) or word in names:
+        return word
+    folded = _folded(word)
+    matches = {name for name in names if isinstance(name, str) and _folded(name) == folded}
+    return matches.pop() if len(matches) == 1 else word
+
+
+def meant_value(value: Any, annotation: Any) -> Any:
+    """Returns the value of this type that a word or a parsed YAML value stands for, or else `value`.
+
+    A list stands for a tuple, in the result too.
+    """
+    inner, is_optional = without_none(annotation)
+    word = _bare(value).lower() if isinstance(value, str) else None
+    if get_origin(inner) is Literal and (choice := meant_name(value, get_args(inner))) in get_args(inner):
+        return choice
+    is_text = inner not in (int, float, bool) and get_origin(inner) is None
+    if is_optional and (value == "None" or (word in ("none", "null") and not is_text)):
+        return None
+    if get_origin(inner) is tuple:
+        elements = [value] if type(value) in (int, float) else value
+        if type(elements) is list:
+            return [meant_value(element, get_args(inner)[0]) for element in elements]
+    if inner is bool and type(value) in (str, int):
+        return _TRUTH.get(word or str(value), value)
+    if inner in (int, float):
+        number = value if word is None else _number(word)
+        if inner is int and type(number) is float and number.is_integer() and abs(number) < _EXACT_INTEGERS:
+            return int(number)
+        return value if number is None else number
+    return value
+
+
+def comma_advice(value: Any) -> str:
+    """Returns the end of a message about a number with a comma, which can mean decimals, thousands or a list."""
+    if isinstance(value, str) and re.fullmatch(r"[-+]?[0-9.]+,[0-9.,]+(e[-+]?[0-9]+)?", _bare(value).lower()):
+        return ": a comma in a number is ambiguous, so write it like 0.05 or 10000"
+    return ""
+
+
+def _number(word: str) -> int | float | None:
+    for kind in (int, float):
+        with suppress(ValueError):
+            return kind(word)
+    return None
+
+
+def _bare(word: str) -> str:
+    return word.strip().strip(_QUOTES).strip().translate(_DASHES)
+
+
+def _folded(word: str) -> str:
+    return re.sub(r"[-\s]", "_", _bare(word).lower())

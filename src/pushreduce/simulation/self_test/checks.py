@@ -1,0 +1,89 @@
+"""The list of checks. It is derived from the registry, so it also covers a new algorithm or choice."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, fields, replace
+from typing import Any, Literal, get_args, get_origin, get_type_hints
+
+from pushreduce import algorithms
+from pushreduce.algorithms.base.shared_settings import (
+    ALLREDUCE_WARMUP_STEPS,
+    COMPRESSION_RANK,
+    STALENESS,
+    WireSettings,
+)
+from pushreduce.algorithms.base.spec import AlgorithmSpec
+from pushreduce.settings.section import documented_option, leaves
+
+_SHARED_VALUES = {STALENESS: 2, COMPRESSION_RANK: 2, ALLREDUCE_WARMUP_STEPS: 3}
+"""The value that is tried for each option that several algorithms share."""
+
+
+@dataclass(frozen=True)
+class Check:
+    """One configuration of an algorithm."""
+
+    spec: AlgorithmSpec
+    settings: Any
+    """The algorithm's own settings, or None if it has none."""
+    worker: str = "process"
+    dtype: str = "float64"
+
+    @property
+    def title(self) -> str:
+        """The algorithm's name, followed by the options that select this configuration in `pushreduce train`."""
+        words = [self.spec.name]
+        if self.settings is not None:
+            defaults = dict(leaves(type(self.settings)()))
+            for name, value in leaves(self.settings):
+                if value != defaults[name]:
+                    words += [documented_option(self.settings, name), str(value)]
+        return " ".join(words + ["--worker", self.worker] * (self.worker != "process"))
+
+    @property
+    def wire_dtype(self) -> str | None:
+        """The dtype to which messages are rounded, or None if they keep their precision."""
+        is_rounded = isinstance(self.settings, WireSettings) and self.settings.wire_dtype != "full"
+        return self.settings.wire_dtype if is_rounded else None
+
+
+def all_checks() -> list[Check]:
+    """Returns the checks of all registered algorithms.
+
+    Every variant runs in float64, where the smallest mistake shows. Devices and backends have other code for float32,
+    in which most models train, so the defaults and the half-precision messages run in float32 too.
+    """
+    checks = []
+    for spec in algorithms.specs().values():
+        default = Check(spec, spec.settings() if spec.settings else None)
+        variants = [replace(default, settings=each) for each in _variants(default.settings)]
+        checks += [default, *variants]
+        if spec.among_hosts:
+            checks.append(replace(default, worker="host"))
+        rounded = [each for each in variants if each.wire_dtype]
+        checks += [replace(each, dtype="float32") for each in (default, *rounded)]
+    return checks
+
+
+def _variants(defaults: Any) -> Iterator[Any]:
+    """Yields settings in which one shared option or one choice differs from `defaults`."""
+    if defaults is None:
+        return
+    changes: list[tuple[str, Any]] = [
+        (alias.setting, _SHARED_VALUES[alias.shared])
+        for alias in defaults.ALIASES
+        if alias.shared in _SHARED_VALUES
+    ]
+    annotations = get_type_hints(type(defaults))
+    for item in fields(defaults):
+        if get_origin(annotations[item.name]) is Literal:
+            changes += [(item.name, choice) for choice in get_args(annotations[item.name])]
+    for name, value in changes:
+        if value != getattr(defaults, name):
+            conditions = {
+                rule.condition: rule.allowed[0]
+                for rule in defaults.ONLY_WITH
+                if name in rule.names and getattr(defaults, rule.condition) not in rule.allowed
+            }
+            yield replace(defaults, **conditions, **{name: value})

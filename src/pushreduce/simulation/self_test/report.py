@@ -1,0 +1,143 @@
+"""Runs all checks, alone or on the ranks of a job, and prints one line for each and a summary for a bug report."""
+
+from __future__ import annotations
+
+import platform
+import traceback
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+
+import torch
+
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.runtime import host_facts
+from pushreduce.communication.runtime.environment import describe_environment
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.simulation.self_test.checks import Check
+from pushreduce.simulation.self_test.running import Result, judge, record, why_skipped
+from pushreduce.training.rank_setup import choose_device
+
+_NUM_SIMULATED_RANKS, _SIMULATED_RANKS_PER_HOST = 4, 2
+_JITTER = 3.0
+"""Messages are delayed at random by several steps, so that stale ones occur."""
+
+
+def check_alone(checks: Sequence[Check], wanted_device: str) -> bool:
+    """Runs the checks on simulated ranks that share one device, and returns whether none has failed.
+
+    Raises:
+        AgreedError: if the wanted device is missing.
+    """
+    (device,) = SimulatedCluster(1).run(partial(choose_device, wanted_device))
+    _use_full_precision()
+    cluster = SimulatedCluster(_NUM_SIMULATED_RANKS, ranks_per_host=_SIMULATED_RANKS_PER_HOST, jitter=_JITTER)
+    report = _Report(checks, [_describe(device)], f"{cluster.num_ranks} simulated ranks in one process")
+    for check in checks:
+        if check.spec.oracle is None:
+            report.add(check, Result("skipped", "it has no oracle"))
+            continue
+        try:
+            result = judge(check, cluster.run(partial(record, check, device=device))[0])
+        except (
+            Exception
+        ) as error:  # The other checks are independent, and their results help to find the cause.
+            traceback.print_exc()
+            result = _failure(error)
+        report.add(check, result)
+    report.conclude(device)
+    print("No network backend was tested. For that, start this command on two or more ranks with a launcher.")
+    return report.has_passed
+
+
+def check_on_ranks(checks: Sequence[Check], wanted_device: str, communicator: Communicator) -> bool:
+    """Runs the checks on the ranks of a job, and returns whether none has failed. It is collective, and rank 0 prints.
+
+    Raises:
+        AgreedError: on all ranks, if a rank lacks the wanted device.
+    """
+    device = choose_device(wanted_device, communicator)
+    _use_full_precision()
+    devices = communicator.allgather(_describe(device))
+    num_hosts = sum(communicator.allgather(communicator.local_rank == 0))
+    report = (
+        _Report(checks, devices, _describe_backend(communicator, num_hosts))
+        if communicator.rank == 0
+        else None
+    )
+    has_locks = getattr(communicator, "has_locked_vectors", True)
+    for check in checks:
+        num_workers = num_hosts if check.worker == "host" else communicator.size
+        try:
+            reason = why_skipped(check, num_workers, has_locked_vectors=has_locks) if report else None
+            if (reason := communicator.allgather(reason)[0]) is None:
+                recording = record(check, communicator, device)
+            if report:
+                report.add(check, judge(check, recording) if reason is None else Result("skipped", reason))
+        except Exception as error:  # The other ranks may be waiting for this one, so the job cannot continue.
+            where = f"{check.title} in {check.dtype}, on rank {communicator.rank}"
+            communicator.abort(f"{traceback.format_exc()}FAILED  {where}: {_failure(error).detail}")
+    if report:
+        report.conclude(device)
+    return all(communicator.allgather(report is None or report.has_passed))
+
+
+class _Report:
+    """Prints the results as they arrive. The set-up comes first, so that it is there even if a check crashes."""
+
+    def __init__(self, checks: Sequence[Check], devices: Sequence[str], backend: str) -> None:
+        self._width = max(len(check.title) for check in checks)
+        self._counts: Counter[str] = Counter()
+        kinds = ", ".join(f"{count} x {name}" for name, count in Counter(devices).items())
+        self._set_up = f"devices:  {kinds}\nbackend:  {backend}\nversions: {_describe_versions()}"
+        print(f"{self._set_up}\n", flush=True)
+
+    @property
+    def has_passed(self) -> bool:
+        return not self._counts["FAILED"]
+
+    def add(self, check: Check, result: Result) -> None:
+        self._counts[result.verdict] += 1
+        print(f"{result.verdict:7} {check.title:{self._width}}  {check.dtype}  {result.detail}", flush=True)
+
+    def conclude(self, device: torch.device) -> None:
+        counts = self._counts
+        print(f"\n{self._set_up}")
+        print(f"result:   {counts['ok']} passed, {counts['FAILED']} failed, {counts['skipped']} skipped")
+        if not self.has_passed:
+            print("Do not train with a configuration that failed. Paste this output into a bug report.")
+        if device.type == "cpu":
+            print("No GPU was tested. If there is one, --device cuda uses it or says why it cannot.")
+
+
+def _use_full_precision() -> None:
+    """Turns TF32 off, which some containers turn on. Its errors of 1e-3 would hide mistakes or be taken for them."""
+    torch.set_float32_matmul_precision("highest")
+
+
+def _failure(error: Exception) -> Result:
+    return Result("FAILED", f"{type(error).__name__}: {' '.join(str(error).split())}")
+
+
+def _describe(device: torch.device) -> str:
+    if device.type == "cpu":
+        return f"CPU ({platform.machine()})"
+    major, minor = torch.cuda.get_device_capability(device)
+    return f"{torch.cuda.get_device_name(device)} (compute capability {major}.{minor})"
+
+
+def _describe_backend(communicator: Communicator, num_hosts: int) -> str:
+    environment = describe_environment(communicator.size)
+    libraries = [f"{key} {environment[key]}" for key in ("horovod", "mpi4py") if environment.get(key)]
+    libraries += [" ".join(environment[key].split()) for key in ("mpi_library",) if environment.get(key)]
+    ranks = f"{communicator.size} ranks on {num_hosts} host{'s' * (num_hosts > 1)}"
+    return ", ".join([type(communicator).__name__, ranks, *libraries])
+
+
+def _describe_versions() -> str:
+    versions = [f"pushreduce {host_facts.release('pushreduce')}", f"torch {torch.__version__}"]
+    if torch.version.cuda:
+        versions.append(f"CUDA {torch.version.cuda}")
+    if torch.distributed.is_available() and torch.distributed.is_nccl_available():
+        versions.append(f"NCCL {'.'.join(map(str, torch.cuda.nccl.version()))}")
+    return ", ".join([*versions, f"Python {platform.python_version()}", platform.platform()])

@@ -1,0 +1,140 @@
+"""Runs one check on real or simulated ranks, and judges the result with the oracle."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from itertools import islice
+from typing import Any, Literal, NamedTuple, NoReturn
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn.utils import parameters_to_vector
+
+from pushreduce import algorithms
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.oracles.global_view import Event
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.simulation.replay import Recording, replay_recording
+from pushreduce.simulation.self_test.checks import Check
+from pushreduce.simulation.self_test.problem import Regression
+from pushreduce.training.schedule import build_optimizer
+from pushreduce.training.settings.optimizer import OptimizerSettings
+
+_OPTIMIZER = OptimizerSettings(weight_decay=1e-3)
+_LEARNING_RATE = 0.1
+_NUM_STEPS = 18
+"""This is enough for two averages of an algorithm that communicates only after every eighth step."""
+_MEAN_PAUSE_SECONDS = 1e-4
+_SEED = 0
+_TOLERANCES = {"float64": 1e-9, "float32": 2e-5}
+"""The largest relative difference that passes, unless messages are rounded differently than in the oracle."""
+_ROUNDINGS = 4
+"""Otherwise, the difference may be this many times the relative precision of a message."""
+
+
+class Result(NamedTuple):
+    """The outcome of one check."""
+
+    verdict: Literal["ok", "FAILED", "skipped"]
+    detail: str
+
+
+def why_skipped(check: Check, num_workers: int, *, has_locked_vectors: bool) -> str | None:
+    """Returns the reason why a job cannot run the check, or None if it can.
+
+    The algorithm is built on simulated ranks to find out. A refusal on the real ranks then always counts as a failure,
+    such as that of an MPI whose windows lose data.
+    """
+    if check.spec.oracle is None:
+        return "it has no oracle"
+
+    def refuse(own: torch.Tensor) -> NoReturn:
+        raise ValueError("it needs remote locks, which this backend does not have")
+
+    def build(communicator: Any) -> None:
+        if not has_locked_vectors:
+            communicator.open_vectors = refuse
+        algorithm = _build(replace(check, worker="process"), communicator, torch.device("cpu"), [])
+        algorithm.finish()
+        algorithm.close()
+
+    try:
+        SimulatedCluster(num_workers).run(build)
+    except ValueError as error:
+        return str(error)
+    return None
+
+
+def record(check: Check, communicator: Communicator, device: torch.device) -> Recording:
+    """Trains for a few steps, and returns the events and parameters of all ranks. It is collective."""
+    rank, problem = communicator.rank, Regression(communicator.rank)
+    events: list[Event] = []
+    algorithm = _build(check, communicator, device, events)
+    # Workers differ in their speed and their number of steps. The ranks of one worker take every step together.
+    pauses = random.Random(rank)
+    for batch in islice(problem.train_batches(), _NUM_STEPS + algorithm.worker_of_rank[rank] % 3):
+        algorithm.optimizer.zero_grad()
+        problem.loss(algorithm.model, batch.to(device, getattr(torch, check.dtype))).backward()
+        communicator.clock.sleep(pauses.expovariate(1 / _MEAN_PAUSE_SECONDS))
+        algorithm.step(batch.num_samples)
+    algorithm.finish()
+    algorithm.close()
+    traces, finals = zip(*communicator.allgather((events, _vector(algorithm.model))), strict=True)
+    return Recording(traces, _vector(problem.build_model()).numpy(), [final.numpy() for final in finals])
+
+
+def judge(check: Check, recording: Recording) -> Result:
+    """Compares the final parameters of all ranks with the oracle's."""
+    tolerance = _TOLERANCES[check.dtype]
+    try:
+        if check.wire_dtype is None:
+            difference = _difference(check, check.settings, recording)
+        else:
+            difference, tolerance = _with_rounded_messages(check, check.wire_dtype, recording)
+    except ValueError as error:
+        return Result("FAILED", f"the oracle rejects the run: {error}")
+    verdict: Literal["ok", "FAILED"] = "ok" if difference <= tolerance else "FAILED"  # NaN fails.
+    return Result(verdict, f"difference {difference:.0e}, limit {tolerance:.0e}")
+
+
+def _with_rounded_messages(check: Check, wire_dtype: str, recording: Recording) -> tuple[float, float]:
+    """Returns the difference from the oracle and its tolerance."""
+    coarse = _ROUNDINGS * torch.finfo(getattr(torch, wire_dtype)).eps
+    try:
+        # In float32, a value near the middle between two 16-bit numbers may be rounded the other way.
+        tolerance = _TOLERANCES[check.dtype] if check.dtype == "float64" else coarse
+        return _difference(check, check.settings, recording), tolerance
+    except (
+        ValueError
+    ):  # Not every oracle models rounding. If the events are wrong, it raises the error again.
+        return _difference(check, replace(check.settings, wire_dtype="full"), recording), coarse
+
+
+def _difference(check: Check, settings: Any, recording: Recording) -> float:
+    problems = [Regression(rank) for rank in range(len(recording.traces))]
+    differences = replay_recording(recording, problems, check.spec, settings, _OPTIMIZER, seed=_SEED)
+    return float(np.max([each.relative for each in differences]))  # Python's max can lose a NaN.
+
+
+def _build(check: Check, communicator: Communicator, device: torch.device, events: list[Event]) -> Algorithm:
+    model = Regression(communicator.rank).build_model().to(device, getattr(torch, check.dtype))
+    optimizer = build_optimizer(_OPTIMIZER, model)
+    for group in optimizer.param_groups:
+        group["lr"] = _LEARNING_RATE
+    return algorithms.build(
+        check.spec.name,
+        model,
+        optimizer,
+        communicator,
+        check.settings,
+        worker=check.worker,
+        seed=_SEED,
+        recorder=events.append,
+    )
+
+
+def _vector(model: nn.Module) -> torch.Tensor:
+    return parameters_to_vector(model.parameters()).detach().to("cpu", torch.float64)
