@@ -113,8 +113,18 @@ def host_list(hosts: list[Host]) -> str:
 
 
 def for_mpirun(hosts: Sequence[Host], *, is_open_mpi: bool) -> str:
-    """Returns a hostfile in the syntax of Open MPI's mpirun or of MPICH's."""
+    """Returns a hostfile in the syntax of Open MPI's mpirun or of MPICH's.
+
+    Raises:
+        ValueError: if Open MPI cannot read the name of a user.
+    """
     if is_open_mpi:
+        for host in hosts:
+            if host.user and ("." in host.user or host.user.startswith("_")):
+                raise ValueError(
+                    f"host {host.name} (line {host.line}): Open MPI cannot read the user name {host.user}; remove "
+                    "it from the hostfile, and set User for the host in ~/.ssh/config"
+                )
         return "".join(f"{host.login} slots={host.slots}\n" for host in hosts)
     return "".join(f"{host.name}:{host.slots}{f' user={host.user}' if host.user else ''}\n" for host in hosts)
 

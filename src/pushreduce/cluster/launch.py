@@ -16,6 +16,8 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
+import psutil
+
 from pushreduce.cluster import hostfile
 from pushreduce.cluster.horovod_build.toolchain import require_cache
 from pushreduce.cluster.hostfile import Host
@@ -43,7 +45,7 @@ def read_hosts(path: Path | None, num_ranks: int | None) -> list[Host]:
 
 def _with_usable_user(host: Host, path: Path) -> Host:
     """Refuses another user for a host that mpirun does not reach by ssh, where it would silently ignore that user."""
-    if host.user is None or reached_by_ssh([host]):
+    if host.user is None or (reached_by_ssh([host]) and not _has_own_address(host)):
         return host
     if host.user != getpass.getuser():
         where = "in a Slurm job" if "SLURM_JOB_ID" in os.environ else f"on this machine ({host.name})"
@@ -52,6 +54,14 @@ def _with_usable_user(host: Host, path: Path) -> Host:
             f"remove the user, or start the job as {host.user}"
         )
     return replace(host, user=None)
+
+
+def _has_own_address(host: Host) -> bool:
+    try:
+        address = socket.gethostbyname(host.name)
+    except (OSError, UnicodeError):  # It may be an alias of ssh. If it is not, `why_unreachable` reports it.
+        return False
+    return any(each.address == address for addresses in psutil.net_if_addrs().values() for each in addresses)
 
 
 def number_of_ranks(hosts: list[Host], wanted: int | None) -> int:

@@ -203,9 +203,9 @@ def from_word(annotation: Any, word: str) -> Any:
     Raises:
         argparse.ArgumentTypeError: if the word is not a value of that type.
     """
-    inner, _ = without_none(annotation)
+    inner, is_optional = without_none(annotation)
     meant = meant_value(word, annotation)
-    if meant is None:
+    if is_optional and (meant is None or word == "None"):
         return None
     if get_origin(inner) is Literal:
         choices = {str(choice): choice for choice in get_args(inner)}

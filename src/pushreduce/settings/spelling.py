@@ -14,7 +14,10 @@ from typing import Any, Literal, Union, get_args, get_origin
 
 _QUOTES = "\"'\u201c\u201d\u201e\u2018\u2019"
 """Straight quotes, and those that word processors put in their place."""
-_DASHES = str.maketrans(dict.fromkeys("\u2010\u2011\u2013\u2212", "-"))
+_TO_ASCII = dict.fromkeys(map(ord, "\u2010\u2011\u2013\u2212"), "-") | {
+    code + 0xFEE0: chr(code) for code in range(ord("!"), ord("~") + 1)
+}
+"""Typographic hyphens and minus signs, and the full-width characters of East Asian keyboards."""
 _TRUTH = {
     "true": True,
     "yes": True,
@@ -53,10 +56,12 @@ def meant_value(value: Any, annotation: Any) -> Any:
     """
     inner, is_optional = without_none(annotation)
     word = _bare(value).lower() if isinstance(value, str) else None
-    if get_origin(inner) is Literal and (choice := meant_name(value, get_args(inner))) in get_args(inner):
-        return choice
+    if get_origin(inner) is Literal:
+        choice = meant_name("none" if value is None and not is_optional else value, get_args(inner))
+        if choice in get_args(inner):
+            return choice
     is_text = inner not in (int, float, bool) and get_origin(inner) is None
-    if is_optional and (value == "None" or (word in ("none", "null") and not is_text)):
+    if is_optional and word in ("none", "null") and not is_text:
         return None
     if get_origin(inner) is tuple:
         elements = [value] if type(value) in (int, float) else value
@@ -87,7 +92,7 @@ def _number(word: str) -> int | float | None:
 
 
 def _bare(word: str) -> str:
-    return word.strip().strip(_QUOTES).strip().translate(_DASHES)
+    return word.strip().strip(_QUOTES).strip().translate(_TO_ASCII)
 
 
 def _folded(word: str) -> str:

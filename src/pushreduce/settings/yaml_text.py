@@ -1,7 +1,7 @@
 """Parses and writes YAML text, within limits on its size and nesting.
 
 Scalars follow the core schema of YAML 1.2, which is what users expect. For example, `1e-3` is a number, while `no` and
-`2024-01-01` are strings.
+`2024-01-01` are strings. In addition, `None` means null, as on the command line.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ def parse(text: str) -> Any:
     """
     if len(text) > MAX_BYTES:
         raise yaml.YAMLError(f"the text is larger than the limit of {MAX_BYTES // 1024} KiB: shorten it")
+    # Text from a web page may have a no-break space after a name. After a backslash, a quoted value continues.
+    text = re.sub(r"(?m)(?<!\\\n)^( *[\w-]+:)\xa0", r"\1 ", text)
     # This is safe, because _Loader is yaml's SafeLoader with a different table of scalars.
     return yaml.load(text, Loader=_Loader)
 
@@ -95,7 +97,7 @@ class _Loader(yaml.SafeLoader):
         return super().construct_mapping(node, deep)
 
     def scan_to_next_token(self) -> None:
-        """Also skips tabs that are not indentation, which YAML allows and the yaml package does not."""
+        """Also skips tabs that are not indentation, as YAML allows, and explains two mistakes of pasted text."""
         super().scan_to_next_token()
         while self.peek() in "\t\xa0":
             start = self.get_mark()
@@ -105,6 +107,8 @@ class _Loader(yaml.SafeLoader):
             if is_indentation and not self.flow_level and self.peek() not in "#\r\n\0":
                 _refuse("the line is indented with a tab or a no-break space: use ordinary spaces", start)
             super().scan_to_next_token()
+        if self.prefix(3) == "```":
+            _refuse("this line is the fence of a Markdown code block: remove it", self.get_mark())
 
 
 class _Dumper(yaml.SafeDumper):
@@ -117,7 +121,7 @@ class _Dumper(yaml.SafeDumper):
 
 
 for _tag, _pattern, _first in (
-    ("null", r"null|Null|NULL|~|", ["n", "N", "~", ""]),
+    ("null", r"null|Null|NULL|None|~|", ["n", "N", "~", ""]),
     ("bool", r"true|True|TRUE|false|False|FALSE", list("tTfF")),
     ("int", r"[-+]?(0|[1-9][0-9]*)", list("-+0123456789")),
     ("float", r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?", list("-+.0123456789")),

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+import getpass
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -13,8 +15,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from pushreduce.cluster.check.answers import ask
 from pushreduce.cluster.hostfile import Host
-from pushreduce.cluster.launch import why_unreachable
+from pushreduce.cluster.launch import mpirun_command, mpirun_is_open_mpi, read_hosts, why_unreachable
+from pushreduce.cluster.launcher import environment_of_launcher
 
 ROOT = Path(__file__).parents[3]
 VERSIONS = {
@@ -140,3 +144,67 @@ def test_a_slurm_job_needs_no_ssh(launch, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     result = launch("true", hosts="far:2", ssh="exit 255")
     assert (result.stdout.split()[:4], result.stderr) == (["-np", "2", "-hosts", "far:2"], "")
+
+
+@pytest.fixture
+def ssh_calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Installs an ssh that records its arguments in the returned file and connects to nothing."""
+    calls = tmp_path / "calls"
+    program(tmp_path, "ssh", f'printf "%s\\n" "$*" >> {calls}; echo "proxycommand none"')
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    return calls
+
+
+def test_the_probe_and_the_cluster_check_log_in_as_the_user(ssh_calls: Path) -> None:
+    ask([Host("far.invalid", 2, 1, "ann")])
+    configuration, probe, query = ssh_calls.read_text().splitlines()
+    assert configuration == "-G ann@far.invalid"
+    assert " ann@far.invalid test -d " in probe
+    assert " ann@far.invalid cd " in query
+
+
+@pytest.mark.skipif(shutil.which("mpirun") is None, reason="needs mpirun")
+def test_the_real_mpirun_logs_in_as_the_user(ssh_calls: Path, tmp_path: Path) -> None:
+    program(tmp_path, "ssh", f'echo "$@" >> {ssh_calls}; exit 255')
+    command = mpirun_command(mpirun_is_open_mpi(), [Host("far.invalid", 2, 1, "ann")], 2, ["true"])
+    environment = environment_of_launcher() | {
+        "HYDRA_LAUNCHER": "ssh",
+        "HYDRA_LAUNCHER_EXEC": str(tmp_path / "ssh"),
+    }
+    subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, timeout=60)
+    assert "ann@far.invalid" in ssh_calls.read_text().split()
+
+
+@pytest.mark.parametrize(
+    ("is_open_mpi", "option", "expected"),
+    [(True, "--hostfile", "ann@a slots=2\nb slots=1\n"), (False, "-f", "a:2 user=ann\nb:1\n")],
+)
+def test_users_are_passed_in_a_hostfile(
+    ssh_calls: Path, is_open_mpi: bool, option: str, expected: str
+) -> None:
+    command = mpirun_command(is_open_mpi, [Host("a", 2, 1, "ann"), Host("b", 1, 2)], 3, ["true"])
+    assert Path(command[command.index(option) + 1]).read_text() == expected
+
+
+def test_more_hosts_than_fit_into_an_argument_are_passed_in_a_hostfile(ssh_calls: Path) -> None:
+    command = mpirun_command(False, [Host(f"node{n}", 1, 1) for n in range(20_000)], 20_000, ["true"])
+    assert len(Path(command[command.index("-f") + 1]).read_text().splitlines()) == 20_000
+
+
+@pytest.mark.parametrize(
+    ("name", "where"),
+    [("LocalHost", "on this machine"), ("alias", "on this machine"), ("far", "in a Slurm job")],
+)
+def test_a_user_that_mpirun_would_ignore_is_refused(
+    ssh_calls: Path, name: str, where: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(socket, "gethostbyname", {"alias": "127.0.0.1"}.__getitem__)
+    if "Slurm" in where:
+        monkeypatch.setenv("SLURM_JOB_ID", "7")
+    (path := tmp_path / "hosts").write_text(f"{getpass.getuser()}@{name}:2")
+    assert read_hosts(path, None) == [Host(name, 2, 1)]
+    path.write_text(f"someone-else@{name}:2")
+    with pytest.raises(ValueError, match=f"hosts:1: mpirun starts ranks {where}.*cannot run as someone-else"):
+        read_hosts(path, None)

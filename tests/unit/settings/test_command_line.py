@@ -152,7 +152,7 @@ def test_mistakes_in_the_file_name_the_file(tmp_path: Path) -> None:
     file = tmp_path / "settings.yaml"
     file.write_text("resume: true\n")
     assert error_of(["--settings", str(file)]).startswith(f"{file}: resume belongs on the command line")
-    file.write_bytes(b"\xff\xfe")
+    file.write_bytes(b"seed: \xff")
     assert "UTF-8" in error_of(["--settings", str(file)])
     assert "Is a directory" in error_of(["--settings", str(tmp_path)])
 

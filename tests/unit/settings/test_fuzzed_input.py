@@ -288,5 +288,5 @@ def test_a_value_that_is_endless_in_print_is_refused_at_once(tmp_path: Path) -> 
     """Each list holds the previous one ten times."""
     lists = ["&a0 [1]", *(f"&a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 30))]
     (tmp_path / "laughs.yaml").write_text(f"seed: [{', '.join(lists)}]")
-    with pytest.raises(SettingsError, match="seed must be a whole number"):
+    with pytest.raises(SettingsError, match=r"line 1: the .* exceeds the limit"):
         load(tmp_path / "laughs.yaml")

@@ -40,3 +40,8 @@ def test_the_oracle_reaches_the_parameters_of_the_run(
 
     assert all(SimulatedCluster(2, jitter=3.0).run(body))
     assert replay.main([str(tmp_path / "run")]) == 0, capsys.readouterr().out
+    if name == algorithms.DEFAULT:  # An editor on Windows has saved the text files again.
+        for file in ("settings.yaml", "trace.rank0.jsonl", "trace.rank1.jsonl"):
+            path = tmp_path / "run" / file
+            path.write_text(path.read_text() + "\n", encoding="utf-16", newline="\r\n")
+        assert replay.main([str(tmp_path / "run")]) == 0, capsys.readouterr()

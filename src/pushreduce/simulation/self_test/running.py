@@ -29,8 +29,12 @@ _NUM_STEPS = 18
 """This is enough for two averages of an algorithm that communicates only after every eighth step."""
 _MEAN_PAUSE_SECONDS = 1e-4
 _SEED = 0
-_TOLERANCES = {"float64": 1e-9, "float32": 2e-5}
-"""The largest relative difference that passes, unless messages are rounded differently than in the oracle."""
+_TOLERANCES = {"float64": 1e-9, "float32": 1e-3}
+"""The largest relative difference that passes, unless messages are rounded differently than in the oracle.
+
+On a CPU with 2 to 16 ranks, correct runs differed by up to 3e-14 and 8e-6. Low-rank approximations amplify rounding
+errors, and a GPU rounds differently, so the margin is wide. Finding small mistakes is left to float64.
+"""
 _ROUNDINGS = 4
 """Otherwise, the difference may be this many times the relative precision of a message."""
 

@@ -1,0 +1,28 @@
+"""`pushreduce self-test` as a user runs it: alone where MPI and Horovod cannot be imported, and on real ranks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from launch import launched, python, run_command
+
+from pushreduce.simulation.self_test.checks import all_checks
+
+ALL_PASSED = f"result:   {len(all_checks())} passed, 0 failed, 0 skipped"
+MAIN = "import sys\n{}\nfrom pushreduce.cli.main import main\nmain()\n"
+
+
+def test_all_checks_pass_alone_without_mpi_or_horovod(tmp_path: Path) -> None:
+    (script := tmp_path / "main.py").write_text(MAIN.format("sys.modules.update(mpi4py=None, horovod=None)"))
+    finished = run_command(["python", str(script), "self-test", "--device", "cpu"], cwd=tmp_path)
+    assert finished.exit_code == 0, finished.output
+    assert ALL_PASSED in finished.output
+    assert "No GPU was tested" in finished.output
+
+
+def test_all_checks_pass_on_real_ranks(tmp_path: Path) -> None:
+    (script := tmp_path / "main.py").write_text(MAIN.format(""))
+    finished = run_command(launched(2, python(str(script), "self-test")), cwd=tmp_path)
+    assert finished.exit_code == 0, finished.output
+    assert finished.output.count(ALL_PASSED) == 1
+    assert "2 ranks on 1 host, horovod " in finished.output
