@@ -25,4 +25,18 @@ def test_all_checks_pass_on_real_ranks(tmp_path: Path) -> None:
     finished = run_command(launched(2, python(str(script), "self-test")), cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     assert finished.output.count(ALL_PASSED) == 1
-    assert "2 ranks on 1 host, horovod " in finished.output
+    assert "mpi, 2 ranks on 1 host (horovod: " in finished.output
+
+
+def test_under_torchrun_the_algorithms_with_locks_are_skipped(tmp_path: Path) -> None:
+    shorten = (
+        "from pushreduce.simulation.self_test import checks\n"
+        "some = [each for each in checks.all_checks() if each.title in ('sgp', 'adpsgd', 'lasgd --worker host')]\n"
+        "checks.all_checks = lambda: some"
+    )
+    (script := tmp_path / "main.py").write_text(MAIN.format(shorten))
+    command = ["torchrun", "--standalone", "--nproc-per-node", "2", str(script), "self-test"]
+    finished = run_command(command, cwd=tmp_path)
+    assert finished.exit_code == 0, finished.output
+    assert "result:   3 passed, 0 failed, 2 skipped" in finished.output
+    assert "backend:  torch, 2 ranks" in finished.output

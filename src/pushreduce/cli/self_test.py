@@ -13,9 +13,8 @@ import os
 from collections.abc import Sequence
 
 from pushreduce.cli.entry import fail
-from pushreduce.communication.mpi import connection
-from pushreduce.communication.mpi.startup.mpi_start import read_launch
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime import connection, shutdown
+from pushreduce.communication.runtime.launch import this_launch
 from pushreduce.settings.command_line import Parser
 from pushreduce.settings.section import SettingsError
 
@@ -29,6 +28,12 @@ def build_parser() -> Parser:
         default="auto",
         help="The device to check. auto uses GPUs if every rank has one of its own. (default: %(default)s)",
     )
+    parser.add_argument(
+        "--backend",
+        choices=("auto", "mpi", "torch"),
+        default="auto",
+        help="The backend to check on two or more ranks, as for `pushreduce train`. (default: %(default)s)",
+    )
     return parser
 
 
@@ -37,11 +42,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     os.environ["NVIDIA_TF32_OVERRIDE"] = (
         "0"  # NVIDIA's libraries read it at start-up. It overrides torch's settings.
     )
-    return _on_ranks(argv) if read_launch().num_ranks > 1 else _alone(argv)
+    return _on_ranks(argv) if this_launch().num_ranks > 1 else _alone(argv)
 
 
 def _alone(argv: Sequence[str] | None) -> int:
-    device = build_parser().parse_args(argv).device
+    arguments = build_parser().parse_args(argv)
+    if arguments.backend != "auto":
+        fail("--backend has no effect on one rank: remove it, or start two or more ranks with a launcher")
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # More threads only slow such a small model down.
     # These import torch, which takes seconds that --help should not wait for.
     from pushreduce.communication.interface.agreement import AgreedError
@@ -49,24 +56,26 @@ def _alone(argv: Sequence[str] | None) -> int:
     from pushreduce.simulation.self_test.report import check_alone
 
     try:
-        return 0 if check_alone(all_checks(), device) else 1
+        return 0 if check_alone(all_checks(), arguments.device) else 1
     except AgreedError as error:
         fail(str(error))
 
 
 def _on_ranks(argv: Sequence[str] | None) -> int:
-    device, problem = "auto", ""
+    arguments, problem = build_parser().parse_or_raise([]), ""
     try:
-        device = build_parser().parse_or_raise(argv).device
+        arguments = build_parser().parse_or_raise(argv)
     except SettingsError as error:
         problem = str(error)
-    communicator = connection.connect(problem, worker="host", settings={"--device": device})
+    communicator = connection.connect(
+        problem, worker="host", settings={"--device": arguments.device}, backend=arguments.backend
+    )
     from pushreduce.communication.interface.agreement import AgreedError
     from pushreduce.simulation.self_test.checks import all_checks
     from pushreduce.simulation.self_test.report import check_on_ranks
 
     try:
-        has_passed = check_on_ranks(all_checks(), device, communicator)
+        has_passed = check_on_ranks(all_checks(), arguments.device, communicator)
     except AgreedError as error:
         shutdown.exit_with_bad_input(str(error))
     shutdown.shut_down()

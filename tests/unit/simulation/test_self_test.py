@@ -163,16 +163,17 @@ def test_tf32_is_turned_off(command) -> None:
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without a GPU")
-def test_a_missing_gpu_is_one_line(command, capsys) -> None:
+@pytest.mark.parametrize("options", ["--device cuda", "--backend torch"])
+def test_what_cannot_be_checked_is_one_line(command, capsys, options: str) -> None:
     with pytest.raises(SystemExit) as ending:
-        self_test.main(["--device", "cuda"])
+        self_test.main(options.split())
     output, errors = capsys.readouterr()
     assert (ending.value.code, output, errors.count("\n")) == (2, "", 1)
 
 
 def on_ranks(chosen: list[checks.Check], monkeypatch, **attributes) -> list[bool]:
     """Runs the code for real ranks on two simulated ones, whose communicators get the given attributes."""
-    monkeypatch.setattr(report, "describe_environment", lambda size: {})
+    monkeypatch.setattr(report, "describe_environment", lambda size: {"backend": "simulated"})
 
     def body(communicator):
         vars(communicator).update(attributes)

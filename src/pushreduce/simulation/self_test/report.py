@@ -19,6 +19,7 @@ from pushreduce.simulation.self_test.running import Result, judge, record, why_s
 from pushreduce.training.rank_setup import choose_device
 
 _NUM_SIMULATED_RANKS, _SIMULATED_RANKS_PER_HOST = 4, 2
+_BACKEND_FACTS = ("horovod", "mpi4py", "mpi_library", "all_reduce")
 _JITTER = 3.0
 """Messages are delayed at random by several steps, so that stale ones occur."""
 
@@ -65,7 +66,7 @@ def check_on_ranks(checks: Sequence[Check], wanted_device: str, communicator: Co
         if communicator.rank == 0
         else None
     )
-    has_locks = getattr(communicator, "has_locked_vectors", True)
+    has_locks = communicator.has_locked_vectors
     for check in checks:
         num_workers = num_hosts if check.worker == "host" else communicator.size
         try:
@@ -127,11 +128,10 @@ def _describe(device: torch.device) -> str:
 
 
 def _describe_backend(communicator: Communicator, num_hosts: int) -> str:
-    environment = describe_environment(communicator.size)
-    libraries = [f"{key} {environment[key]}" for key in ("horovod", "mpi4py") if environment.get(key)]
-    libraries += [" ".join(environment[key].split()) for key in ("mpi_library",) if environment.get(key)]
+    facts = describe_environment(communicator.size)
+    details = [f"{key}: {' '.join(facts[key].split())}" for key in _BACKEND_FACTS if key in facts]
     ranks = f"{communicator.size} ranks on {num_hosts} host{'s' * (num_hosts > 1)}"
-    return ", ".join([type(communicator).__name__, ranks, *libraries])
+    return f"{facts['backend']}, {ranks} ({'; '.join(details)})"
 
 
 def _describe_versions() -> str:
