@@ -22,6 +22,7 @@ from typing import NamedTuple
 from pushreduce.settings.text_file import read_small_text
 
 MAX_BYTES = 1 << 20
+MAX_LINE_LENGTH = 10_000
 MAX_NAMES = 1 << 16
 """The largest number of names in a file after its ranges are expanded. A repeated name counts each time."""
 _TOO_MANY = (
@@ -156,6 +157,8 @@ def _entries(raw_line: str) -> Iterator[_Entry]:
     line = raw_line.split("#", 1)[0].lstrip("\ufeff").strip()
     if not line:
         return
+    if len(line) > MAX_LINE_LENGTH:
+        raise ValueError(f"the line exceeds the limit of {MAX_LINE_LENGTH} characters; split it")
     not_a_host = ValueError(f"{_quoted(line)} is not a host; write `node01 slots=4` or `node01:4`")
     first, *words = re.sub(r" ?([=,:]) ?", r"\1", " ".join(line.split())).split(" ")
     if len(words) == 1 and words[0].isdecimal():
