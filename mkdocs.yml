@@ -12,7 +12,8 @@ nav:
       - Your own data: docs/own_data.md
       - Algorithms: docs/algorithms.md
       - GPUs: docs/gpus.md
-      - Several hosts: docs/several_hosts.md
+      - Several hosts with torchrun: docs/torchrun.md
+      - Several hosts with MPI: docs/several_hosts.md
       - Simulating and planning: docs/simulate_and_plan.md
       - Emulated cluster: docs/emulated_cluster.md
       - Troubleshooting: docs/troubleshooting.md

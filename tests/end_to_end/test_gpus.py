@@ -25,6 +25,11 @@ def test_cuda_tensors_are_staged_unless_all_ranks_have_nccl(tmp_path):
     assert finished.output.count("note: Horovod has no NCCL on rank 1, so GPU tensors are sent through") == 1
 
 
+def test_the_torch_backend_uses_nccl_on_a_side_stream(tmp_path):
+    finished = run(2, "torch_averages.py", cwd=tmp_path)
+    assert (finished.exit_code, finished.output.count("all checks passed")) == (0, 2), finished.output
+
+
 @pytest.mark.parametrize("wait", ["poll", "barrier"])
 def test_no_wait_outlives_horovods_thread(wait, tmp_path):
     finished = run(2, "failed_thread.py", wait, cwd=tmp_path)

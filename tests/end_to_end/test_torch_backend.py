@@ -142,7 +142,7 @@ MISTAKES = {
     "averages of different sizes": (
         "from pushreduce.integrations.process import own_communicator\n"
         "own_communicator().average(torch.ones(1 + pushreduce.rank()), 'x')",
-        r"differ in 'x' \(rank 0: average of float32 on cpu, 1 elements; rank 1: .* 2 elements\)",
+        r"differ in 'x' \(rank 0: average of float32, 1 elements; rank 1: .* 2 elements\)",
     ),
 }
 

@@ -30,7 +30,7 @@ _MAX_HOST_LIST_LENGTH = 100_000
 # These variables belong to this host or this shell, not to the job.
 _NOT_FORWARDED = re.compile(
     r"(_|PWD|OLDPWD|SHLVL|HOME|HOSTNAME|HOST|USER|LOGNAME|MAIL|TERM|DISPLAY|LS_COLORS|TMPDIR|BASH_FUNC_.*"
-    r"|SSH_.*|XDG_.*|DBUS_.*|SLURM_.*|PMI_.*|PMIX_.*|OMPI_.*|PRTE_.*)"
+    r"|SSH_.*|XDG_.*|DBUS_.*|SLURM_.*|PMI_.*|PMIX_.*|OMPI_.*|PRTE_.*|CUDA_VISIBLE_DEVICES)"
 )
 
 
@@ -102,6 +102,9 @@ def mpirun_command(is_open_mpi: bool, hosts: list[Host], num_ranks: int, program
                 command += ["-x", name]
     else:
         command += ["-bind-to", "none"]
+        if "CUDA_VISIBLE_DEVICES" in os.environ:
+            # It numbers this host's GPUs. The ranks here inherit it even if it is not in the list.
+            command += ["-genvlist", ",".join(sorted(os.environ.keys() - {"CUDA_VISIBLE_DEVICES"}))]
     return command + program
 
 

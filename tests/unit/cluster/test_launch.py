@@ -208,3 +208,13 @@ def test_a_user_that_mpirun_would_ignore_is_refused(
     path.write_text(f"someone-else@{name}:2")
     with pytest.raises(ValueError, match=f"hosts:1: mpirun starts ranks {where}.*cannot run as someone-else"):
         read_hosts(path, None)
+
+
+@pytest.mark.parametrize("is_open_mpi", [True, False])
+def test_the_visible_gpus_are_not_forwarded(is_open_mpi: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "6,7")
+    monkeypatch.setenv("NCCL_DEBUG", "INFO")
+    command = mpirun_command(is_open_mpi, [Host("a", 1, 1), Host("b", 1, 2)], 2, ["python"])
+    words = ",".join(command).split(",")
+    assert "NCCL_DEBUG" in words
+    assert "CUDA_VISIBLE_DEVICES" not in words

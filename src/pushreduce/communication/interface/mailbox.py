@@ -62,7 +62,7 @@ WaitUntil = Callable[[Callable[[], bool], float], bool]
 
 
 class Mailbox(ABC):
-    """One rank's mailbox. Only opening it and `free()` are collective, and only one thread may use it.
+    """One rank's mailbox. Only opening it and `free()` are collective, and only one thread at a time may use it.
 
     The receiver of a message takes no part in the transfer. A mailbox allocates max_in_degree x num_slot_rounds slots,
     num_slot_rounds 8-byte counters for each rank of the job, and send buffers for the messages in flight. It needs no

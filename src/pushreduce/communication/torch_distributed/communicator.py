@@ -54,7 +54,8 @@ class TorchDistributed(Communicator):
         self.rank, self.size = ranks.rank, ranks.size
         self.local_rank, self.local_size = local
         self.clock: Clock = WallClock()
-        self._scheduler = Scheduler(ranks) if ranks.size > 1 else None
+        # Control counters on the CPU must not queue behind tensors that a GPU has yet to compute.
+        self._schedulers = {on_gpu: Scheduler(ranks) for on_gpu in (False, True) if ranks.size > 1}
         self._outstanding: set[str] = set()
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
@@ -133,8 +134,7 @@ class TorchDistributed(Communicator):
                 f"'{operation.name}' is already in flight: wait for it before you start it again"
             )
         self._outstanding.add(operation.name)
-        assert self._scheduler is not None
-        self._scheduler.post(operation)
+        self._schedulers[operation.source.device.type == "cuda"].post(operation)
         return _Handle(self, operation, result)
 
 

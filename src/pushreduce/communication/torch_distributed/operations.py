@@ -90,7 +90,7 @@ class Runner:
             return
         torch.cuda.set_device(device)  # A new thread starts with GPU 0 as its current device.
         if self._stream is None:
-            self._stream, self._nccl = torch.cuda.Stream(device), self._make_nccl(device)
+            self._stream, self._nccl = torch.cuda.Stream(device, priority=-1), self._make_nccl(device)
         with torch.cuda.stream(self._stream):
             for operation in operations:
                 assert operation.computed is not None

@@ -40,7 +40,7 @@ class Scheduler:
         """Queues an operation whose name is not in flight. It does not block."""
         source = operation.source
         sent = operation.target.dtype if operation.kind == "rounded average" else source.dtype
-        form = f"{operation.kind} of {str(sent).removeprefix('torch.')} on {source.device.type}"
+        form = f"{operation.kind} of {str(sent).removeprefix('torch.')}"
         self._posted[operation.name] = operation
         self._ranks.isend(["posted", operation.name, form, source.numel(), source.nbytes], 0)
 
@@ -105,7 +105,7 @@ class _Order:
                 found = "; ".join(
                     "rank {}: {}, {} elements".format(each, *by_rank[each]) for each in (0, other)
                 )
-                remedy = "use the same model, dtype and kind of device on all ranks"
+                remedy = "use the same model and dtype on all ranks"
                 self._tell_all(["refuse", name, f"the ranks differ in '{name}' ({found}): {remedy}"])
                 return
             self._ready.append((name, form, num_bytes))
