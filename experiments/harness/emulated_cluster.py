@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -91,6 +92,25 @@ class Emulated:
 
     def up(self, *words: str) -> None:
         done = self.call("up", *words)
+        assert done.returncode == 0, done.stderr
+
+    @property
+    def disks(self) -> Path:
+        """The path at which each host sees its own disk, after `up("--private-disks", PATH)`."""
+        return Path(json.loads((self.directory / "cluster.json").read_text())["private_disks"])
+
+    def disk(self, host: int) -> Path:
+        """Returns the path at which a host's private disk can be read and changed from outside."""
+        return self.disks / f"node{host}"
+
+    def kill(self, host: int, *, wipe_disk: bool = False) -> None:
+        """Cuts off a host and kills its processes, as a power failure would."""
+        done = self.call("kill", "--host", str(host), *(["--wipe-disk"] if wipe_disk else []))
+        assert done.returncode == 0, done.stderr
+
+    def revive(self, host: int) -> None:
+        """Reconnects a host that was killed."""
+        done = self.call("revive", "--host", str(host))
         assert done.returncode == 0, done.stderr
 
     def run(self, *command: str, host: int = 0) -> subprocess.CompletedProcess[str]:

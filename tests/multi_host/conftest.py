@@ -37,10 +37,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(scope="session")
-def cluster() -> Iterator[Emulated]:
-    """A cluster of four hosts at 100 Mbit/s, which no test may change."""
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Emulated]:
+    """A cluster of four hosts at 100 Mbit/s, which no test may change. They share all files outside `cluster.disks`."""
     emulated = Emulated("shared")
-    emulated.up("--hosts", str(NUM_HOSTS), "--rate", f"{RATE_BITS_PER_SECOND / 1e6:g}mbit")
+    rate, disks = f"{RATE_BITS_PER_SECOND / 1e6:g}mbit", tmp_path_factory.mktemp("disks")
+    emulated.up("--hosts", str(NUM_HOSTS), "--rate", rate, "--private-disks", str(disks))
     try:
         yield emulated
     finally:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 from pathlib import Path
 
 import pytest
 from emulated import Emulated, processes_in, wait_until
+
+from experiments.harness.emulated_cluster import SCRIPT
 
 # Starts an orphan process in each host that has an empty environment and ends only on SIGKILL.
 STUBBORN = "env -i setsid sh -c 'trap : TERM; while :; do sleep 1000; done' >/dev/null 2>&1 &"
@@ -140,3 +143,26 @@ def test_two_clusters_can_coexist(own, cluster):
     assert "Network is unreachable" in refused.stderr, "they share no network"
     assert own.call("down").returncode == 0
     assert cluster.output("ssh", "node1", "hostname") == "node1"
+
+
+def test_a_killed_host_comes_back_with_or_without_its_private_disk(own, tmp_path):
+    disks = tmp_path / "disks"
+    own.up("--hosts", "2", "--private-disks", str(disks))
+    write = f"hostname >{disks}/name"
+    own.output("sh", "-c", f"{write}; ssh node1 '{write}'")
+    assert [(own.disk(host) / "name").read_text() for host in (0, 1)] == ["node0\n", "node1\n"]
+    job = own.start("run", "--host", "1", "--", "sleep", "1000")
+    wait_until(lambda: any(map(sleeps, own.pids())))
+    own.kill(1)
+    assert own.finish(job).returncode == 128 + signal.SIGKILL
+    assert "cut off: node1" in subprocess.check_output([SCRIPT, "status"], text=True, timeout=60)
+    own.revive(1)
+    assert own.output("ssh", "node1", f"cat {disks}/name") == "node1"
+    own.kill(1, wipe_disk=True)
+    own.revive(1)
+    assert own.output("ssh", "node1", f"touch {disks}/new; ls {disks}") == "new"
+    assert own.call("down").returncode == 0
+    assert (disks / "node0" / "name").exists()
+    refused = own.call("up", "--hosts", "1", "--private-disks", str(tmp_path))
+    assert refused.returncode == 2
+    assert "contains disks, which the hosts would not see" in refused.stderr

@@ -5,13 +5,16 @@
     pushreduce emulate change --rate 10mbit --host 3   changes a link, even while a command runs
     pushreduce emulate change --outage-seconds 5       drops all packets for that time
     pushreduce emulate change --loss-percent 1         drops that percentage of packets in each direction
+    pushreduce emulate kill --host 3 --wipe-disk       kills a host, as a power failure would, and empties its disk
+    pushreduce emulate revive --host 3                 brings it back
     pushreduce emulate status                          lists the clusters on this machine
     pushreduce emulate down                            stops the cluster's processes and removes it
 
 The hosts node0, node1 and so on are network namespaces on one bridge. Each has its own hostname, /dev/shm, /etc/hosts
 and interface eth0, so MPI treats them as separate machines and uses the network. Links are shaped to the given rate in
-both directions. The hosts share this machine's files, CPUs and memory, and cannot reach other networks. ssh between
-hosts uses sshd if openssh-server is installed, and a stand-in otherwise. Several clusters (--name) can exist at once.
+both directions. The hosts share this machine's CPUs, its memory and all files outside --private-disks, and cannot reach
+other networks. ssh between hosts uses sshd if openssh-server is installed, and a stand-in otherwise. Several clusters
+(--name) can exist at once.
 
 With --stretch K, link rates are divided by K, and steps emulated with `--emulated-step-seconds` take K times as long.
 Give rates and seconds to this command as if time were not stretched.
@@ -28,7 +31,7 @@ import signal
 import sys
 
 from pushreduce.cli.entry import fail
-from pushreduce.cluster.emulated import links, namespaces, plan, running, secure_shell
+from pushreduce.cluster.emulated import host_failures, links, namespaces, plan, running, secure_shell
 from pushreduce.cluster.emulated.description import describe
 from pushreduce.cluster.emulated.namespaces import SystemRefusalError
 from pushreduce.cluster.emulated.plan import Cluster, UserError
@@ -60,7 +63,7 @@ def main() -> None:
 def build_parser() -> Parser:
     """Returns the argument parser of the command, which has a subparser for each action."""
     parser = Parser("pushreduce emulate", description=__doc__)
-    actions = parser.add_subparsers(required=True, metavar="up|run|change|status|down")
+    actions = parser.add_subparsers(required=True, metavar="up|run|change|kill|revive|status|down")
     named = Parser(add_help=False)
     named.add_argument(
         "--name", default=plan.DEFAULT_NAME, help="The name of the cluster. (default: %(default)s)"
@@ -101,6 +104,13 @@ def build_parser() -> Parser:
         "--fair-links",
         action="store_true",
         help="Share each link evenly among peers, with small buffers. By default a link has one deep queue.",
+    )
+    up_parser.add_argument(
+        "--private-disks",
+        type=os.path.realpath,
+        metavar="DIRECTORY",
+        help="Give each host its own disk at this path. From outside, the disks are DIRECTORY/node0 and so on. "
+        "They are kept when the cluster is removed.",
     )
     up_parser.add_argument(
         "--ssh",
@@ -148,6 +158,14 @@ def build_parser() -> Parser:
     )
     change_parser.set_defaults(action=change)
 
+    of_host = Parser(add_help=False, parents=[named])
+    of_host.add_argument("--host", type=int, required=True, metavar="N", help="The number of the host.")
+    kill_parser = actions.add_parser("kill", parents=[of_host], help="Cut off a host and kill its processes.")
+    kill_parser.add_argument("--wipe-disk", action="store_true", help="Also empty the host's private disk.")
+    kill_parser.set_defaults(action=kill)
+    revive_parser = actions.add_parser("revive", parents=[of_host], help="Bring back a host that was killed.")
+    revive_parser.set_defaults(action=revive)
+
     actions.add_parser("status", help="List the clusters.").set_defaults(action=status)
     actions.add_parser("down", parents=[named], help="Remove a cluster.").set_defaults(action=down)
     return parser
@@ -180,6 +198,7 @@ def up(arguments: argparse.Namespace) -> int:
             slow_hosts,
             arguments.stretch,
             arguments.fair_links,
+            arguments.private_disks,
         )
         if namespaces.remove(arguments.name):
             print(f"removed what was left of an earlier cluster {arguments.name}", file=sys.stderr)
@@ -222,6 +241,20 @@ def change(arguments: argparse.Namespace) -> int:
         )
     links.cut_for(arguments.name, arguments.host, arguments.outage_seconds)
     print(f"{where}: the outage is over")
+    return 0
+
+
+def kill(arguments: argparse.Namespace) -> int:
+    """Kills a host."""
+    host_failures.kill_host(arguments.name, arguments.host, wipe_disk=arguments.wipe_disk)
+    print(f"host {arguments.host}: killed{', and its disk is empty' if arguments.wipe_disk else ''}")
+    return 0
+
+
+def revive(arguments: argparse.Namespace) -> int:
+    """Brings back a host that was killed."""
+    host_failures.revive_host(arguments.name, arguments.host)
+    print(f"host {arguments.host}: up")
     return 0
 
 

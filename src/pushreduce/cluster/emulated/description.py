@@ -25,6 +25,10 @@ def describe(cluster: Cluster) -> str:
         lines.append(f"  losing packets: {', '.join(lossy)}")
     if slow := [f"{cluster.hosts[number]} {factor:g} times" for number, factor in cluster.slow_hosts]:
         lines.append(f"  slower in emulated steps: {', '.join(slow)}")
+    if cluster.private_disks is not None:
+        lines.append(
+            f"  private disks: {first} sees {cluster.disk(first)} at {cluster.private_disks}, and so on"
+        )
     if cluster.has_fair_links:
         lines.append("  links are shared evenly, and buffers are small")
     if cluster.time_stretch != 1:

@@ -59,7 +59,7 @@ def change_rate(name: str, numbers: Sequence[int] | None, rate: str) -> Cluster:
         cluster = namespaces.find(name)
         cluster.check_rate(rate)
         links = present(cluster)
-        for host in _chosen(cluster, numbers):
+        for host in chosen_hosts(cluster, numbers):
             for command in plan.rate_commands(cluster, host, rate, shaped=links[host].rate != "unlimited"):
                 namespaces.call(command)
     return cluster
@@ -70,7 +70,7 @@ def change_loss(name: str, numbers: Sequence[int] | None, percent: float) -> Non
     with namespaces.lock():
         cluster = namespaces.find(name)
         links = present(cluster)
-        for host in _chosen(cluster, numbers):
+        for host in chosen_hosts(cluster, numbers):
             for command in packet_loss.commands(cluster, host, percent, lossy=links[host].is_lossy):
                 namespaces.call(command)
 
@@ -88,7 +88,7 @@ def cut_for(name: str, numbers: Sequence[int] | None, seconds: float) -> None:
     """
     with namespaces.lock():
         cluster = namespaces.find(name)
-        hosts = _chosen(cluster, numbers)
+        hosts = chosen_hosts(cluster, numbers)
         links = present(cluster)
         if already := [host for host in hosts if links[host].is_cut]:
             raise UserError(f"{already[0]} of cluster {name} is cut off already: wait until that outage ends")
@@ -125,7 +125,8 @@ def cut_for(name: str, numbers: Sequence[int] | None, seconds: float) -> None:
         raise SystemRefusalError(f"the end of the outage failed (exit code {code}): take cluster {name} down")
 
 
-def _chosen(cluster: Cluster, numbers: Sequence[int] | None) -> list[str]:
+def chosen_hosts(cluster: Cluster, numbers: Sequence[int] | None) -> list[str]:
+    """Returns the names of the hosts with these numbers, or of all if `numbers` is None."""
     for number in numbers or ():
         if not 0 <= number < cluster.num_hosts:
             raise UserError(f"--host {number}: cluster {cluster.name} has hosts 0 to {cluster.num_hosts - 1}")

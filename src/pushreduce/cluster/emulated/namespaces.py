@@ -57,6 +57,7 @@ def build(cluster: Cluster, start_ssh: Callable[[Cluster], None]) -> None:
         ):
             (cluster.directory / name).write_text(text)
         _write_attributes(cluster)
+        _make_disks(cluster)
         for command in plan.build_commands(cluster):
             call(command)
         if cluster.has_fair_links:
@@ -75,6 +76,24 @@ def _write_attributes(cluster: Cluster) -> None:
     for host in cluster.hosts:
         cluster.host_file(host).parent.mkdir(exist_ok=True)
         cluster.host_file(host).write_text(plan.attributes(cluster, host))
+
+
+def _make_disks(cluster: Cluster) -> None:
+    """Creates the hosts' private disks, if they have any. The disks of an earlier cluster keep their files."""
+    if cluster.private_disks is None:
+        return
+    parent = Path(cluster.private_disks)
+    try:
+        parent.mkdir(parents=True, exist_ok=True)
+        if hidden := [path.name for path in parent.iterdir() if not re.fullmatch("node[0-9]+", path.name)]:
+            raise UserError(
+                f"--private-disks {parent} contains {min(hidden)}, which the hosts would not see: "
+                "choose a new or empty directory"
+            )
+        for host in cluster.hosts:
+            cluster.disk(host).mkdir(exist_ok=True)
+    except OSError as error:
+        raise UserError(f"--private-disks {parent}: {error.strerror}: choose another directory") from error
 
 
 def _start_holders(cluster: Cluster) -> None:
@@ -206,7 +225,7 @@ def pids_in(namespaces: Iterable[str]) -> set[int]:
     return {int(pid) for namespace in existing for pid in call(["ip", "netns", "pids", namespace]).split()}
 
 
-def kill(find_pids: Callable[[], set[int]]) -> None:
+def kill(find_pids: Callable[[], set[int]], grace_seconds: float = GRACE_SECONDS) -> None:
     """Stops all processes that `find_pids` finds, including new ones, with SIGTERM and then SIGKILL.
 
     Raises:
@@ -215,11 +234,11 @@ def kill(find_pids: Callable[[], set[int]]) -> None:
     start, asked = time.monotonic(), set()
     while pids := find_pids():
         passed = time.monotonic() - start
-        if passed > GRACE_SECONDS + _DEATH_SECONDS:
+        if passed > grace_seconds + _DEATH_SECONDS:
             raise SystemRefusalError(f"processes {sorted(pids)} do not exit: check what they are waiting for")
         for pid in pids:
             with suppress(ProcessLookupError):
-                if passed > GRACE_SECONDS:
+                if passed >= grace_seconds:
                     os.kill(pid, signal.SIGKILL)
                 elif pid not in asked:
                     os.kill(pid, signal.SIGTERM)

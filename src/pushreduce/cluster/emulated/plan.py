@@ -67,6 +67,8 @@ class Cluster:
     """The factor by which links and emulated computation are slowed down."""
     has_fair_links: bool = False
     """See `fair_links.py`."""
+    private_disks: str | None = None
+    """The absolute path at which each host sees a directory of its own, or None if the hosts share all files."""
 
     def __post_init__(self) -> None:
         check_name(self.name)
@@ -129,6 +131,11 @@ class Cluster:
     def host_file(self, host: str) -> Path:
         """Returns the file that a host sees as HOST_FILE."""
         return self.directory / "attributes" / host
+
+    def disk(self, host: str) -> Path:
+        """Returns the path of a host's private disk, as it is seen from outside the hosts."""
+        assert self.private_disks is not None
+        return Path(self.private_disks) / host
 
     @property
     def switch(self) -> str:
@@ -293,14 +300,17 @@ mount --bind "$2" /etc/hosts
 mount --bind "$3" "$3"
 mount -o remount,bind,exec "$3"
 mount --bind "$4" "$5"
+[ -z "$6" ] || mount --bind "$6" "$7"
 echo ready
 exec sleep infinity
 """
 
 
 def holder_command(cluster: Cluster, host: str) -> list[str]:
-    """Returns the command that keeps a host's hostname, /dev/shm, /etc/hosts and IPC alive. It prints `ready`."""
-    paths = (cluster.directory / "hosts", cluster.programs, cluster.host_file(host), HOST_FILE)
+    """Returns the command that keeps a host's hostname, /dev/shm, /etc/hosts, disk and IPC alive. It prints `ready`."""
+    paths = [cluster.directory / "hosts", cluster.programs, cluster.host_file(host), HOST_FILE]
+    if cluster.private_disks is not None:
+        paths += [cluster.disk(host), Path(cluster.private_disks)]
     inside = ["sh", "-ec", _HOLDER, "holder", host, *map(str, paths)]
     # `ip netns exec` creates a mount namespace, so these mounts are invisible elsewhere.
     return ["ip", "netns", "exec", cluster.namespace(host), "unshare", "--uts", "--ipc", *inside]

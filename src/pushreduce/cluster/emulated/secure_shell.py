@@ -56,7 +56,7 @@ def start(cluster: Cluster) -> None:
     if cluster.ssh == "sshd":
         command = [_find("ssh"), "-F", str(_write_configuration(cluster))]
         set_path = f"export {_PATH}=$PATH; "
-        _start_daemons(cluster)
+        start_daemons(cluster, cluster.hosts)
     else:
         # -I makes Python ignore the user's environment, including PYTHONPATH, which is meant for the other host.
         command = [sys.executable, "-I", str(_STAND_IN), cluster.name]
@@ -139,10 +139,12 @@ def client_settings(directory: Path) -> str:
 """
 
 
-def _start_daemons(cluster: Cluster) -> None:
+def start_daemons(cluster: Cluster, hosts: list[str]) -> None:
+    """Starts sshd in those of the hosts in which it does not run, and waits until it listens."""
+    hosts = [host for host in hosts if not _listens(namespaces.holder_pid(cluster, host))]
     namespaces.make_sshd_directory()
     directory = cluster.directory / "ssh"
-    for host in cluster.hosts:
+    for host in hosts:
         daemon = [
             _find("sshd"),
             "-D",
@@ -159,7 +161,7 @@ def _start_daemons(cluster: Cluster) -> None:
             start_new_session=True,
         )
     deadline = time.monotonic() + _START_SECONDS
-    for host in cluster.hosts:
+    for host in hosts:
         while not _listens(namespaces.holder_pid(cluster, host)):
             if time.monotonic() > deadline:
                 log = directory / f"{host}.log"
