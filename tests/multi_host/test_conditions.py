@@ -62,7 +62,8 @@ def steps(run: Path, rank: int) -> list[dict]:
 def test_training_survives_a_slower_network_and_an_outage(own, tmp_path):
     """Each host has two ranks, the second host is slow, and time is stretched. The oracle must find no lost update."""
     own.up(
-        *f"--hosts 2 --ranks-per-host 2 --rate 100mbit --slow-host 1:{SLOWNESS} --stretch {STRETCH}".split()
+        *f"--hosts 2 --ranks-per-host 2 --rate 100mbit --slow-host 1:{SLOWNESS} --stretch {STRETCH}".split(),
+        *("--private-disks", str(tmp_path)),
     )
     said = status(own)
     assert "2 ranks each" in said
@@ -70,7 +71,7 @@ def test_training_survives_a_slower_network_and_an_outage(own, tmp_path):
     assert f"stretched by {STRETCH:g}" in said
     training = f"--epochs 1 --trace --dtype float64 --run-dir run --emulated-step-seconds {STEP_SECONDS}"
     launch = ["horovodrun", "-np", "4", "--hostfile", f"{own.directory}/hostfile"]
-    run, log = tmp_path / "run", tmp_path / "run" / "log.txt"
+    run, log = own.disk(0) / "run", own.disk(0) / "run" / "log.txt"
     process = own.start("run", "--", *launch, *warm_training(*training.split()), cwd=tmp_path)
     wait_until(lambda: process.poll() is not None or (log.exists() and "watch it" in log.read_text()))
     cut = own.call("change", "--outage-seconds", f"{OUTAGE_SECONDS / STRETCH:g}", "--host", "0")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import shutil
 import subprocess
 import sys
 from collections import defaultdict
@@ -17,11 +19,12 @@ from conftest import NUM_HOSTS
 from emulated import TRAIN, assert_oracle_agrees, environment, python, warm_training
 
 from pushreduce.communication.mpi.startup.mpi_settings import launcher_is_open_mpi
+from pushreduce.training.reporting.metrics import read_records
 
 HOSTS = [f"node{index}" for index in range(NUM_HOSTS)]
 NUM_WATCHED_HOSTS = 2
 SECONDS_BETWEEN_LOOKS = 1.0
-TRAINING = "--epochs 1 --checkpoint-every-epochs 1 --trace --dtype float64 --run-dir run".split()
+TRAINING = "--epochs 1 --checkpoint-every-epochs 1 --trace --dtype float64".split()
 
 
 @cache
@@ -37,16 +40,21 @@ def mpirun_hosts(directory: str) -> list[str]:
 
 
 @pytest.mark.parametrize(  # One algorithm per kind of communication. test_speed_trial.py trains them all.
-    ("launcher", "options"),
+    ("launcher", "options", "is_shared"),
     [
-        ("mpirun", "--algorithm lasgd"),
-        ("horovodrun", "--algorithm allreduce"),
-        ("mpirun", "--algorithm adpsgd"),
+        ("mpirun", "--algorithm lasgd", False),
+        ("horovodrun", "--algorithm allreduce", True),
+        ("mpirun", "--algorithm adpsgd", False),
     ],
 )
-def test_training_on_all_hosts_matches_the_oracle(cluster, tmp_path, launcher, options):
+def test_training_on_all_hosts_matches_the_oracle(cluster, tmp_path, launcher, options, is_shared):
     command = [*on_all_hosts(cluster, launcher), *warm_training(*TRAINING, *options.split())]
-    machines = train_and_replay(cluster, command, tmp_path)
+    run_dir = train_and_replay(cluster, command, tmp_path, is_shared=is_shared)
+    machines = hosts_of(run_dir)
+    assert (run_dir / ".run.json").exists() != is_shared
+    (checkpoint,) = (run_dir / "checkpoints").iterdir()
+    assert len(list(checkpoint.glob("rank*.pt"))) == NUM_HOSTS
+    assert len(json.loads((run_dir / "summary.json").read_text())["steps_per_rank"]) == NUM_HOSTS
     assert [machine["name"] for machine in machines] == HOSTS
     assert [machine["ranks"] for machine in machines] == [[rank] for rank in range(NUM_HOSTS)]
 
@@ -81,11 +89,11 @@ def test_only_mpi_and_its_launcher_listen_and_results_name_no_host(cluster, tmp_
     options = "--algorithm sgp --tau 1 --slot-patience-seconds 0".split()
     # The ranks start cold, because a library could open a port while it is being imported.
     command = [*on_all_hosts(cluster, "mpirun"), "python", str(TRAIN), *TRAINING, *options]
-    train_and_replay(cluster, command, tmp_path, meanwhile=look)
+    run_dir = train_and_replay(cluster, command, tmp_path, meanwhile=look)
     assert [len(addresses) for addresses in of_rank.values()] == [num_of_mpi] * NUM_WATCHED_HOSTS, of_rank
     naming = [
         path.name
-        for path in (tmp_path / "run").rglob("*")
+        for path in run_dir.rglob("*")
         if path.is_file() and any(host.encode() in path.read_bytes() for host in HOSTS)
     ]
     assert naming == ["environment.json"]
@@ -99,33 +107,64 @@ def on_all_hosts(cluster, launcher: str) -> list[str]:
     return [launcher, "-np", str(NUM_HOSTS), *hosts]
 
 
-def test_two_hosts_as_workers_match_the_oracle(cluster, tmp_path):
+def test_two_hosts_as_workers_match_the_oracle_and_resume_without_the_first_disk(cluster, tmp_path):
     """The hosts' leaders first average gradients through Horovod, and then exchange messages through their windows."""
-    command = ["horovodrun", "-np", "4", "-H", "node0:2,node1:2", *warm_training(*TRAINING)]
+    launch = ["horovodrun", "-np", "4", "-H", "node0:2,node1:2"]
     options = "--worker host --algorithm sgp --tau 1 --allreduce-warmup-steps 2"
-    machines = train_and_replay(cluster, [*command, *options.split()], tmp_path)
-    assert [machine["ranks"] for machine in machines] == [[0, 1], [2, 3]]
-    summary = json.loads((tmp_path / "run" / "summary.json").read_text())
+    run_dir = train_and_replay(cluster, [*launch, *warm_training(*TRAINING, *options.split())], tmp_path)
+    assert [machine["ranks"] for machine in hosts_of(run_dir)] == [[0, 1], [2, 3]]
+    first = json.loads((run_dir / "summary.json").read_text())
+
+    shutil.rmtree(run_dir)
+    resume = warm_training("--run-dir", run_dir.name, "--resume", "--no-trace", "--epochs", "2")
+    done = cluster.finish(cluster.start("run", "--", *launch, *resume, cwd=cluster.disks))
+    assert done.returncode == 0, done.stdout + done.stderr
+    log = (run_dir / "log.txt").read_text()
+    assert log.index("epoch 1.0") < log.index("resumed at epoch 1.0") < log.index("epoch 2.0")
+    assert "consensus model and resets" not in log
+    summary = json.loads((run_dir / "summary.json").read_text())
     assert (summary["num_ranks"], summary["num_workers"]) == (4, 2)
+    for rank in range(4):
+        records = read_records(run_dir / f"metrics.rank{rank}.jsonl")
+        steps = [record["step"] for record in records if record["kind"] == "step"]
+        assert steps == list(range(1, len(steps) + 1))
+        assert len(steps) > first["steps_per_rank"][rank]
+    on_hosts = [sorted(os.listdir(cluster.disk(host) / run_dir.name / "tensorboard")) for host in (0, 1)]
+    assert on_hosts[0] == on_hosts[1]
+    assert len(on_hosts[0]) == 2
 
 
 def train_and_replay(
-    cluster, command: list[str], cwd: Path, meanwhile: Callable[[], None] | None = None
-) -> list[dict]:
-    """Trains, checks the run against the oracle, and returns the hosts in its environment.json.
+    cluster,
+    command: list[str],
+    tmp_path: Path,
+    meanwhile: Callable[[], None] | None = None,
+    *,
+    is_shared: bool = False,
+) -> Path:
+    """Trains, checks the run against the oracle, and returns rank 0's run directory.
 
     Args:
+        is_shared: Whether the hosts share the run directory. By default, each has it on its own disk.
         meanwhile: A function that is called repeatedly while the command runs.
     """
-    process = cluster.start("run", "--", *command, cwd=cwd)
+    name = tmp_path.name
+    process = cluster.start(
+        "run", "--", *command, "--run-dir", name, cwd=tmp_path if is_shared else cluster.disks
+    )
     while meanwhile and process.poll() is None:
         meanwhile()
         with suppress(subprocess.TimeoutExpired):
             process.wait(SECONDS_BETWEEN_LOOKS)
     out, err = process.communicate(timeout=120)
     assert process.returncode == 0, out + err
-    assert_oracle_agrees(cwd / "run")
-    return json.loads((cwd / "run" / "environment.json").read_text())["hosts"]
+    run_dir = (tmp_path if is_shared else cluster.disk(0)) / name
+    assert_oracle_agrees(run_dir)
+    return run_dir
+
+
+def hosts_of(run_dir: Path) -> list[dict]:
+    return json.loads((run_dir / "environment.json").read_text())["hosts"]
 
 
 def test_every_host_has_its_own_name_shared_memory_and_interface(cluster):

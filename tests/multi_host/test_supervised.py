@@ -1,4 +1,4 @@
-"""Tests a supervised run on hosts that fail and recover."""
+"""Tests a supervised run on hosts that have their own disks, and that fail and recover."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ def kill_rank(cluster, host: int) -> None:
 
 @pytest.mark.timeout(900)
 def test_a_lost_host_is_left_out_and_used_again_when_it_is_back(own, tmp_path):
-    own.up("--hosts", "2")
-    run_dir = tmp_path / "run"
+    own.up("--hosts", "2", "--private-disks", str(tmp_path / "disks"))
+    run_dir = own.disk(0) / "run"
     command = f"{ROOT}/scripts/supervise -- horovodrun -np 2 -H node0:1,node1:1 python {TRAIN} {TRAINING}"
-    logged = f"exec python {command} > log 2>&1"
-    job = own.start("run", "--", "sh", "-c", logged, cwd=tmp_path)
+    logged = f"exec python {command} > {tmp_path}/log 2>&1"
+    job = own.start("run", "--", "sh", "-c", logged, cwd=own.disks)
 
     def wait_for_checkpoint_of(num_ranks: int) -> None:
         try:
@@ -59,6 +59,8 @@ def test_a_lost_host_is_left_out_and_used_again_when_it_is_back(own, tmp_path):
     assert "rank 1 on node1 is gone" in said
     assert said.count("left out: host node1") == 1
     assert said.index("ranks: 1 instead of 2, from the consensus") < said.index("ranks: 2 instead of 1")
+    assert f"horovodrun -np 2 --hostfile FILE python {TRAIN} --run-dir run --resume" in said
+    assert checkpoints(own.disk(1) / "run")[-1] == checkpoints(run_dir)[-1]
     records = read_records(run_dir / "metrics.rank0.jsonl")
     steps = [record["step"] for record in records if record["kind"] == "step"]
     assert steps == list(range(1, len(steps) + 1))

@@ -6,35 +6,77 @@ signal's number, and a checkpoint has been saved. Any other failure gives a trac
 
 from __future__ import annotations
 
+import socket
 import sys
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from pushreduce.communication.mpi import connection
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime import consistency, shutdown
 from pushreduce.settings.section import SettingsError, documented_option, leaves
-from pushreduce.training.settings.command_line import build_parser, parse
+from pushreduce.training.settings.command_line import Request, build_parser
 from pushreduce.training.settings.run import Settings, run_settings
+
+if TYPE_CHECKING:  # This import needs torch.
+    from pushreduce.communication.interface.communicator import Communicator
 
 __all__ = ["build_parser", "main"]
 
 
 def main(argv: list[str] | None = None) -> None:
     """Runs one rank with the arguments `argv`, which default to those of the process, and raises SystemExit."""
-    settings, problem = run_settings(), ""
+    settings, problem, compared = run_settings(), "", {}
     try:
-        settings = parse(sys.argv[1:] if argv is None else argv)
+        request = Request(sys.argv[1:] if argv is None else argv)
+        settings = request.unresumed
+        compared = _to_compare(request)
+        # The run may be on other hosts only. It is enough if one rank knows that hosts are its workers.
+        if (saved := request.read_saved_run()) is not None and saved.load().worker == "host":
+            settings = replace(settings, worker="host")
     except SettingsError as error:
         problem = str(error)
-    communicator = connection.connect(problem, worker=settings.worker, settings=_by_option(settings))
+    communicator = connection.connect(problem, worker=settings.worker, settings=compared)
     # torch is imported only after the command line has been read, so that --help answers at once.
     from pushreduce.communication.interface.agreement import AgreedError
     from pushreduce.training.rank_setup import train_or_evaluate
 
     try:
-        exit_code = train_or_evaluate(settings, communicator)
+        exit_code = train_or_evaluate(_agree_on_settings(request, communicator), communicator)
     except AgreedError as error:
         shutdown.exit_with_bad_input(str(error))
     shutdown.shut_down()
     sys.exit(exit_code)
+
+
+def _agree_on_settings(request: Request, communicator: Communicator) -> Settings:
+    """Returns the job's settings, which those of a run on any host may complete. It is collective.
+
+    Raises:
+        AgreedError: on all ranks, if the settings are wrong or differ between the ranks.
+    """
+    from pushreduce.communication.interface.agreement import AgreedError, build_on_all
+    from pushreduce.training.launchers import torchrun_job
+    from pushreduce.training.replication.saved_run import find_saved_run
+
+    saved = find_saved_run(communicator, request, torchrun_job())
+    settings = build_on_all(communicator, lambda: request.settings(saved))
+    if saved is None:
+        return settings
+    own = {"settings": _by_option(settings)}
+    if len(set(communicator.allgather(consistency.fingerprint(own)))) > 1:
+        hosts, facts = zip(*communicator.allgather((socket.gethostname(), own)), strict=True)
+        if found := consistency.differences(facts, hosts):
+            raise AgreedError(found[0].text)
+    if request.unresumed.trace and communicator.rank == 0:
+        shutdown.say("warning: a trace cannot be resumed, so the rest of this run is not traced")
+    return settings
+
+
+def _to_compare(request: Request) -> dict[str, str]:
+    """Returns the values that the ranks compare before they look for a run to resume, by option."""
+    values = {} if request.must_resume else _by_option(request.unresumed)
+    is_automatic = request.may_resume and not request.must_resume
+    return {**values, "--resume": str(request.must_resume), "--auto-resume": str(is_automatic)}
 
 
 def _by_option(settings: Settings) -> dict[str, str]:
@@ -42,4 +84,6 @@ def _by_option(settings: Settings) -> dict[str, str]:
     # Several algorithms share options such as --staleness, so the chosen algorithm's values come last and win.
     own = settings.of_algorithm
     values = [*leaves(settings), *(leaves(own) if own is not None else ())]
-    return {documented_option(settings, name): str(value) for name, value in values}
+    # Each host has its own paths. The ranks only have to agree on whether these two are given.
+    values += [(name, getattr(settings, name) and "given") for name in ("run_dir", "evaluate")]
+    return {documented_option(settings, name): str(value) for name, value in values if name != "data_dir"}

@@ -35,13 +35,14 @@ class JobCommand:
         options = Parser("pushreduce train", add_help=False)
         options.add_argument("--run-dir", "--run_dir", type=Path)
         options.add_argument("--resume", action="store_true")
+        options.add_argument("--auto-resume", "--auto_resume", action="store_true")
         known, _ = options.parse_known_args(self._program[1:])
         if known.run_dir is None:
             raise ValueError(
                 f"{self._program[0]} needs --run-dir, so that a restart can find the run: add it"
             )
         self.run_dir: Path = known.run_dir
-        self._is_resumed: bool = known.resume
+        self._is_resumed: bool = known.resume or known.auto_resume
         num_ranks = self._value_of(_NUM_RANKS)
         if num_ranks is not None and not num_ranks.isdigit():
             raise ValueError(f"{num_ranks!r} is not a number of ranks: correct it")
@@ -80,9 +81,10 @@ class JobCommand:
             _replace(launcher, _HOST_LIST, ",".join(lines))
             _replace(launcher, _HOSTFILE, str(new_hostfile))
             _replace(launcher, _NUM_RANKS, str(self.num_ranks_on(hosts)))
-        has_begun = (self.run_dir / "settings.yaml").exists()
-        if self._is_resumed or not has_begun:
+        if self._is_resumed:
             return launcher + self._program
+        if not (self.run_dir / "settings.yaml").exists():  # The run may have begun on other hosts' disks.
+            return [*launcher, *self._program, "--auto-resume"]
         # All settings are saved with the run. A trace cannot be resumed.
         return [*launcher, self._program[0], "--run-dir", str(self.run_dir), "--resume", "--no-trace"]
 

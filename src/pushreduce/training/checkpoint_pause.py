@@ -7,6 +7,7 @@ This module implements `--background-checkpoints` and `--disk-failure`. `loop.py
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 
@@ -17,12 +18,16 @@ from pushreduce.training.run import Run
 
 logger = logging.getLogger(__name__)
 
+_SHARE_OF_GRACE = 1 / 3
+"""The part of --grace-seconds for which a stopping run copies its checkpoint. A resumed run can finish the copying."""
+
 
 def save_checkpoint(run: Run, record: MetricsRecord) -> bool:
     """Waits for the previous checkpoint and saves a new one. Call it on all ranks, after `algorithm.finish()`.
 
     If background checkpoints are enabled, the call returns before the files are written. There are two exceptions: the
-    last checkpoint of this process, and the retry after a failed one with `--disk-failure stop`.
+    last checkpoint of this process, and the retry after a failed one with `--disk-failure stop`. Other checkpoints are
+    skipped while the previous one is still being copied between the hosts.
 
     Returns:
         Whether this checkpoint was a successful retry, in which case training may continue.
@@ -36,7 +41,8 @@ def save_checkpoint(run: Run, record: MetricsRecord) -> bool:
     record.flush()  # A run that resumes from this checkpoint must find all earlier metrics.
     is_retry = False
     try:
-        run.checkpoints.settle()
+        if not run.checkpoints.make_way(is_last=is_last):
+            return False
     except CheckpointError as error:
         is_retry = run.settings.training.disk_failure == "stop"
         if run.communicator.rank == 0:
@@ -46,6 +52,10 @@ def save_checkpoint(run: Run, record: MetricsRecord) -> bool:
     # After a stop request the user is told that the checkpoint is complete, so a failure must be an error.
     with nullcontext() if progress.stop_requested else _tolerating_disk_failure(run):
         run_state.save(run, in_background=in_background)
+        if is_last or is_retry:
+            is_hurried = progress.stop_requested and not is_retry
+            seconds = _SHARE_OF_GRACE * run.settings.training.grace_seconds if is_hurried else math.inf
+            run.checkpoints.await_copies(seconds)
     pause = record.checkpoint(
         step=run.num_steps,
         samples=progress.samples,

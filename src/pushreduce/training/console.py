@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import logging
-import re
 import shlex
 import sys
 from pathlib import Path
@@ -19,8 +18,9 @@ from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.settings.atomic_file import write_atomically
-from pushreduce.settings.command_line import program_command
 from pushreduce.settings.section import leaves, option
+from pushreduce.training import launchers
+from pushreduce.training.replication.saved_run import DEFAULT_PARENT
 from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
 from pushreduce.training.reporting.curves import draw_curves
 from pushreduce.training.reporting.metrics import read_records
@@ -135,6 +135,11 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
             logger.info("%s is measured as %s", metric.title, metric.definition)
     if run.resumed_from_samples:
         logger.info("resumed at epoch %.2f", run.resumed_from_samples / workload.num_train_samples)
+    if run_directory.replica is not None and run_directory.replica.disks.are_several:
+        logger.info(
+            "the ranks see %d separate disks, so checkpoints are copied between them and rank 0 collects the run",
+            len(run_directory.replica.disks.leaders),
+        )
     logger.info("run directory: %s", run_directory.path)
     logger.info("to watch it:   tensorboard --logdir %s", shlex.quote(str(run_directory.path)))
 
@@ -255,24 +260,17 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     logger.info("to train for longer, up to N epochs in total:\n  %s --epochs N", resume)
 
 
-def _installed_command() -> str | None:
-    """Returns "pushreduce" or "python -m pushreduce" if one of them started this process, and None for a script."""
-    match = re.fullmatch(r"((?:python -m )?pushreduce) [a-z-]+", sys.argv[0])
-    return match[1] if match else None
-
-
 def launcher_command(communicator: Communicator) -> str:
     """Returns the command, without options, that starts this program on the same number of ranks."""
-    size, local_size = communicator.size, communicator.local_size
-    launcher = f"mpirun -np {size} " if size > 1 else ""
-    if local_size < size:  # Only the launcher knows how the hosts were specified.
-        launcher = f"{_installed_command() or 'pushreduce'} launch -np {size} --hostfile FILE "
-    return f"{launcher}{program_command()}"
+    return launchers.start_command(communicator.size, communicator.local_size)
 
 
 def resume_options(run: Run) -> str:
     """Returns the options that resume the run from its newest checkpoint."""
-    options = f"--run-dir {shlex.quote(str(run.run_directory.path))} --resume"
+    path, replica = run.run_directory.path, run.run_directory.replica
+    if replica is not None and replica.disks.are_several:  # The absolute path may differ between the hosts.
+        path = Path(run.settings.run_dir or DEFAULT_PARENT / path.name)
+    options = f"--run-dir {shlex.quote(str(path))} --resume"
     if run.settings.trace:
         options += " --no-trace"  # A trace cannot be resumed.
     return options

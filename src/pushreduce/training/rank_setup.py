@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import socket
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -25,6 +27,8 @@ from pushreduce.training.reporting.append_only_file import disk_failure_handler
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
+
+logger = logging.getLogger(__name__)
 
 _MAX_LOADER_WORKERS = 16
 
@@ -49,6 +53,7 @@ def train_or_evaluate(settings: Settings, communicator: Communicator) -> int:
             data, settings.of_workload, seed=settings.seed, rank=communicator.rank, size=communicator.size
         ),
     )
+    _check_same_data(communicator, workload)
     if settings.evaluate is not None:
         _evaluate_file(settings, communicator, workload, device)
         return 0
@@ -97,41 +102,86 @@ def run_rank(
     batch_size = workload.batch_size_per_rank
     settings = replace(settings, data=replace(settings.data, batch_size_per_rank=batch_size))
     run_directory = build_on_all(communicator, lambda: RunDirectory.create(settings, communicator))
-    if settings.resume:
-        agree_with_root(communicator, lambda: check_model_files(workload, run_directory.path))
-    on_failure = disk_failure_handler(settings.training.disk_failure)
-    open_log = partial(console.open_log, run_directory, communicator, on_failure)
-    if in_own_process:
-        build_on_all(communicator, open_log)
-    else:
-        agree_with_root(communicator, open_log)
-    loop = build_on_all(
-        communicator,
-        lambda: TrainingLoop(
-            settings, communicator, workload, model, run_directory, device, stop_signal, recorded_ranks
-        ),
-    )
-    environments = communicator.allgather(environment)
-    agree_with_root(communicator, lambda: console.announce(settings, loop, environments))
-    ended = loop.run()
-    num_skipped = sum(communicator.allgather(workload.num_skipped))
-    agree_with_root(
-        communicator,
-        lambda: console.conclude(
-            settings,
-            loop,
-            ended=ended,
-            start_command=start_command,
-            num_skipped_files=num_skipped,
-            commit=environment["commit"],
-            time_stretch=environment["time_stretch"],
-            **facts(),
-        ),
-    )
+    with ExitStack() as at_end:
+        replica = run_directory.replica
+        if replica is not None:
+            at_end.callback(replica.close)
+            replica.records.common_names.update(workload.files_of_model())
+        if settings.resume:
+            check = partial(check_model_files, workload, run_directory.path)
+            is_leader = communicator.rank in (replica.disks.leaders if replica else [0])
+            agree(communicator, check if is_leader else lambda: None)
+        on_failure = disk_failure_handler(settings.training.disk_failure)
+        open_log = partial(console.open_log, run_directory, communicator, on_failure)
+        if in_own_process:
+            build_on_all(communicator, open_log)
+        else:
+            agree_with_root(communicator, open_log)
+        loop = build_on_all(
+            communicator,
+            lambda: TrainingLoop(
+                settings, communicator, workload, model, run_directory, device, stop_signal, recorded_ranks
+            ),
+        )
+        at_end.callback(loop.checkpoints.close)
+        environments = communicator.allgather(environment)
+        agree_with_root(communicator, lambda: console.announce(settings, loop, environments))
+        _copy_records(loop)
+        ended = loop.run()
+        if is_copied := loop.checkpoints.await_copies(0.0):
+            _copy_records(loop)
+        elif communicator.rank == 0:
+            logger.warning(
+                "there was no time to copy the last checkpoint between the hosts: to continue from it, resume with "
+                "all of them"
+            )
+        num_skipped = sum(communicator.allgather(workload.num_skipped))
+        agree_with_root(
+            communicator,
+            lambda: console.conclude(
+                settings,
+                loop,
+                ended=ended,
+                start_command=start_command,
+                num_skipped_files=num_skipped,
+                commit=environment["commit"],
+                time_stretch=environment["time_stretch"],
+                **facts(),
+            ),
+        )
+        if is_copied:
+            _copy_records(loop)
     if ended:
         return 0
     # All ranks return the same code, because launchers differ in how they combine different ones.
     return 128 + next(filter(None, communicator.allgather(stop_signal())), signal.SIGTERM)
+
+
+def _copy_records(loop: TrainingLoop) -> None:
+    """Brings the settings, metrics and results on all disks up to date, if there are several. It is collective."""
+    replica = loop.run_directory.replica
+    if replica is None or not replica.disks.are_several:
+        return
+    try:
+        replica.update_records()
+    except AgreedError as error:
+        if loop.settings.training.disk_failure == "stop":
+            raise
+        if loop.communicator.rank == 0:
+            logger.warning("the run's files cannot be copied between the hosts: %s", error)
+
+
+def _check_same_data(communicator: Communicator, workload: Workload) -> None:
+    """Refuses data sets of different sizes, which hosts with their own copies may have. It is collective."""
+    own = (workload.num_train_samples, workload.num_validation_samples)
+    of_ranks = communicator.allgather((own, socket.gethostname()))
+    (first, first_host), noun = of_ranks[0], workload.sample_noun
+    for rank, (sizes, host) in enumerate(of_ranks):
+        if sizes != first:
+            raise AgreedError(
+                f"rank {rank} on {host} finds {sizes[0]} training and {sizes[1]} validation {noun}, but rank 0 on "
+                f"{first_host} finds {first[0]} and {first[1]}: copy the whole data set to every host"
+            )
 
 
 def loader_workers(communicator: Communicator) -> int:

@@ -20,6 +20,7 @@ from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.milestones import Milestones
 from pushreduce.training.model import compile_model
 from pushreduce.training.moving_average import MovingAverage
+from pushreduce.training.replication.checkpoints import ReplicatedCheckpoints
 from pushreduce.training.reporting.append_only_file import disk_failure_handler
 from pushreduce.training.reporting.run_metadata import RunMetadata
 from pushreduce.training.reporting.trace import Trace
@@ -116,12 +117,7 @@ class Run:
             num_train_samples=workload.num_train_samples,
             epochs=settings.training.epochs,
         )
-        self.checkpoints = Checkpoints(
-            run_directory.checkpoints,
-            communicator,
-            keep=settings.training.keep_checkpoints,
-            worker_of_rank=self.algorithm.worker_of_rank,
-        )
+        self.checkpoints = self._open_checkpoints()
         self.milestones = Milestones(settings.training, workload.num_train_samples, self.global_batch_size)
         self.run_metadata = RunMetadata(
             workload.metrics, algorithms.spec(settings.algorithm).shows, workload.sample_noun
@@ -129,3 +125,10 @@ class Run:
         self.num_steps = 0
         self.wall_seconds = 0.0  # Counts training only, without evaluations and checkpoints.
         self.resumed_from_samples = 0
+
+    def _open_checkpoints(self) -> Checkpoints:
+        directory, replica = self.run_directory.checkpoints, self.run_directory.replica
+        keep, workers = self.settings.training.keep_checkpoints, self.algorithm.worker_of_rank
+        if replica is not None and replica.identity.is_replicated:
+            return ReplicatedCheckpoints(directory, replica, keep=keep, worker_of_rank=workers)
+        return Checkpoints(directory, self.communicator, keep=keep, worker_of_rank=workers)

@@ -1,7 +1,7 @@
 """Creates and locks a run's directory, and defines the paths in it.
 
 The only file written here is `settings.yaml`, whose presence marks the directory as holding a run. The modules in
-`reporting/` and `checkpointing/` write the others.
+`reporting/` and `checkpointing/` write the others, and `replication/` copies them if the hosts share no file system.
 """
 
 from __future__ import annotations
@@ -10,17 +10,32 @@ import errno
 import fcntl
 import itertools
 import secrets
+import socket
 import sys
 import time
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TextIO
 
-from pushreduce.communication.interface.agreement import agree_with_root
+from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.settings.atomic_file import write_atomically
+from pushreduce.settings.error_text import listed
 from pushreduce.settings.file import to_yaml
+from pushreduce.training.launchers import torchrun_job
+from pushreduce.training.replication.disks import Disks
+from pushreduce.training.replication.file_exchange import inside
+from pushreduce.training.replication.replica import Replica
+from pushreduce.training.replication.run_identity import (
+    SETTINGS,
+    RunIdentity,
+    identity_of_held_run,
+    next_identity,
+    read_identity,
+)
+from pushreduce.training.replication.saved_run import DEFAULT_PARENT
 from pushreduce.training.settings.run import Settings
 
 _LOCK_TIMEOUT_SECONDS = 120.0
@@ -29,6 +44,7 @@ of a dead host for 90 s.
 """
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 """The errors from file systems without locks, such as NFS 3 without its lock daemon or Lustre without `flock`."""
+_TOKEN = ".tmp-shared-"
 _locks: list[TextIO] = []  # The lock files stay open, because closing one releases its lock.
 
 
@@ -37,7 +53,9 @@ class RunDirectory:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.settings_yaml = path / "settings.yaml"
+        self.replica: Replica | None = None
+        """The access to the run's other disks. It is None for a run that has only used one disk, without torchrun."""
+        self.settings_yaml = path / SETTINGS
         self.environment_json = path / "environment.json"
         self.log_txt = path / "log.txt"
         self.tensorboard = path / "tensorboard"
@@ -64,84 +82,145 @@ class RunDirectory:
 
     @classmethod
     def create(cls, settings: Settings, communicator: Communicator) -> RunDirectory:
-        """Returns the run's directory, creating it if necessary. Call it on all ranks.
+        """Returns this rank's run directory, creating it if necessary. Call it on all ranks.
 
-        The directory stays locked against other jobs until this process exits.
+        A relative path refers to each rank's own working directory. Ranks that do not see the same directory get one
+        each. The directories stay locked against other jobs until this process exits.
 
         Raises:
-            ValueError: The directory already holds a run (or holds none to resume), is in use, cannot be written, or is
-                not on a file system that all ranks share. All ranks raise the error, and no files are left behind.
+            ValueError: A directory already holds a run (or none holds one to resume), the hosts hold different runs,
+                or a directory is in use or cannot be written. All ranks raise the error, and no files are left behind.
         """
-        token, is_new = agree_with_root(communicator, lambda: _write_token(settings))
-        # Open the token by name instead of listing the directory, because a network file system may cache listings.
-        ranks_without_access = [
-            rank for rank, seen in enumerate(communicator.allgather(_can_read(token))) if not seen
-        ]
-        timeout_seconds = _LOCK_TIMEOUT_SECONDS if settings.resume else 0.0
-        agree_with_root(
-            communicator, lambda: _check_and_lock(token, is_new, ranks_without_access, timeout_seconds)
-        )
-        return cls(token.parent)
+        made: list[Path] = []  # What this rank has created, in order.
+        try:
+            name = settings.run_dir
+            if name is None:
+                name = str(
+                    inside(
+                        DEFAULT_PARENT, agree_with_root(communicator, lambda: _make_unused(settings, made))
+                    )
+                )
+            directory = cls(Path(name).absolute())
+            disks = _find_disks(directory.path, communicator, made)
+            held = _check_and_lock(directory.path, settings.resume, communicator, disks, made)
+        except AgreedError:
+            _clean_up(communicator, made)
+            raise
+        identity = _identify(directory.path, communicator, disks, held)
+        if identity is not None:
+            directory.replica = Replica(directory.path, communicator, disks, identity, directory._of_rank_0())
+            directory.replica.join(directory.checkpoints, is_resumed=settings.resume)
+        return directory
+
+    def _of_rank_0(self) -> list[str]:
+        """Returns the names of the files, other than its metrics, that rank 0 writes directly into the directory."""
+        paths = (self.settings_yaml, self.environment_json, self.log_txt)
+        return [path.name for path in (*paths, self.model_pt, self.summary_json, self.curves_png)]
 
 
-def _write_token(settings: Settings) -> tuple[Path, bool]:
-    """Writes a token file into the run directory. Returns the token's path and whether the directory is new."""
-    try:
-        path, is_new = _find_or_create(settings)
-    except OSError as error:
-        raise _unwritable(Path(settings.run_dir or "runs").absolute(), error) from error
+def _find_disks(path: Path, communicator: Communicator, made: list[Path]) -> Disks:
+    """Creates the directory on every disk, and finds out which ranks see the same one.
+
+    Rank 0 writes a token file. If some ranks cannot read it, each of them writes one too.
+    """
+    rank = communicator.rank
+    leader: int | None = None
+    for is_first_round in (True, False):
+        writes = rank == 0 if is_first_round else leader is None
+        tokens = agree(communicator, partial(_write_token, path, rank, made) if writes else lambda: None)
+        if leader is None:
+            # Open a token by name instead of listing the directory, because a network file system may cache listings.
+            seen = (
+                each for each, name in enumerate(tokens) if name and (each == rank or _can_read(path / name))
+            )
+            leader = next(seen, None)
+        leaders, hosts = zip(*communicator.allgather((leader, socket.gethostname())), strict=True)
+        if None not in leaders:
+            break
+    return Disks(leaders, hosts)
+
+
+def _write_token(path: Path, rank: int, made: list[Path]) -> str:
+    """Writes a token file into the run directory, and returns its name."""
     # The token contains its own name, so that no other file can be mistaken for it.
-    token = path / f".tmp-shared-{secrets.token_hex(8)}"
+    token = path / f"{_TOKEN}{secrets.token_hex(8)}"
     try:
+        made += [each for each in (*reversed(path.parents), path) if not each.exists()]
+        path.mkdir(parents=True, exist_ok=True)
+        made.append(token)
         write_atomically(token, token.name.encode())
     except OSError as error:
-        _clean_up(token, is_new)
-        raise _unwritable(path, error) from error
-    return token, is_new
-
-
-def _find_or_create(settings: Settings) -> tuple[Path, bool]:
-    """Returns the run directory and whether this call created it."""
-    if settings.run_dir is None:
-        return _make_unused(settings), True
-    path = Path(settings.run_dir).absolute()
-    holds_run = RunDirectory(path).settings_yaml.exists()
-    if settings.resume and not holds_run:
-        raise ValueError(f"{path} holds no run to resume: correct --run-dir, or remove --resume")
-    if holds_run and not settings.resume:
-        raise ValueError(f"{path} already holds a run: add --resume to continue it, or change --run-dir")
-    is_new = not path.is_dir()
-    if is_new:
-        path.mkdir(parents=True)
-    return path, is_new
+        raise _unwritable(path, error, rank) from error
+    return token.name
 
 
 def _check_and_lock(
-    token: Path, is_new: bool, ranks_without_access: list[int], timeout_seconds: float
-) -> None:
-    """Removes the token and locks the directory. Raises ValueError if it is not shared or cannot be locked."""
-    path = token.parent
-    if ranks_without_access:
-        _clean_up(token, is_new)
-        raise ValueError(
-            f"run directory {path} is not visible to ranks {', '.join(map(str, ranks_without_access))}: "
-            f"choose a --run-dir on a file system that all hosts share"
+    path: Path, is_resumed: bool, communicator: Communicator, disks: Disks, made: list[Path]
+) -> list[RunIdentity]:
+    """Removes the tokens and locks the directory on every disk. Returns the identities of the run's copies."""
+    rank = communicator.rank
+
+    def look() -> tuple[RunIdentity | None, str]:
+        for token in made:
+            if token.name.startswith(_TOKEN):
+                token.unlink()
+        is_asked = rank in disks.leaders and (disks.are_several or (path / SETTINGS).exists())
+        where = f"{path} on {disks.host_of_rank[rank]}" if disks.are_several else str(path)
+        return identity_of_held_run(path) if is_asked else None, where
+
+    looks = agree(communicator, look)
+    held = [(identity, where) for identity, where in looks if identity is not None]
+    if is_resumed and not held:
+        raise AgreedError(f"{looks[0][1]} holds no run to resume: correct --run-dir, or remove --resume")
+    if held and not is_resumed:
+        raise AgreedError(
+            f"{held[0][1]} already holds a run: add --resume to continue it, or change --run-dir"
         )
-    try:
-        token.unlink()
-        if not _lock(path, timeout_seconds):
-            raise ValueError(f"{path} is in use by another job: stop that job, or change --run-dir")
-    except OSError as error:
-        _clean_up(token, is_new)
-        raise _unwritable(path, error) from error
+    places = {identity.run: where for identity, where in reversed(held)}
+    if len(places) > 1:
+        raise AgreedError(
+            f"{listed(sorted(places.values()), 'and')} hold different runs: move the one that should not be resumed "
+            "out of the way"
+        )
+
+    def lock() -> None:
+        try:
+            is_locked = _lock(path, _LOCK_TIMEOUT_SECONDS if is_resumed else 0.0)
+        except OSError as error:
+            raise _unwritable(path, error, rank) from error
+        if not is_locked:
+            raise ValueError(f"{looks[rank][1]} is in use by another job: stop that job, or change --run-dir")
+        if path in made:
+            made.append(path / ".lock")
+
+    agree(communicator, lock if rank in disks.leaders else lambda: None)
+    return [identity for identity, _ in held]
 
 
-def _clean_up(token: Path, is_new: bool) -> None:
-    token.unlink(missing_ok=True)
-    if is_new:
-        (token.parent / ".lock").unlink(missing_ok=True)
-        with suppress(OSError):  # The directory stays if another job has written to it meanwhile.
-            token.parent.rmdir()
+def _identify(
+    path: Path, communicator: Communicator, disks: Disks, held: list[RunIdentity]
+) -> RunIdentity | None:
+    """Returns the run's identity for this start, or None if it needs none. It is collective."""
+    is_leader = communicator.rank in disks.leaders
+    described = agree(communicator, lambda: (torchrun_job(), read_identity(path) if is_leader else None))
+    jobs = {job for job, _ in described if job is not None}
+    stored = [identity for _, identity in described if identity is not None]
+    if not (disks.are_several or jobs or stored):
+        return None
+    # If this job was interrupted while it created the run, a host that is absent now may hold its first files.
+    earlier = held or [identity for identity in stored if jobs.intersection(identity.torchrun_jobs)]
+    return agree_with_root(
+        communicator, partial(next_identity, earlier, jobs, is_replicated=disks.are_several)
+    )
+
+
+def _clean_up(communicator: Communicator, made: list[Path]) -> None:
+    """Removes what this rank has created. It is collective, because ranks may have files in the same directory."""
+    for remove in (Path.unlink, Path.rmdir):
+        for path in reversed(made):
+            with suppress(OSError):  # A directory stays if another job has written to it meanwhile.
+                remove(path)
+        communicator.barrier()
 
 
 def _lock(path: Path, timeout_seconds: float) -> bool:
@@ -171,8 +250,9 @@ def _lock(path: Path, timeout_seconds: float) -> bool:
         time.sleep(0.1)
 
 
-def _unwritable(path: Path, error: OSError) -> ValueError:
-    return ValueError(f"run directory {path} cannot be used ({error.strerror}): choose another --run-dir")
+def _unwritable(path: Path, error: OSError, rank: int = 0) -> ValueError:
+    where = f"{path} on {socket.gethostname()}" if rank else path
+    return ValueError(f"run directory {where} cannot be used ({error.strerror}): choose another --run-dir")
 
 
 def _can_read(token: Path) -> bool:
@@ -182,16 +262,18 @@ def _can_read(token: Path) -> bool:
         return False
 
 
-def _make_unused(settings: Settings) -> Path:
-    """Creates runs/DATASET-ALGORITHM-TIME in the working directory, adding -2, -3, ... if that name is taken."""
+def _make_unused(settings: Settings, made: list[Path]) -> str:
+    """Creates runs/DATASET-ALGORITHM-TIME and returns its last part. It adds -2, -3, ... if that name is taken."""
     stem = f"{settings.data.dataset}-{settings.algorithm}-{time.strftime('%Y%m%d-%H%M%S')}"
     for number in itertools.count(1):
-        path = Path("runs").absolute() / (stem if number == 1 else f"{stem}-{number}")
+        path = DEFAULT_PARENT.absolute() / (stem if number == 1 else f"{stem}-{number}")
         try:
             path.mkdir(parents=True)
-            return path
-        except FileExistsError:
+        except OSError as error:
             # Usually another job took the name in the same second. If `runs` itself is a file, no other name helps.
-            if not path.exists():
-                raise
+            if not (isinstance(error, FileExistsError) and path.exists()):
+                raise _unwritable(path.parent, error) from error
+        else:
+            made.append(path)
+            return path.name
     raise AssertionError

@@ -31,9 +31,8 @@ def started(tmp_path: Path):  # type: ignore[no-untyped-def]
     def start(command: str, then: str, *, mpi: str = "mpich", max_restarts: int = 5):  # type: ignore[no-untyped-def]
         for name in ("mpirun", "horovodrun"):
             program(tmp_path, name, JOB.format(version=VERSIONS[mpi], then=then))
-        program(
-            tmp_path, "ssh", '[ "$1" = -G ] && { echo proxyjump a; exit; }; grep -q " $5 " up || exit 255'
-        )
+        ssh = '[ "$1" = -G ] && { echo proxyjump a; exit; }; grep -q " $5 " up || exit 255'
+        program(tmp_path, "ssh", ssh + '; case $6 in "ls "*) cat listing; esac')
         return subprocess.Popen(
             [
                 "env",
@@ -117,7 +116,19 @@ def test_a_run_that_has_not_started_is_started_again(started, tmp_path) -> None:
     process = started("mpirun -np 2 python train.py --run-dir run --trace", "[ $n = 2 ] || exit 9")
     _, errors = process.communicate(timeout=60)
     assert process.returncode == 0, errors
-    assert jobs(tmp_path) == ["-np 2 python train.py --run-dir run --trace"] * 2
+    first = "-np 2 python train.py --run-dir run --trace"
+    assert jobs(tmp_path) == [first, f"{first} --auto-resume"]
+
+
+def test_progress_is_seen_on_the_disks_of_other_hosts(started, tmp_path) -> None:  # type: ignore[no-untyped-def]
+    """The supervisor runs on a login node, which never gets a copy of the run."""
+    (tmp_path / "up").write_text(" a ")
+    then = '[ $n = 4 ] || echo "000$n-step-$n" >>listing; exit 9'
+    process = started("mpirun -np 1 -hosts a python train.py --run-dir run", then)
+    _, errors = process.communicate(timeout=60)
+    assert (process.returncode, len(jobs(tmp_path))) == (9, 4), errors
+    assert "restart 3 of 5; newest checkpoint: 0003-step-3" in errors
+    assert "no new checkpoint" in errors
 
 
 @pytest.mark.parametrize(

@@ -1,13 +1,34 @@
-"""Runs ranks as threads, for code that uses only a communicator's `allgather` and `barrier`."""
+"""Runs ranks as threads, for code that uses only a communicator's `allgather`, `barrier` and byte channels."""
 
 from __future__ import annotations
 
 import pickle
+import secrets
 import threading
+from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, ClassVar
 
+from pushreduce.communication.interface.byte_channel import ByteChannel
 from pushreduce.communication.interface.communicator import Communicator
+
+
+class MemoryChannel(ByteChannel):
+    """A byte channel between ranks in one process. The constructor is collective."""
+
+    _inboxes: ClassVar[dict[str, deque]] = {}
+
+    def __init__(self, communicator: Communicator) -> None:
+        self._rank, self._name = communicator.rank, secrets.token_hex(8)
+        self._inboxes[self._name] = deque()
+        self._names = communicator.allgather(self._name)
+
+    def send(self, to: int, message: bytes) -> None:
+        self._inboxes[self._names[to]].append((self._rank, message))
+
+    def receive(self) -> list[tuple[int, bytes]]:
+        inbox = self._inboxes[self._name]
+        return [inbox.popleft() for _ in range(len(inbox))]
 
 
 class ThreadedRank(Communicator):
@@ -26,6 +47,9 @@ class ThreadedRank(Communicator):
 
     def barrier(self) -> None:
         self._barrier.wait()
+
+    def open_byte_channel(self) -> ByteChannel:
+        return MemoryChannel(self)
 
     def average_async(self, *args, **kwargs):
         raise NotImplementedError

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 from types import SimpleNamespace
@@ -9,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from pushreduce.settings.command_line import program_command
+from pushreduce.training import launchers
 from pushreduce.training.console import launcher_command
 
 
@@ -40,3 +42,52 @@ def test_the_training_command_names_the_launcher_and_the_program(monkeypatch, ar
 def test_a_shell_splits_the_program_into_the_right_words(monkeypatch, argv0, words):
     monkeypatch.setattr(sys, "argv", [argv0])
     assert shlex.split(program_command()) == words
+
+
+@pytest.mark.parametrize(
+    ("parent", "local_size", "expected"),
+    [
+        (
+            "mpirun -l -np 4 -ppn 2 -hosts a,b --bind-to none --map-by slot x",
+            2,
+            "horovodrun -np 4 --hostfile FILE",
+        ),
+        ("mpirun --allow-run-as-root --tag-output -np 4 x", 4, "horovodrun -np 4"),
+        ("/bin/mpirun -np 4 -f hosts x", 2, "mpirun -np 4 -machinefile FILE"),
+        ("mpirun -np 4 -hosts a:2,b:2 -bind-to none x", 2, "pushreduce launch -np 4 --hostfile FILE"),
+        ("slurmstepd: [7.0]", 2, "srun -n 4"),
+    ],
+)
+def test_the_launcher_that_was_used_is_named(monkeypatch, parent, local_size, expected):
+    monkeypatch.setattr(sys, "argv", ["pushreduce train"])
+    monkeypatch.setattr(launchers, "_ancestors", lambda: [(2, parent.split()), (1, ["init"])])
+    assert launchers.start_command(4, local_size) == f"{expected} pushreduce train"
+
+
+@pytest.mark.parametrize(
+    ("argv0", "target"),
+    [
+        ("src/train.py", "src/train.py"),
+        ("python -m pushreduce train", "-m pushreduce train"),
+        ("pushreduce train", "-m pushreduce train"),
+    ],
+)
+def test_torchrun_is_named_with_its_own_syntax(monkeypatch, argv0, target):
+    monkeypatch.setattr(sys, "argv", [argv0])
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
+    assert launchers.start_command(2, 2) == f"torchrun --standalone --nproc-per-node 2 {target}"
+    hosts = "--nnodes 3 --rdzv-backend c10d --rdzv-endpoint HOST"
+    assert launchers.start_command(6, 2) == f"torchrun {hosts} --nproc-per-node 2 {target}"
+
+
+def test_a_torchrun_job_is_its_agent_and_its_options(monkeypatch):
+    def job(agent, *options):
+        monkeypatch.setattr(sys, "argv", ["train.py", *options])
+        ancestors = [(0, ["sh", "wrapper.sh"]), (agent, ["python", "/bin/torchrun", "--no-python"])]
+        monkeypatch.setattr(launchers, "_ancestors", lambda: ancestors)
+        return launchers.torchrun_job()
+
+    assert job(os.getpid()) is None
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
+    assert job(os.getpid()) == job(os.getpid())
+    assert len({job(os.getpid()), job(os.getppid()), job(os.getpid(), "--seed", "1")}) == 3

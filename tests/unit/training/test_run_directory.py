@@ -6,7 +6,6 @@ import errno
 import os
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -86,25 +85,6 @@ def test_other_files_in_the_directory_do_not_make_it_a_run(tmp_path: Path) -> No
     (tmp_path / "job.out").write_text("x")
     create(1, replace(run_settings(), run_dir=str(tmp_path)))
     assert sorted(tree(tmp_path)) == ["job.out", "settings.yaml"]
-
-
-@pytest.mark.parametrize("existing", [True, False])
-def test_a_directory_that_some_ranks_do_not_see_is_refused(
-    existing: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    path = tmp_path / "run"
-    if existing:
-        path.mkdir()
-    reads = run_directory._can_read
-    monkeypatch.setattr(
-        run_directory,
-        "_can_read",
-        lambda token: threading.current_thread().name not in ("rank1", "rank3") and reads(token),
-    )
-    message = refusal(4, replace(run_settings(), run_dir=str(path)))
-    assert "is not visible to ranks 1, 3: choose a --run-dir on a file system that all hosts share" in message
-    assert tree(tmp_path) == {}
-    assert path.exists() == existing
 
 
 @SIZES

@@ -33,6 +33,7 @@ from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.rounding import split_rounded
 from pushreduce.communication.interface.topology import Topology
+from pushreduce.communication.mpi.byte_channel import MPIByteChannel
 from pushreduce.communication.mpi.collectives import host_leaders
 from pushreduce.communication.mpi.collectives.side_channel import MPISideChannel
 from pushreduce.communication.mpi.collectives.two_stage_averages import TwoStageAverages
@@ -150,6 +151,9 @@ class HorovodMPI(Communicator):
 
     def open_side_channel(self) -> MPISideChannel:
         return MPISideChannel(self._ranks)
+
+    def open_byte_channel(self) -> MPIByteChannel:
+        return MPIByteChannel(self._ranks)
 
     def split_by_host(self) -> HostSplit:
         in_host = cast(MPI.Intracomm, self._ranks.Split_type(MPI.COMM_TYPE_SHARED, key=self.rank))

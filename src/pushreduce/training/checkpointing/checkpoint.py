@@ -18,6 +18,7 @@ The caller must complete all in-flight communication with `algorithm.finish()` b
 from __future__ import annotations
 
 import logging
+import math
 import shutil
 import time
 from collections.abc import Mapping, Sequence
@@ -34,6 +35,7 @@ from pushreduce._compat.formats.version import with_format
 from pushreduce.communication.interface.agreement import agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.checkpointing.draft import (
+    CONSENSUS,
     MANIFEST,
     CheckpointError,
     Draft,
@@ -78,7 +80,8 @@ def fingerprint(model_state: Mapping[str, Any]) -> dict[str, str]:
 class Checkpoints:
     """The checkpoints of one run.
 
-    All ranks must call `save`, `settle` and `load_newest` together. `await_others` and the properties are local.
+    All ranks must call the methods together, except for `await_others`, `close` and the properties, which are local.
+    `replication/checkpoints.py` extends this class to hosts without a shared file system.
 
     Args:
         directory: A directory on a file system that all ranks share. It is created when needed.
@@ -103,6 +106,7 @@ class Checkpoints:
         self._draft: Draft | None = None
         self._written: Future[bool] = Future()  # The result of this rank's `Draft.write`.
         self._newest: Path | None = None
+        self._labels: dict[str, Any] = {}  # Further entries of the manifest.
 
     @property
     def newest(self) -> Path | None:
@@ -141,8 +145,7 @@ class Checkpoints:
         """
         assert self._draft is None
         communicator, rank = self._communicator, self._communicator.rank
-        begin = partial(Draft.begin, self._directory, step, num_ranks=communicator.size, keep=self._keep)
-        draft = agree_with_root(communicator, begin)
+        draft = self._begin(step)
         states, manifest = {}, None
         if rank == 0:
             assert consensus_state is not None
@@ -152,6 +155,7 @@ class Checkpoints:
                     "facts": {**facts, "step": step},
                     "worker_of_rank": self._worker_of_rank,
                     "model": fingerprint(consensus_state),
+                    **self._labels,
                 }
             )
 
@@ -187,6 +191,26 @@ class Checkpoints:
             raise
         self._newest = draft.final
 
+    def make_way(self, *, is_last: bool) -> bool:
+        """Deals with the pending checkpoint, and returns whether a new one may be saved. Raises as `settle` does.
+
+        Args:
+            is_last: Whether the new checkpoint is the last of this process, which is never refused.
+        """
+        self.settle()
+        return True
+
+    def await_copies(self, seconds: float = math.inf) -> bool:
+        """Waits up to `seconds` until all disks have the pending checkpoint, and returns whether they do.
+
+        It always waits for the ranks' own files, and raises as `settle` does.
+        """
+        self.settle()
+        return True
+
+    def close(self) -> None:
+        """Stops copying the pending checkpoint. On a shared file system, nothing is copied."""
+
     def await_others(self, seconds: float) -> None:
         """Waits up to `seconds` for the pending checkpoint. A rank calls this before it terminates the whole job."""
         deadline = time.monotonic() + seconds
@@ -211,11 +235,12 @@ class Checkpoints:
             manifest, damage = agree_with_root(self._communicator, partial(read_sealed_json, path / MANIFEST))
             if manifest is not None:
                 manifest = migrate_manifest(manifest, path / MANIFEST)
-                _refuse_other_model(path, manifest["model"], model_fingerprint)
+                refuse_other_model(path, manifest["model"], model_fingerprint)
                 damage = self._find_damage(path, manifest)
                 if damage is None:
                     self._newest = path
-                    return build_on_all(self._communicator, partial(self._load, path, manifest))
+                    same_layout = manifest["worker_of_rank"] == self._worker_of_rank
+                    return build_on_all(self._communicator, partial(self._load, path, manifest, same_layout))
             if self._communicator.rank == 0:
                 logger.warning("%s: skipping this checkpoint and trying the previous one", damage)
         if names:
@@ -225,26 +250,30 @@ class Checkpoints:
             )
         return None
 
+    def _begin(self, step: int) -> Draft:
+        size = self._communicator.size
+        begin = partial(Draft.begin, self._directory, step, num_ranks=size, keep=self._keep)
+        return agree_with_root(self._communicator, begin)
+
     def _find_damage(self, path: Path, manifest: dict[str, Any]) -> str | None:
         """Returns the first problem that any rank finds in a file it needs, or None. All ranks get the same result."""
         rank = self._communicator.rank
         same_layout = manifest["worker_of_rank"] == self._worker_of_rank
         wanted = [f"rank{rank}.pt"] if same_layout else []
         if rank == 0 or not same_layout:
-            wanted.append("consensus.pt")
+            wanted.append(CONSENSUS)
         own_damage = [damage for name in wanted if (damage := find_state_damage(path / name, manifest))]
         found = self._communicator.allgather(own_damage)
         return next((damage for each in found for damage in each), None)
 
-    def _load(self, path: Path, manifest: dict[str, Any]) -> LoadedCheckpoint:
+    def _load(self, path: Path, manifest: dict[str, Any], same_layout: bool) -> LoadedCheckpoint:
         workers = manifest["worker_of_rank"]
-        same_layout = workers == self._worker_of_rank
         return LoadedCheckpoint(
             path=path,
             facts={**manifest["facts"], "num_ranks": len(workers), "num_workers": len(set(workers))},
             same_layout=same_layout,
             own_state=load_state(path / f"rank{self._communicator.rank}.pt") if same_layout else None,
-            consensus_state=None if same_layout else load_state(path / "consensus.pt"),
+            consensus_state=None if same_layout else load_state(path / CONSENSUS),
         )
 
     def _remove_leftovers(self) -> list[str]:
@@ -280,7 +309,8 @@ def find_state_damage(state: Path, manifest: dict[str, Any]) -> str | None:
     return find_file_damage(state, seal)
 
 
-def _refuse_other_model(path: Path, saved: Mapping[str, str], present: Mapping[str, str]) -> None:
+def refuse_other_model(path: Path, saved: Mapping[str, str], present: Mapping[str, str]) -> None:
+    """Raises ValueError if the fingerprint of the checkpoint at `path` differs from that of the present model."""
     for name in [*present, *saved]:
         if saved.get(name) != present.get(name):
             raise ValueError(

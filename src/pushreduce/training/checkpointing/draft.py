@@ -23,6 +23,7 @@ from pushreduce.training.checkpointing.names import complete_checkpoints
 from pushreduce.training.checkpointing.verified_files import save_state, write_sealed_json
 
 MANIFEST = "manifest.json"
+CONSENSUS = "consensus.pt"
 _FAILED = "failed"
 """The name of a marker file that a rank creates in the draft if it cannot write its part."""
 
@@ -53,18 +54,30 @@ class Draft:
     def begin(cls, directory: Path, step: int, *, num_ranks: int, keep: int) -> Draft:
         """Creates the temporary directory, or raises `CheckpointError`. Call it on one rank only."""
         try:
-            # Do not create the parents. If the run directory has been deleted, a checkpoint without it is useless.
-            directory.mkdir(exist_ok=True)
-            names = complete_checkpoints(directory)
-            number = int(names[-1].split("-")[0]) + 1 if names else 1
-            final = directory / f"{number:04}-step-{step}"
-            temporary = directory / f".tmp-{final.name}"
-            if temporary.exists():
-                shutil.rmtree(temporary)
-            temporary.mkdir()
+            names = complete_checkpoints(directory) if directory.exists() else []
         except OSError as error:
             raise cannot_save(0, directory, error) from error
-        return cls(temporary, final, num_ranks, keep, mark=secrets.token_hex(8))
+        number = int(names[-1].split("-")[0]) + 1 if names else 1
+        draft = cls.named(directory, number, step, num_ranks, keep, secrets.token_hex(8))
+        draft.create(0)
+        return draft
+
+    @classmethod
+    def named(cls, directory: Path, number: int, step: int, num_ranks: int, keep: int, mark: str) -> Draft:
+        """Returns the draft of the checkpoint with this number, without touching the disk."""
+        name = f"{number:04}-step-{step}"
+        return cls(directory / f".tmp-{name}", directory / name, num_ranks, keep, mark)
+
+    def create(self, rank: int) -> None:
+        """Creates the empty temporary directory, or raises `CheckpointError`."""
+        try:
+            # Do not create the parents. If the run directory has been deleted, a checkpoint without it is useless.
+            self.temporary.parent.mkdir(exist_ok=True)
+            if self.temporary.exists():
+                shutil.rmtree(self.temporary)
+            self.temporary.mkdir()
+        except OSError as error:
+            raise cannot_save(rank, self.temporary.parent, error) from error
 
     def write(self, rank: int, states: Mapping[str, dict[str, Any]], manifest: dict[str, Any] | None) -> bool:
         """Writes the files of `rank`, and publishes the checkpoint if all other ranks have written theirs.
@@ -100,6 +113,9 @@ class Draft:
             clear_frames(error.__traceback__)
             states = state = {}
             raise cannot_save(rank, self.final / name, error) from error
+        return self._publish_if_complete(rank)
+
+    def _publish_if_complete(self, rank: int) -> bool:
         if not all(
             checksum_path(self.temporary / f"rank{each}.pt").exists() for each in range(self.num_ranks)
         ):
@@ -110,7 +126,7 @@ class Draft:
             return False
         except OSError as error:
             raise cannot_save(rank, self.final, error) from error
-        self._remove_old_ones()
+        self.remove_old_ones()
         return True
 
     @property
@@ -128,7 +144,8 @@ class Draft:
         """Removes the draft. Files that cannot be removed stay hidden and are removed when the run is resumed."""
         shutil.rmtree(self.temporary, ignore_errors=True)
 
-    def _remove_old_ones(self) -> None:
+    def remove_old_ones(self) -> None:
+        """Removes all but the newest `keep` checkpoints, or raises `CheckpointError`."""
         directory = self.final.parent
         for name in complete_checkpoints(directory)[: -self.keep]:
             # Hide the checkpoint first, so that an interrupted removal does not leave half of it visible.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 _NAME = re.compile(r"(\d{4,})-step-\d+")
@@ -10,5 +11,9 @@ _NAME = re.compile(r"(\d{4,})-step-\d+")
 
 def complete_checkpoints(directory: Path) -> list[str]:
     """Returns the names of the complete checkpoints in `directory`, oldest first."""
-    found = [path.name for path in directory.iterdir() if _NAME.fullmatch(path.name)]
-    return sorted(found, key=lambda name: int(name.split("-")[0]))
+    return in_order(path.name for path in directory.iterdir())
+
+
+def in_order(names: Iterable[str]) -> list[str]:
+    """Returns those of `names` that are names of complete checkpoints, oldest first."""
+    return sorted(filter(_NAME.fullmatch, names), key=lambda name: int(name.split("-")[0]))

@@ -123,9 +123,15 @@ def write_sealed_json(path: Path, content: dict[str, Any]) -> None:
 def read_sealed_json(path: Path) -> tuple[dict[str, Any] | None, str | None]:
     """Reads a file from `write_sealed_json`. Returns (content, None), or (None, a description of the damage)."""
     try:
-        content = json.loads(path.read_bytes())
+        return parse_sealed_json(path.read_bytes(), path)
     except OSError as error:
         return None, f"{path} cannot be read ({error.strerror})"
+
+
+def parse_sealed_json(text: bytes, path: Path) -> tuple[dict[str, Any] | None, str | None]:
+    """Like `read_sealed_json`, for the bytes of the file at `path`."""
+    try:
+        content = json.loads(text)
     except (ValueError, RecursionError):
         return None, f"{path} is not valid JSON (it has been truncated or altered)"
     if not isinstance(content, dict) or content.pop(SEAL, None) != _digest(content):

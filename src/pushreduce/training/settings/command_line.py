@@ -1,21 +1,22 @@
 """Turns the command line of `pushreduce train` into the settings of a run.
 
-An option overrides the settings file, which overrides the defaults. There is at most one file: that of --settings,
-that of --recipe, or the one saved with the run for --resume and --evaluate.
+An option overrides the file of --settings or --recipe, which overrides the defaults. For a resumed run and for
+--evaluate, the settings saved with the run take the place of the defaults.
 """
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, get_type_hints
 
 from pushreduce import algorithms, recipes
+from pushreduce._compat.formats.settings import migrate_settings
 from pushreduce.settings.command_line import Parser, add_settings, from_word, metavar_of, with_values
 from pushreduce.settings.error_text import listed
-from pushreduce.settings.file import UnreadableFileError
+from pushreduce.settings.file import UnreadableFileError, dataclass_from_yaml
 from pushreduce.settings.help_text import help_of
 from pushreduce.settings.section import (
     Alias,
@@ -26,10 +27,10 @@ from pushreduce.settings.section import (
     leaves,
     option,
 )
-from pushreduce.training.settings.run import Settings, check, load, run_settings
+from pushreduce.training.settings.run import Settings, check, load, run_settings, settings_class
 
 DESCRIPTION = f"""\
-Trains a model with decentralised SGD, in one process or under mpirun or horovodrun.
+Trains a model with decentralised SGD, in one process or under mpirun, horovodrun or torchrun.
 Without options, it trains a small CNN on scikit-learn's digits with {algorithms.spec(algorithms.DEFAULT).title}.
 
     mpirun -np 4 pushreduce train --dataset fashion-mnist --download
@@ -55,6 +56,12 @@ def build_parser() -> Parser:
         help=f"Read the settings from a ready-made file instead: {', '.join(recipes.names())}. Options override "
         "it. `pushreduce recipes NAME` prints the file.",
     )
+    parser.add_argument(
+        "--auto-resume",
+        action="store_true",
+        help="Resume the run in --run-dir if any host has it, and start it otherwise. The same command line then "
+        "serves for every start.",
+    )
     group = parser.add_argument_group("Options that several algorithms share")
     for shared, users in _shared_names().items():
         lines = [shared.help]
@@ -73,27 +80,110 @@ def build_parser() -> Parser:
     return parser
 
 
-def parse(argv: list[str]) -> Settings:
-    """Returns the checked settings that `argv`, without the program's name, asks for.
+@dataclass(frozen=True)
+class SavedRun:
+    """The settings file of a run that is to be resumed, which may come from another host."""
+
+    run_dir: str
+    source: str
+    """The path of the file, for messages."""
+    text: str
+
+    def load(self) -> Settings:
+        """Returns the saved settings, or raises SettingsError."""
+        return dataclass_from_yaml(settings_class(), self.text, source=self.source, migrate=migrate_settings)
+
+
+class Request:
+    """A command line that has been read. The settings of a resumed run also depend on those saved with it.
 
     `--help` prints to standard output and raises SystemExit(0).
+
+    Args:
+        argv: The words, without the program's name.
 
     Raises:
         SettingsError: if the options or the settings file contain a mistake.
     """
-    given = build_parser().parse_given(argv)
+
+    def __init__(self, argv: list[str]) -> None:
+        self._given = given = build_parser().parse_given(argv)
+        self.run_dir: str | None = given.get("run_dir")
+        self.must_resume = bool(given.get("resume"))
+        self.may_resume = self.must_resume or given["auto_resume"]
+        """Whether the options ask to continue a run that exists."""
+        self._from_file: dict[str, Any] = {}
+        self.unresumed = with_values(run_settings(), given)
+        """The settings of a new run. With --resume, they are only the unchecked options and the defaults."""
+        if self.must_resume:
+            _check_resume(given)
+            return
+        file, base = _read_settings_file(given)
+        self.unresumed = _override(base, given, file)
+        self.run_dir = self.unresumed.run_dir
+        if given["auto_resume"] and self.run_dir is None:
+            raise SettingsError("--auto-resume needs the directory of the run: add --run-dir")
+        if (
+            file is not None
+        ):  # None stands for a default that the run has chosen and saved at its first start.
+            self._from_file = {name: value for name, value in leaves(base) if value is not None}
+
+    def read_saved_run(self) -> SavedRun | None:
+        """Returns the run that the options ask to continue, if this host has it. Raises SettingsError."""
+        return read_saved_run(self.run_dir) if self.may_resume and self.run_dir is not None else None
+
+    def settings(self, saved: SavedRun | None) -> Settings:
+        """Returns the checked settings that resume `saved`, or those of a new run. Raises SettingsError."""
+        if saved is None:
+            if self.must_resume:
+                raise SettingsError(f"{self.run_dir} holds no run: correct --run-dir, or remove --resume")
+            return self.unresumed
+        base = with_values(saved.load(), self._from_file)
+        given = {**self._given, "run_dir": saved.run_dir, "resume": True}
+        if (
+            not self.must_resume
+        ):  # A trace cannot be resumed, and this command line must serve for every start.
+            given["trace"] = False
+        return _override(base, given, saved.source)
+
+
+def parse(argv: list[str]) -> Settings:
+    """Returns the checked settings that `argv` asks for. A run to resume must be on this host. See `Request`."""
+    request = Request(argv)
+    return request.settings(request.read_saved_run())
+
+
+def read_saved_run(run_dir: str) -> SavedRun | None:
+    """Returns the settings file in `run_dir` on this host, or None if there is none. Raises SettingsError."""
+    path = Path(run_dir) / "settings.yaml"
+    try:
+        return SavedRun(run_dir, str(path), path.read_text(encoding="utf-8-sig")) if path.is_file() else None
+    except OSError as error:
+        raise SettingsError(
+            f"settings file {path} cannot be read: {error.strerror}: correct the path"
+        ) from error
+    except UnicodeDecodeError as error:
+        raise SettingsError(f"settings file {path} is not UTF-8 text: save it as UTF-8") from error
+
+
+def _read_settings_file(given: Mapping[str, Any]) -> tuple[Path | None, Settings]:
+    """Returns the file that the options of a new run override, if there is one, and the settings in it."""
     try:
         file = _settings_file(given)
     except OSError as error:
         raise SettingsError(f"{error.filename}: {error.strerror}: correct the path") from error
     try:
-        base = run_settings() if file is None else load(file)
+        return file, run_settings() if file is None else load(file)
     except UnreadableFileError as error:
         if given["settings"] is None:
             raise
         raise SettingsError(
             f"{error}: check the path, or create the file with `pushreduce recipes NAME > FILE`"
         ) from error
+
+
+def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None) -> Settings:
+    """Returns the checked result of applying the options to the settings `base`, which come from `file`."""
     if base.resume:
         raise SettingsError(f"{file}: resume belongs on the command line: remove it and add --resume")
     is_evaluation = given.get("evaluate") is not None
@@ -166,21 +256,24 @@ def _refuse_ignored(settings: Settings, base: Settings) -> None:
             raise SettingsError(f"{documented_option(settings, name)} has no effect on --evaluate: remove it")
 
 
+def _named_files(given: Mapping[str, Any]) -> list[str]:
+    return [option(name) for name in ("settings", "recipe") if given[name] is not None]
+
+
+def _check_resume(given: Mapping[str, Any]) -> None:
+    if given["auto_resume"]:
+        raise SettingsError(
+            "--resume needs an existing run, but --auto-resume may start a new one: remove one"
+        )
+    if named := _named_files(given):
+        raise SettingsError(f"--resume uses the settings saved with the run: remove {' and '.join(named)}")
+    if given.get("run_dir") is None:
+        raise SettingsError("--resume needs the directory of the run: add --run-dir")
+
+
 def _settings_file(given: Mapping[str, Any]) -> Path | None:
     """Returns the file that the options override, or None if they override the defaults."""
-    named = [option(name) for name in ("settings", "recipe") if given[name] is not None]
-    if given.get("resume"):
-        if named:
-            raise SettingsError(
-                f"--resume uses the settings saved with the run: remove {' and '.join(named)}"
-            )
-        if given.get("run_dir") is None:
-            raise SettingsError("--resume needs the directory of the run: add --run-dir")
-        file = Path(given["run_dir"]) / "settings.yaml"
-        if not file.is_file():
-            raise SettingsError(f"{given['run_dir']} holds no run: correct --run-dir, or remove --resume")
-        return file
-    if len(named) > 1:
+    if len(_named_files(given)) > 1:
         raise SettingsError(
             "--settings and --recipe both name a settings file: remove one. To change a recipe, add options or "
             "edit the output of `pushreduce recipes NAME`"

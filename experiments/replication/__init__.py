@@ -1,0 +1,1 @@
+"""What it costs to copy checkpoints between hosts without a shared file system."""

@@ -1,0 +1,75 @@
+"""Recognises the launcher that has started this rank."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from pushreduce.settings.command_line import program_command
+
+_TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
+_TORCHRUN = {"torchrun", "torch.distributed.run", "torch.distributed.launch"}
+_MPIRUN = {"mpirun", "mpiexec", "mpiexec.hydra", "prterun", "orterun"}
+_OF_HOROVODRUN = re.compile(r" (-l -np .* --map-by slot|--allow-run-as-root --tag-output) ")
+"""horovodrun replaces itself by mpirun, with these options for MPICH and for Open MPI."""
+_START_TIME_FIELD = 19
+"""The index of a process's start time in /proc/PID/stat, after its name. Unlike psutil's, it ignores clock changes."""
+
+
+def torchrun_job() -> str | None:
+    """Returns an ID that stays the same when torchrun restarts this rank, or None without torchrun.
+
+    It identifies this host's torchrun process and the program's options. torchrun's own run ID is not enough, because
+    users pass the same one to every job, and its count of restarts omits those for a joining host.
+    """
+    if _TORCHRUN_VARIABLE not in os.environ:
+        return None
+    agent = next((pid for pid, words in _ancestors() if _TORCHRUN & _names(words)), os.getppid())
+    started = Path(f"/proc/{agent}/stat").read_text().rpartition(")")[2].split()[_START_TIME_FIELD]
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+    return hashlib.sha256(repr((boot, agent, started, sys.argv[1:])).encode()).hexdigest()[:16]
+
+
+def start_command(size: int, local_size: int) -> str:
+    """Returns the command, without options, that starts this program in the same way on the same number of ranks.
+
+    Hosts are left for the user to fill in, so that the log of a run does not name them.
+    """
+    program, is_one_host = program_command(), local_size == size
+    if _TORCHRUN_VARIABLE in os.environ:
+        hosts = f"--nnodes {-(-size // local_size)} --rdzv-backend c10d --rdzv-endpoint HOST"
+        target = program.removeprefix("python ") if program.startswith("python ") else f"-m {program}"
+        return f"torchrun {'--standalone' if is_one_host else hosts} --nproc-per-node {local_size} {target}"
+    for depth, (_, words) in enumerate(_ancestors()):
+        line = " ".join(words)
+        if depth == 0 and size > 1 and line.startswith("slurmstepd"):
+            return f"srun -n {size} {program}"
+        if _MPIRUN & _names(words[:1]):
+            if _OF_HOROVODRUN.search(line):
+                return f"horovodrun -np {size} {'' if is_one_host else '--hostfile FILE '}{program}"
+            if not is_one_host and "-bind-to none" not in line:  # `pushreduce launch` adds that option.
+                return f"mpirun -np {size} -machinefile FILE {program}"
+            break
+    if is_one_host:
+        return f"mpirun -np {size} {program}" if size > 1 else program
+    installed = re.fullmatch(r"((?:python -m )?pushreduce) [a-z-]+", program)
+    return f"{installed[1] if installed else 'pushreduce'} launch -np {size} --hostfile FILE {program}"
+
+
+def _ancestors() -> Iterator[tuple[int, list[str]]]:
+    """Yields the ID and the command line of this process's parent, of its parent, and so on."""
+    with suppress(psutil.Error):  # The chain ends at a process that has exited or is hidden from this user.
+        for process in psutil.Process().parents():
+            yield process.pid, process.cmdline()
+
+
+def _names(words: list[str]) -> set[str]:
+    """Returns the names that may be a command's program, which can follow `python` or `python -m`."""
+    return {Path(word).name for word in words[:3]}

@@ -1,0 +1,261 @@
+"""Finds the newest checkpoint that can be assembled from the disks of a job, and gives each disk its part.
+
+Any disk may be empty, may have belonged to other ranks, or may have missed some starts of the run. Files are therefore
+matched by the random mark of their checkpoint and never by its name. Unfinished checkpoints count as sources too, since
+a file's seal proves that the file is complete.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import os
+import re
+import shutil
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from pushreduce._compat.formats.checkpoints import migrate_manifest
+from pushreduce.communication.interface.agreement import agree
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.settings.atomic_file import atomic_file, sync_directory
+from pushreduce.training.checkpointing.draft import CONSENSUS, MANIFEST, checksum_path
+from pushreduce.training.checkpointing.verified_files import (
+    find_file_damage,
+    read_sealed_json,
+    write_sealed_json,
+)
+from pushreduce.training.replication.disks import Disks
+from pushreduce.training.replication.file_exchange import FileExchange, inside
+
+logger = logging.getLogger(__name__)
+
+_FOLDER = re.compile(r"(?:\.tmp-)?(([0-9]{4,})-step-[0-9]+)")
+_STATE = re.compile(r"(?:consensus|rank[0-9]+)\.pt")
+Seal = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Part:
+    """The files of one checkpoint that one disk holds."""
+
+    folder: str
+    name: str
+    """The checkpoint's name. The folder has a prefix if the checkpoint is unfinished on this disk."""
+    number: int
+    mark: str | None
+    generation: int | None
+    """The start of the run that wrote the checkpoint, or None if this part has no intact manifest."""
+    seals: dict[str, Seal]
+    """The SHA-256 and size of each state file that was written completely."""
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """Sorts checkpoints from old to new. One that a later start has written is newer, whatever its number."""
+        return self.generation or 0, self.number
+
+
+@dataclass(frozen=True)
+class Found:
+    """A checkpoint whose manifest and consensus model are intact on some disk."""
+
+    part: Part
+    manifest: dict[str, Any]
+    """The manifest in the current format."""
+    sources: dict[str, dict[int, Part]]
+    """Maps each state file to the disks on which it is intact."""
+    has_own_states: bool
+    """Whether the job has the checkpoint's layout, and the state of every rank is intact."""
+
+
+def read_parts(directory: Path) -> list[Part]:
+    """Returns what the directory of checkpoints holds. The state files are not read."""
+    parts = []
+    for folder in sorted(directory.glob("*")):
+        if (match := _FOLDER.fullmatch(folder.name)) is None:
+            continue
+        manifest, _ = read_sealed_json(folder / MANIFEST)
+        if manifest is not None and "files" in manifest:  # Format 1 had no marks, and no separate seals.
+            mark = hashlib.sha256(json.dumps(manifest, sort_keys=True).encode()).hexdigest()[:16]
+            seals = {name: {**seal, "mark": mark} for name, seal in manifest["files"].items()}
+        else:
+            read = {path.name: read_sealed_json(checksum_path(path))[0] for path in folder.glob("*.pt")}
+            seals = {name: seal for name, seal in read.items() if seal is not None}
+            mark = (manifest or next(iter(seals.values()), {})).get("mark")
+        seals = {
+            name: seal for name, seal in seals.items() if seal["mark"] == mark and _STATE.fullmatch(name)
+        }
+        generation = None if manifest is None else manifest.get("generation", 0)
+        parts.append(Part(folder.name, match[1], int(match[2]), mark, generation, seals))
+    return parts
+
+
+def states_kept(disks: Disks, leader: int) -> list[str]:
+    """Returns the state files that a disk keeps of a checkpoint. The consensus model is first, as it suffices alone."""
+    ranks = range(len(disks.leader_of_rank))
+    return [CONSENSUS, *(f"rank{rank}.pt" for rank in ranks if disks.keeps(leader, rank))]
+
+
+def store_state(path: Path, chunks: Iterable[bytes], seal: Seal) -> None:
+    """Writes a state file that arrives from another disk, verifies it, and then writes its seal.
+
+    Raises:
+        OSError: The file cannot be written, or it does not match the seal.
+    """
+    digest = hashlib.sha256()
+    with atomic_file(path) as file:
+        for chunk in chunks:
+            digest.update(chunk)
+            file.write(chunk)
+        if digest.hexdigest() != seal["sha256"]:
+            raise OSError(0, "the copy does not match its SHA-256", str(path))
+    write_sealed_json(checksum_path(path), seal)
+
+
+class Recovery:
+    """The checkpoints on all disks of a job. The constructor and all methods are collective, and raise AgreedError."""
+
+    def __init__(
+        self, directory: Path, communicator: Communicator, disks: Disks, exchange: FileExchange | None
+    ) -> None:
+        self._directory, self._communicator = directory, communicator
+        self._disks, self._exchange = disks, exchange
+        self._is_leader = communicator.rank in disks.leaders
+        self._parts_of = agree(communicator, lambda: read_parts(directory) if self._is_leader else [])
+        self.parts = [part for parts in self._parts_of for part in parts]
+
+    def find_newest(self, worker_of_rank: Sequence[int]) -> Found | None:
+        """Returns the newest checkpoint that has all that the job needs, or else the newest with a consensus model."""
+        described = {part.mark: part for part in self.parts if part.generation is not None}
+        incomplete = []
+        for part in sorted(described.values(), key=lambda part: part.order, reverse=True):
+            found = self._inspect(part, worker_of_rank)
+            if CONSENSUS not in found.sources:
+                self._warn("no host has an intact %s of checkpoint %s: skipping it", CONSENSUS, part.name)
+            elif found.has_own_states or found.manifest["worker_of_rank"] != list(worker_of_rank):
+                for each in incomplete:
+                    self._warn(
+                        "the state of a rank is missing from checkpoint %s: skipping it", each.part.name
+                    )
+                return found
+            else:
+                incomplete.append(found)
+        if not incomplete:
+            return None
+        self._warn(
+            "the state of a rank is missing from every checkpoint, so only a consensus model can be used"
+        )
+        return incomplete[0]
+
+    def distribute(self, found: Found) -> Path:
+        """Gives every disk the files that it keeps of the checkpoint, and returns the checkpoint's local path."""
+        name = found.part.name
+        holder = next(
+            (leader, part)
+            for leader, parts in enumerate(self._parts_of)
+            for part in parts
+            if part.mark == found.part.mark and part.generation is not None
+        )
+        own = self._own_part(found.part)
+        folder = inside(self._directory, own.folder if own else f".tmp-{name}")
+        set_aside = agree(self._communicator, lambda: self._make_room(found.part) if self._is_leader else [])
+        for rank, names in enumerate(set_aside):
+            for each in names:
+                self._warn(
+                    "rank %d holds a checkpoint that the run did not continue from: kept as %s", rank, each
+                )
+        agree(self._communicator, partial(self._fetch, found, folder, *holder))
+        # Folders are renamed and removed only now, because other disks were reading them.
+        agree(self._communicator, partial(self._publish, folder, name))
+        return inside(self._directory, name)
+
+    def _own_part(self, wanted: Part) -> Part | None:
+        own = self._parts_of[self._communicator.rank]
+        return next((part for part in own if part.mark == wanted.mark), None)
+
+    def _inspect(self, wanted: Part, worker_of_rank: Sequence[int]) -> Found:
+        own = self._own_part(wanted)
+
+        def read_manifest() -> dict[str, Any] | None:
+            if not any(part is wanted for part in self._parts_of[self._communicator.rank]):
+                return None
+            path = self._directory / wanted.folder / MANIFEST
+            content, damage = read_sealed_json(path)
+            if content is None:
+                raise ValueError(f"{damage}: make sure that nothing else changes the run directory")
+            return migrate_manifest(content, path)
+
+        manifest = next(filter(None, agree(self._communicator, read_manifest)))
+        same_layout = manifest["worker_of_rank"] == list(worker_of_rank)
+
+        def verify() -> tuple[Part | None, dict[str, str | None]]:
+            if own is None:
+                return None, {}
+            needed = [name for name in own.seals if same_layout or name == CONSENSUS]
+            folder = self._directory / own.folder
+            return own, {name: find_file_damage(folder / name, own.seals[name]) for name in needed}
+
+        sources: dict[str, dict[int, Part]] = {}
+        for leader, (part, damage_of) in enumerate(agree(self._communicator, verify)):
+            for name, damage in damage_of.items():
+                assert part is not None
+                if damage is None:
+                    sources.setdefault(name, {})[leader] = part
+                else:
+                    self._warn("%s on rank %d: this copy is not used", damage, leader)
+        has_all = same_layout and all(name in sources for name in states_kept(self._disks, 0))
+        return Found(wanted, manifest, sources, has_all)
+
+    def _make_room(self, chosen: Part) -> list[str]:
+        """Moves the checkpoints of an abandoned history out of the way, and returns their new names."""
+        set_aside = []
+        for part in self._parts_of[self._communicator.rank]:
+            is_abandoned = part.order[0] < chosen.order[0] and part.number >= chosen.number
+            if part.mark == chosen.mark or not (is_abandoned or part.name == chosen.name):
+                continue
+            if part.folder == part.name:
+                set_aside.append(f"abandoned-{part.name}-{part.mark}")
+                os.replace(self._directory / part.folder, self._directory / set_aside[-1])
+            else:
+                shutil.rmtree(self._directory / part.folder)
+        return set_aside
+
+    def _fetch(self, found: Found, folder: Path, manifest_source: int, manifest_part: Part) -> None:
+        if self._exchange is None:
+            return
+        rank, own = self._communicator.rank, self._own_part(found.part)
+        folder.mkdir(parents=True, exist_ok=True)
+        if own is None or own.generation is None:
+            with atomic_file(folder / MANIFEST) as file:
+                name = f"{self._directory.name}/{manifest_part.folder}/{MANIFEST}"
+                file.writelines(self._exchange.read(manifest_source, [name]))
+        for name in states_kept(self._disks, rank) if found.has_own_states else [CONSENSUS]:
+            sources = found.sources[name]
+            if rank not in sources:
+                source = list(sources)[rank % len(sources)]  # This spreads the load over the sources.
+                part = sources[source]
+                chunks = self._exchange.read(source, [f"{self._directory.name}/{part.folder}/{name}"])
+                store_state(folder / name, chunks, part.seals[name])
+
+    def _publish(self, folder: Path, name: str) -> None:
+        if not self._is_leader:
+            return
+        for unfinished in folder.glob(".tmp-*"):
+            unfinished.unlink()
+        os.replace(folder, inside(self._directory, name))
+        sync_directory(self._directory)
+        remove_unfinished(self._directory)
+
+    def _warn(self, message: str, *values: object) -> None:
+        if self._communicator.rank == 0:
+            logger.warning(message, *values)
+
+
+def remove_unfinished(directory: Path) -> None:
+    """Removes the unfinished checkpoints in `directory`."""
+    for leftover in directory.glob(".tmp-*"):
+        shutil.rmtree(leftover)

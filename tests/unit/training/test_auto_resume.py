@@ -1,0 +1,44 @@
+"""One command line with --auto-resume serves for every start of a run."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from pushreduce.settings.section import SettingsError
+from pushreduce.training.run_directory import RunDirectory
+from pushreduce.training.settings.command_line import parse
+
+
+@pytest.mark.parametrize("source", ["", "--recipe language-model", "--settings FILE"])
+def test_the_same_command_starts_and_then_resumes_the_run(tmp_path, source):
+    (tmp_path / "FILE").write_text("seed: 5\n")
+    words = f"--auto-resume --run-dir {tmp_path} --epochs 7 --trace {source}".replace(
+        "FILE", f"{tmp_path}/FILE"
+    )
+    first = parse(words.split())
+    assert (first.resume, first.trace) == (False, True)
+    # A run saves the defaults that it has chosen, and must keep them with another number of ranks.
+    chosen = replace(first.data, batch_size_per_rank=first.data.batch_size_per_rank or 3)
+    saved = replace(first, data=chosen).for_workers(32)
+    RunDirectory(tmp_path).save_settings(saved)
+    assert parse(words.split()) == replace(saved, resume=True, trace=False)
+
+
+def test_a_changed_settings_file_applies_to_the_resumed_run(tmp_path):
+    file = tmp_path / "mine.yaml"
+    words = ["--auto-resume", "--settings", str(file)]
+    file.write_text(f"run_dir: {tmp_path}\ntraining: {{epochs: 3}}\n")
+    RunDirectory(tmp_path).save_settings(parse(words))
+    file.write_text(f"run_dir: {tmp_path}\ntraining: {{epochs: 9}}\n")
+    assert (parse(words).resume, parse(words).training.epochs) == (True, 9)
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [("--auto-resume", "add --run-dir"), ("--auto-resume --resume --run-dir run", "remove one")],
+)
+def test_mistakes_are_named(words, message):
+    with pytest.raises(SettingsError, match=message):
+        parse(words.split())
