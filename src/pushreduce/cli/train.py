@@ -11,8 +11,7 @@ import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from pushreduce.communication.mpi import connection
-from pushreduce.communication.runtime import consistency, shutdown
+from pushreduce.communication.runtime import connection, consistency, shutdown
 from pushreduce.settings.section import SettingsError, documented_option, leaves
 from pushreduce.training.settings.command_line import Request, build_parser
 from pushreduce.training.settings.run import Settings, run_settings
@@ -35,7 +34,9 @@ def main(argv: list[str] | None = None) -> None:
             settings = replace(settings, worker="host")
     except SettingsError as error:
         problem = str(error)
-    communicator = connection.connect(problem, worker=settings.worker, settings=compared)
+    communicator = connection.connect(
+        problem, worker=settings.worker, settings=compared, backend=settings.training.backend
+    )
     # torch is imported only after the command line has been read, so that --help answers at once.
     from pushreduce.communication.interface.agreement import AgreedError
     from pushreduce.training.rank_setup import train_or_evaluate

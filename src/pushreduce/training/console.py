@@ -271,6 +271,8 @@ def resume_options(run: Run) -> str:
     if replica is not None and replica.disks.are_several:  # The absolute path may differ between the hosts.
         path = Path(run.settings.run_dir or DEFAULT_PARENT / path.name)
     options = f"--run-dir {shlex.quote(str(path))} --resume"
+    if run.settings.training.backend != "auto":  # It is not taken from the saved settings.
+        options += f" --backend {run.settings.training.backend}"
     if run.settings.trace:
         options += " --no-trace"  # A trace cannot be resumed.
     return options

@@ -35,6 +35,13 @@ def test_a_changed_settings_file_applies_to_the_resumed_run(tmp_path):
     assert (parse(words).resume, parse(words).training.epochs) == (True, 9)
 
 
+def test_a_resumed_run_uses_the_backend_on_which_its_ranks_have_connected(tmp_path):
+    RunDirectory(tmp_path).save_settings(parse(["--backend", "torch"]))
+    words = ["--run-dir", str(tmp_path), "--resume"]
+    assert parse(words).training.backend == "auto"
+    assert parse([*words, "--backend", "mpi"]).training.backend == "mpi"
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [("--auto-resume", "add --run-dir"), ("--auto-resume --resume --run-dir run", "remove one")],

@@ -140,6 +140,8 @@ class Request:
             return self.unresumed
         base = with_values(saved.load(), self._from_file)
         given = {**self._given, "run_dir": saved.run_dir, "resume": True}
+        # The ranks connect before they can see the saved settings, so a run does not keep its backend.
+        given["backend"] = self.unresumed.training.backend
         if (
             not self.must_resume
         ):  # A trace cannot be resumed, and this command line must serve for every start.
