@@ -25,7 +25,7 @@ from pushreduce.training.reporting.metrics import read_records
 NUM_HOSTS, RATE = 3, "100mbit"
 STEPS_PER_CHECKPOINT, NUM_CHECKPOINTS = 20, 4
 STEP_SECONDS = 0.15
-"""An all-reduce of the 1 MB model takes about 0.11 s, so training alone keeps the links busy most of the time."""
+"""An all-reduce of the 0.67 MB model needs 0.07 s at this rate, so training alone takes half of each link."""
 TRAINING = f"""
     --algorithm lasgd --dataset synthetic --model cnn --image-size 8 --batch-size-per-rank 2
     --num-synthetic-samples {2 * NUM_HOSTS * STEPS_PER_CHECKPOINT} --epochs {NUM_CHECKPOINTS}

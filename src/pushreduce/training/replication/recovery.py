@@ -79,6 +79,7 @@ def read_parts(directory: Path) -> list[Part]:
         if (match := _FOLDER.fullmatch(folder.name)) is None:
             continue
         manifest, _ = read_sealed_json(folder / MANIFEST)
+        mark: str | None
         if manifest is not None and "files" in manifest:  # Format 1 had no marks, and no separate seals.
             mark = hashlib.sha256(json.dumps(manifest, sort_keys=True).encode()).hexdigest()[:16]
             seals = {name: {**seal, "mark": mark} for name, seal in manifest["files"].items()}
@@ -131,7 +132,7 @@ class Recovery:
     def find_newest(self, worker_of_rank: Sequence[int]) -> Found | None:
         """Returns the newest checkpoint that has all that the job needs, or else the newest with a consensus model."""
         described = {part.mark: part for part in self.parts if part.generation is not None}
-        incomplete = []
+        incomplete: list[Found] = []
         for part in sorted(described.values(), key=lambda part: part.order, reverse=True):
             found = self._inspect(part, worker_of_rank)
             if CONSENSUS not in found.sources:

@@ -192,7 +192,7 @@ def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None)
     if is_evaluation:
         base = replace(base, trace=False)  # The saved value applied to the training.
     settings = with_values(
-        base, given | _values_of_shared_names(given, given.get("algorithm", base.algorithm))
+        base, {**given, **_values_of_shared_names(given, given.get("algorithm", base.algorithm))}
     )
     if file is not None and settings.evaluate is not None:
         _refuse_ignored(settings, base)

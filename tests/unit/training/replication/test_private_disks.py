@@ -6,17 +6,20 @@ The ranks are threads, and a disk is a directory. A job is a string with the let
 from __future__ import annotations
 
 import errno
+import json
 import os
 import shutil
+import subprocess
 import threading
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 from threaded_ranks import error_of, results_of
 
-from pushreduce.training import run_directory
+from pushreduce.training import rank_setup, run_directory
 from pushreduce.training.checkpointing.checkpoint import Checkpoints, fingerprint
 from pushreduce.training.checkpointing.names import complete_checkpoints
 from pushreduce.training.replication import checkpoints as replicated
@@ -177,6 +180,33 @@ def test_a_run_from_one_disk_moves_to_several_and_its_copies_count_as_the_same_r
     shutil.copytree(tmp_path / "a", tmp_path / "c")
     assert resume(tmp_path, "ba", 2) == (1, True)
     assert resume(tmp_path, "cb") == (2, True)
+
+
+@pytest.mark.parametrize("release", ["fa42fe1", "0a30a58"])
+def test_a_checkpoint_of_an_earlier_release_moves_to_several_disks(tmp_path, release):
+    archive = Path(__file__).parents[3] / "compatibility" / "releases" / release / "runs.tar.xz"
+    subprocess.run(["tar", "-xf", archive, "-C", tmp_path], check=True, timeout=60)
+    run = min(tmp_path.rglob("checkpoints")).parent.rename(tmp_path / "a")
+    newest = run / "checkpoints" / complete_checkpoints(run / "checkpoints")[-1]
+    model, size = (
+        json.loads((newest / "manifest.json").read_text())["model"],
+        len(list(newest.glob("rank*.pt"))),
+    )
+    for disks in ("b".ljust(size, "a"), "b" * size):
+        loaded = results_of(
+            size, on_rank(tmp_path, disks, lambda job: job.checkpoints.load_newest(model), resume=True)
+        )
+        assert {(each.path.name, each.same_layout) for each in loaded} == {(newest.name, True)}
+
+
+def test_hosts_with_data_sets_of_different_sizes_are_refused():
+    def check(communicator):
+        size = 100 - (communicator.rank == 2)
+        workload = SimpleNamespace(num_train_samples=size, num_validation_samples=9, sample_noun="images")
+        rank_setup._check_same_data(communicator, workload)
+
+    assert results_of(2, check) == [None, None]
+    assert "finds 99 training and 9 validation images" in str(error_of(3, check))
 
 
 def test_a_returning_host_does_not_bring_back_an_abandoned_history(tmp_path, caplog):
