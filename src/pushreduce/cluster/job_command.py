@@ -75,8 +75,7 @@ class JobCommand:
         """
         launcher = list(self._launcher)
         if hosts != self.hosts:
-            # The user's own lines are reused, because launchers differ in the format that they read.
-            lines = [self._host_lines[host.line - 1] for host in hosts]
+            lines = hostfile.lines_of(hosts, self._host_lines)
             new_hostfile.write_text("".join(line + "\n" for line in lines))
             _replace(launcher, _HOST_LIST, ",".join(lines))
             _replace(launcher, _HOSTFILE, str(new_hostfile))
@@ -93,10 +92,7 @@ class JobCommand:
             return hosts.split(",")
         if (path := self._value_of(_HOSTFILE)) is None:
             return []
-        try:
-            return Path(path).read_text().splitlines()
-        except (OSError, UnicodeDecodeError) as error:
-            raise ValueError(f"cannot read the hostfile {path}: {error}") from error
+        return hostfile.read_text(path).splitlines()
 
     def _value_of(self, names: tuple[str, ...]) -> str | None:
         place = _place(self._launcher, names)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from pushreduce.settings.section import SettingsError
+from pushreduce.settings.spelling import meant_name
 
 _FOLDER = Path(__file__).parent
 
@@ -23,6 +24,7 @@ def path_of(name: str) -> Path:
     Raises:
         SettingsError: if there is no such recipe.
     """
+    name = meant_name(name, names())
     if name not in names():
         raise SettingsError(f"there is no recipe named {name!r}: choose one of {', '.join(names())}")
     return _FOLDER / f"{name}.yaml"

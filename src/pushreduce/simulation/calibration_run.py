@@ -15,8 +15,8 @@ from pushreduce.communication.mpi.collectives.plain_mpi import PlainMPI
 from pushreduce.settings.section import BAD_INPUT
 from pushreduce.simulation import measurement
 from pushreduce.simulation.calibration import Calibration, StepTimes, fit, fit_steps
+from pushreduce.training.device import choose_device
 from pushreduce.training.model import initial_model
-from pushreduce.training.rank_setup import choose_device
 from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.training.settings.run import Settings

@@ -15,11 +15,12 @@ from typing import Any
 import torch
 
 from pushreduce import workloads
-from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
+from pushreduce.communication.interface.agreement import agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime import stop_signals
 from pushreduce.communication.runtime.environment import describe_environment
 from pushreduce.training import console
+from pushreduce.training.device import choose_device
 from pushreduce.training.evaluate import score_together
 from pushreduce.training.loop import TrainingLoop
 from pushreduce.training.model import check_batch_of_one, check_model_files, initial_model, load_model
@@ -195,38 +196,6 @@ def loader_workers(communicator: Communicator) -> int:
     cores_of_ranks = [cores for host, cores in communicator.allgather(own) if host == own[0]]
     num_cores = len(set().union(*cores_of_ranks))
     return min(_MAX_LOADER_WORKERS, max(1, num_cores // len(cores_of_ranks) - 1))
-
-
-def choose_device(wanted: str, communicator: Communicator) -> torch.device:
-    """Returns a GPU that only this rank uses, or the CPU. All ranks get the same kind, as they average together.
-
-    Args:
-        wanted: "auto", "cpu" or "cuda".
-
-    Raises:
-        AgreedError: if "cuda" is wanted and a rank has no GPU of its own.
-    """
-    if wanted == "cpu":
-        return torch.device("cpu")
-    visible = torch.cuda.device_count()
-    index = communicator.local_rank % max(visible, 1)  # Slurm may show each rank only its own GPU.
-    own = str(torch.cuda.get_device_properties(index).uuid) if visible else None
-    of_ranks = communicator.allgather(own)
-    without = [rank for rank, gpu in enumerate(of_ranks) if gpu is None or gpu in of_ranks[:rank]]
-    if wanted == "cuda" and not any(of_ranks):
-        raise AgreedError("--device cuda: PyTorch finds no GPU: use --device cpu")
-    if wanted == "cuda" and without and of_ranks[without[0]] is None:
-        raise AgreedError(
-            f"--device cuda: PyTorch finds no GPU for rank {without[0]}: use only hosts with GPUs, or --device cpu"
-        )
-    if wanted == "cuda" and without:
-        raise AgreedError(
-            f"--device cuda: no GPU for rank {without[0]}: start at most one rank per GPU, or use --device cpu"
-        )
-    if without:
-        return torch.device("cpu")
-    torch.cuda.set_device(index)
-    return torch.device("cuda", index)
 
 
 def _evaluate_file(

@@ -203,3 +203,14 @@ def test_seconds_of_a_simulated_run_are_called_virtual(tmp_path: Path) -> None:
         with matplotlib.rc_context({"svg.fonttype": "none"}):
             draw_curves([run], svg)
         assert expected in svg.read_text()
+
+
+def test_runs_whose_files_were_saved_on_windows_compare_the_same(
+    compare: Compare, two_runs: list[Path], tmp_path: Path
+) -> None:
+    expected = compare(*two_runs, "--output", tmp_path / "both.png").stdout
+    for name in ("settings.yaml", "summary.json"):
+        text = (two_runs[0] / name).read_text().replace("dataset: digits", "Dataset: Digits")
+        (two_runs[0] / name).write_text(text, encoding="utf-16", newline="\r\n")
+    done = compare(*two_runs, "--output", tmp_path / "both.png")
+    assert (done.returncode, done.stdout) == (0, expected)

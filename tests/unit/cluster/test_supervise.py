@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 from test_launch import VERSIONS, program
 
+from pushreduce.cluster.job_command import JobCommand
+
 ROOT = Path(__file__).parents[3]
 # The fake job records its arguments, and then runs `then`, which may save a checkpoint. $n counts the jobs.
 JOB = """[ "$1" != --version ] || {{ echo "{version}"; exit; }}
@@ -175,3 +177,12 @@ def test_mistakes_are_one_line(started, command, wrong) -> None:  # type: ignore
     assert errors.startswith("error: ")
     assert wrong in errors
     assert errors.count("\n") == 1
+
+
+def test_a_restart_keeps_the_slots_of_repeated_lines_and_ranges(tmp_path: Path) -> None:
+    (tmp_path / "hosts").write_text("a\nb\na\nann@n[1-3]:2\n", encoding="utf-16")
+    command = JobCommand(
+        f"pushreduce launch --hostfile {tmp_path}/hosts train.py --run-dir {tmp_path}".split()
+    )
+    command.again([host for host in command.hosts if host.name not in ("b", "n2")], tmp_path / "left")
+    assert (tmp_path / "left").read_text() == "a\na\nann@n1:2\nann@n3:2\n"

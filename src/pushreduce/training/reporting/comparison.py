@@ -8,13 +8,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from pushreduce._compat.formats.settings import migrate_settings
+from pushreduce.settings.file import load_values
 from pushreduce.settings.section import documented_option
 from pushreduce.training.reporting.run_metadata import RunMetadata
 from pushreduce.training.reporting.summary import Summary, shown_rows
-from pushreduce.training.settings.run import all_rules, run_settings
+from pushreduce.training.settings.run import all_rules, run_settings, settings_class
 
 # Each entry has a key of summary.json, a heading and a format.
 RESULTS = (
@@ -59,13 +58,10 @@ def read_settings(run: Path) -> dict[str, Any]:
     if not path.is_file():
         raise ValueError(f"{run} is not the directory of a run: it has no settings.yaml")
     flat: dict[str, Any] = {}
-    try:
-        tree = yaml.safe_load(path.read_text(encoding="utf-8"))
-    except yaml.YAMLError as error:
-        raise ValueError(f"{path} is not YAML: {' '.join(str(error).split())}") from error
-    if not isinstance(tree, dict):
+    tree = load_values(settings_class(), path, kind="settings file", migrate=migrate_settings)
+    if not isinstance(tree, dict) or not tree:
         raise ValueError(f"{path} holds no settings: leave that run out")
-    for key, value in migrate_settings(tree, path).items():
+    for key, value in tree.items():
         if isinstance(value, dict):
             flat.update(value)
         else:

@@ -191,7 +191,7 @@ def _draw_iterations(axis: Axes, summaries: Sequence[Summary], labels: Sequence[
 
 def _is_simulated(run_dir: Path) -> bool:
     environment = run_dir / "environment.json"
-    return environment.is_file() and "simulated" in json.loads(environment.read_text(encoding="utf-8"))
+    return environment.is_file() and "simulated" in json.loads(environment.read_bytes())
 
 
 def _read_curves(run_dir: Path) -> _Curves:

@@ -175,7 +175,7 @@ def read_summary(run_dir: Path) -> Summary:
             f"{run_dir} has no summary.json because the run has not finished: complete it with --resume"
         )
     try:
-        summary: Summary = json.loads(path.read_text(encoding="utf-8"))
+        summary: Summary = json.loads(path.read_bytes())
     except ValueError as error:
         raise ValueError(f"{path} is not JSON ({error})") from error
     if isinstance(summary, dict):
