@@ -42,14 +42,13 @@ PATIENCE_SECONDS = 400.0
 class ElasticJob:
     """The torchrun processes of a cluster, and their output with the time of each line."""
 
-    def __init__(self, cluster: Emulated, training: list[str]) -> None:
-        self.cluster, self._training = cluster, training
+    def __init__(self, cluster: Emulated, command: list[str]) -> None:
+        self.cluster, self._command = cluster, command
         self.processes: dict[int, subprocess.Popen[str]] = {}
         self.lines: list[tuple[float, int, str]] = []
 
     def join(self, host: int) -> None:
-        command = [*TORCHRUN, *python(str(TRAIN), *self._training)]
-        process = self.cluster.start("run", "--host", str(host), "--", *command, cwd=self.cluster.disks)
+        process = self.cluster.start("run", "--host", str(host), "--", *self._command, cwd=self.cluster.disks)
         self.processes[host] = process
 
         def read(stream) -> None:
@@ -137,7 +136,7 @@ def main() -> None:
     parser.add_argument("--log", type=Path, help="write the output of all hosts to this file")
     arguments = parser.parse_args()
     generator, rows, cluster = random.Random(arguments.seed), [], Emulated("elastic")
-    job = ElasticJob(cluster, TRAINING)
+    job = ElasticJob(cluster, [*TORCHRUN, *python(str(TRAIN), *TRAINING)])
     with tempfile.TemporaryDirectory() as disks:
         try:
             cluster.up("--hosts", str(NUM_HOSTS), "--rate", "100mbit", "--private-disks", disks)

@@ -7,20 +7,13 @@ one, except for pushreduce and its optional dependencies, so it behaves like a p
 from __future__ import annotations
 
 import json
-import os
-import shutil
-import subprocess
-import sys
-import sysconfig
-import venv
 import zipfile
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from launch import ROOT, Finished, run_command
-
-from pushreduce.settings.extras import EXTRA_OF_MODULE
+from launch import Finished, run_command
+from linked_environment import build_wheel, copy_sources, install, succeed
 
 pytestmark = pytest.mark.slow
 
@@ -38,21 +31,11 @@ class Installation:
         return run_command(words, cwd=cwd, env={"PYTHONPATH": ""})
 
 
-def succeed(*command: str | Path, cwd: Path) -> None:
-    variables = os.environ | {"PYTHONPATH": ""}
-    result = subprocess.run(command, cwd=cwd, env=variables, capture_output=True, text=True, timeout=120)
-    assert result.returncode == 0, result.stdout + result.stderr
-
-
 @pytest.fixture(scope="module")
 def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A git repository with the working tree's files, so that uncommitted changes are tested too."""
+    """A git repository with the working tree's files."""
     directory = tmp_path_factory.mktemp("repository")
-    generated = shutil.ignore_patterns("__pycache__", "*.egg-info", "runs")
-    for name in ("src", "experiments"):
-        shutil.copytree(ROOT / name, directory / name, symlinks=True, ignore=generated)
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, directory)
+    copy_sources(directory, ("src", "experiments"))
     git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
     for arguments in (["init"], ["add", "."], ["commit", "--no-verify", "-m", "Test"]):
         succeed(*git, *arguments, cwd=directory)
@@ -61,11 +44,7 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def wheel(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = tmp_path_factory.mktemp("wheel")
-    options = ["--no-deps", "--no-index", "--no-build-isolation"]
-    succeed(sys.executable, "-m", "pip", "wheel", *options, repository, cwd=directory)
-    (path,) = directory.glob("*.whl")
-    return path
+    return build_wheel(repository, tmp_path_factory.mktemp("wheel"))
 
 
 @pytest.fixture(scope="module", params=["wheel", "git"])
@@ -75,18 +54,7 @@ def installation(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
     else:
         origin = "git+" + request.getfixturevalue("repository").as_uri()
     prefix = tmp_path_factory.mktemp("environment")
-    venv.create(prefix, symlinks=True)
-    (site_packages,) = prefix.glob("lib/python*/site-packages")
-    for path in Path(sysconfig.get_path("platlib")).iterdir():
-        if "pushreduce" not in path.name and path.name.split("-")[0] not in EXTRA_OF_MODULE:
-            (site_packages / path.name).symlink_to(path)
-    # Horovod and mpi4py look for an MPI from PyPI or conda in the lib directory of their environment.
-    for path in Path(sys.prefix, "lib").iterdir():
-        if not (prefix / "lib" / path.name).exists():
-            (prefix / "lib" / path.name).symlink_to(path)
-    # Without --no-deps, pip also checks that the declared dependencies are satisfied.
-    options = ["--no-index", "--no-build-isolation", "--no-compile"]
-    succeed(prefix / "bin" / "python", "-m", "pip", "install", *options, origin, cwd=prefix)
+    install(origin, prefix, with_mpi=True)
     return Installation(prefix, origin)
 
 

@@ -98,7 +98,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "communication.virtual.exchange": {"communication.simulated.exchange": "Meeting=CollectiveOperation"},
     "integrations.optimizer": {"integrations.optimizer": "apart_from_gradients=without_autograd"},
-    "main": {"training.rank_setup": "choose_device run_rank"},
+    "main": {"training.device": "choose_device", "training.rank_setup": "run_rank"},
     "programs.calibrate": {"simulation.calibration_run": "Progress build_step"},
     "programs.check_cluster.main": {"cluster.check.report": "say"},
     "programs.compare": {
@@ -110,7 +110,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "programs.launch": {"cli.launch": "fail main"},
     "programs.simulate": {"simulation.simulated_run": "MAX_RECORDED_RANKS recorded_ranks"},
     "programs.supervise": {"cli.supervise": "main"},
-    "programs.train": {"training.rank_setup": "choose_device loader_workers run_rank"},
+    "programs.train": {"training.device": "choose_device", "training.rank_setup": "loader_workers run_rank"},
     "programs.translate": {"training.translator": "Translator cut"},
     "settings": {
         "communication.simulated.cluster.timeline": "FORWARD_SHARE",

@@ -56,7 +56,7 @@ def load_dataclass(dataclass: type[T], path: Path, *, kind: str, migrate: Migrat
     Raises:
         SettingsError: if the file cannot be read, or for the reasons of `dataclass_from_yaml`.
     """
-    return dataclass_from_yaml(dataclass, _read(path, kind), source=str(path), migrate=migrate)
+    return dataclass_from_yaml(dataclass, read_text(path, kind), source=str(path), migrate=migrate)
 
 
 def load_values(dataclass: type, path: Path, *, kind: str, migrate: Migration | None = None) -> Any:
@@ -65,7 +65,7 @@ def load_values(dataclass: type, path: Path, *, kind: str, migrate: Migration | 
     Raises:
         SettingsError: if the file cannot be read or is not valid YAML, or if `migrate` refuses the format.
     """
-    text = _read(path, kind)
+    text = read_text(path, kind)
     with _naming(str(path)):
         return _content(dataclass, text, migrate)
 
@@ -82,7 +82,8 @@ def dataclass_from_yaml(dataclass: type[T], text: str, *, source: str, migrate: 
         return _build(dataclass, _content(dataclass, text, migrate), dataclass, place="")
 
 
-def _read(path: Path, kind: str) -> str:
+def read_text(path: Path, kind: str) -> str:
+    """Returns the text of a file of this `kind`, or raises SettingsError."""
     try:
         return read_small_text(path, max_bytes=yaml_text.MAX_BYTES)
     except OSError as error:

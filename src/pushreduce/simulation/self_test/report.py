@@ -16,7 +16,7 @@ from pushreduce.communication.runtime.environment import describe_environment
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.simulation.self_test.checks import Check
 from pushreduce.simulation.self_test.running import Result, judge, record, why_skipped
-from pushreduce.training.rank_setup import choose_device
+from pushreduce.training.device import choose_device
 
 _NUM_SIMULATED_RANKS, _SIMULATED_RANKS_PER_HOST = 4, 2
 _BACKEND_FACTS = ("horovod", "mpi4py", "mpi_library", "all_reduce")

@@ -16,7 +16,7 @@ from pushreduce import algorithms, recipes
 from pushreduce._compat.formats.settings import migrate_settings
 from pushreduce.settings.command_line import Parser, add_settings, from_word, metavar_of, with_values
 from pushreduce.settings.error_text import listed
-from pushreduce.settings.file import UnreadableFileError, dataclass_from_yaml
+from pushreduce.settings.file import UnreadableFileError, dataclass_from_yaml, read_text
 from pushreduce.settings.help_text import help_of
 from pushreduce.settings.section import (
     Alias,
@@ -123,9 +123,8 @@ class Request:
         self.run_dir = self.unresumed.run_dir
         if given["auto_resume"] and self.run_dir is None:
             raise SettingsError("--auto-resume needs the directory of the run: add --run-dir")
-        if (
-            file is not None
-        ):  # None stands for a default that the run has chosen and saved at its first start.
+        if file is not None:
+            # None stands for a default that the run has chosen and saved at its first start.
             self._from_file = {name: value for name, value in leaves(base) if value is not None}
 
     def read_saved_run(self) -> SavedRun | None:
@@ -142,9 +141,8 @@ class Request:
         given = {**self._given, "run_dir": saved.run_dir, "resume": True}
         # The ranks connect before they can see the saved settings, so a run does not keep its backend.
         given["backend"] = self.unresumed.training.backend
-        if (
-            not self.must_resume
-        ):  # A trace cannot be resumed, and this command line must serve for every start.
+        if not self.must_resume:
+            # A trace cannot be resumed, and this command line must serve for every start.
             given["trace"] = False
         return _override(base, given, saved.source)
 
@@ -159,13 +157,10 @@ def read_saved_run(run_dir: str) -> SavedRun | None:
     """Returns the settings file in `run_dir` on this host, or None if there is none. Raises SettingsError."""
     path = Path(run_dir) / "settings.yaml"
     try:
-        return SavedRun(run_dir, str(path), path.read_text(encoding="utf-8-sig")) if path.is_file() else None
-    except OSError as error:
-        raise SettingsError(
-            f"settings file {path} cannot be read: {error.strerror}: correct the path"
-        ) from error
-    except UnicodeDecodeError as error:
-        raise SettingsError(f"settings file {path} is not UTF-8 text: save it as UTF-8") from error
+        is_file = path.is_file()
+    except OSError:  # Reading it reports the cause.
+        is_file = True
+    return SavedRun(run_dir, str(path), read_text(path, "settings file")) if is_file else None
 
 
 def _read_settings_file(given: Mapping[str, Any]) -> tuple[Path | None, Settings]:
