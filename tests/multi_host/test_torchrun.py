@@ -78,7 +78,7 @@ def test_the_readme_trains_on_two_hosts_without_mpi_or_horovod(cluster, tmp_path
         assert (run_dir / "metrics.rank1.jsonl").stat().st_size > 0
         assert len(list(run_dir.glob("checkpoints/*/rank*.pt"))) == 2
     assert summaries.keys() == {"lasgd", "sgp"}
-    assert all(summary["top1"] > 0.8 for summary in summaries.values())
+    assert all(summary["top1_percent"] > 80 for summary in summaries.values())
 
     # The manual says what listens: torchrun's store on all interfaces, and the ranks on their own addresses only.
     for host, expected in enumerate([{"*:29500"}, set()]):

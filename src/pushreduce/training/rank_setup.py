@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from pushreduce import workloads
-from pushreduce.communication.interface.agreement import agree, agree_with_root, build_on_all
+from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime import stop_signals
 from pushreduce.communication.runtime.environment import describe_environment
