@@ -1,10 +1,11 @@
-"""Prepares plain text for `--dataset text`. It learns a vocabulary and writes token files that training memory-maps.
+"""Prepares text for `--dataset text`. It learns a vocabulary and writes token files that training memory-maps.
 
     pushreduce prepare-text TEXT... --vocabulary-size 8192
 
-Each file is one document, unless --separator names the line between documents. Some documents are held out for
-validation. The output directory appears only when it is complete. The exit code is 2 after a mistake in the options or
-the text.
+A text file or a table's row is one document, unless --separator names the line between documents. Some documents are
+held out for validation, or the end of the text if it is one long document. Files may be compressed (.gz, .bz2, .xz).
+Every file that is skipped is reported. The output directory appears only when it is complete. The exit code is 2 after
+a mistake in the options or the text.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import ClassVar
 
 from pushreduce.cli.entry import clean_exit
 from pushreduce.settings.command_line import Parser, add_settings
+from pushreduce.settings.error_text import without_breaks
 from pushreduce.settings.section import Section, SettingsError, check
 
 
@@ -25,7 +27,7 @@ class Options(Section):
     """The text and its tokenisation."""
 
     text: tuple[Path, ...] = ()
-    """Text files, or directories whose *.txt files are read."""
+    """Files, or directories to search for text (*.txt, *.md) and tables (*.jsonl, *.json, *.csv, *.parquet)."""
     output: Path = Path("data/text")
     """The directory to create."""
     vocabulary_size: int = 8192
@@ -36,6 +38,8 @@ class Options(Section):
     """The line between the documents of a file, such as '<|endoftext|>'. Give ' ' for a blank line."""
     validation_share: float = 0.01
     """The fraction of the text that is held out for validation."""
+    column: str | None = None
+    """The column or JSON field that holds the text of a table's rows. By default, it is the one named text."""
 
     INTERVALS: ClassVar[dict[str, str]] = {"vocabulary_size": "[300, 1000000]", "validation_share": "(0, 1)"}
 
@@ -59,17 +63,27 @@ def main(argv: list[str] | None = None) -> None:
         options = Options(**build_parser().parse_given(sys.argv[1:] if argv is None else argv))
         check(options)
         # This imports torch, which takes a second.
-        from pushreduce.workloads.language.preparation import Documents, prepare
+        from pushreduce.workloads.language.documents import Documents
+        from pushreduce.workloads.language.preparation import prepare
 
+        documents = Documents(options.text, options.separator, options.column)
+        notes: list[str] = []
         record = prepare(
-            Documents(options.text, options.separator),
+            documents,
             options.output,
             vocabulary=options.vocabulary or options.vocabulary_size,
             validation_share=options.validation_share,
+            report=notes.append,
         )
+    for line in (
+        *(f"skipped {path}: {reason}" for path, reason in sorted(documents.skipped.items())),
+        *(f"{path}: {warning}" for path, warning in documents.warnings.items()),
+        *notes,
+    ):
+        print(without_breaks(line), file=sys.stderr)
     print(f"{options.output}: a vocabulary of {record.vocabulary_size:,} pieces")
     for name, split in (("training", record.train), ("validation", record.validation)):
-        documents = f"{split.documents:,} document{'' if split.documents == 1 else 's'}"
-        print(f"{name}: {documents}, {split.characters:,} characters, {split.tokens:,} tokens")
+        count = f"{split.documents:,} document{'' if split.documents == 1 else 's'}"
+        print(f"{name}: {count}, {split.characters:,} characters, {split.tokens:,} tokens")
     recipe = "--recipe language-model"
     print(f"to train on it:\n  pushreduce train {recipe} --data-dir {shlex.quote(str(options.output))}")

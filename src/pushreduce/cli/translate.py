@@ -9,10 +9,8 @@ translated in parts. With --reference, the BLEU score of the whole text is print
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
-from typing import BinaryIO
 
 from pushreduce.cli.entry import clean_exit
 from pushreduce.settings.command_line import Parser
@@ -53,33 +51,32 @@ def _translate_input(run: Path, beam_size: int, reference: Path | None) -> None:
     # torch is imported only after the command line has been read, so that --help answers at once.
     from pushreduce.training.translator import Translator
     from pushreduce.workloads.translation import bleu
-    from pushreduce.workloads.translation.text import read_lines
+    from pushreduce.workloads.translation.text import count_to_last_text, read_valid_lines
 
     if sys.stdin is None:  # The caller has closed it.
         raise ValueError("there is no input: give the text on standard input")
-    references = None if reference is None else [line or "" for line in read_lines(reference)]
+    references = None if reference is None else list(read_valid_lines(reference))
     translator = Translator(run, beam_size)
     translations: list[str] = []
-    while lines := list(islice(_read(sys.stdin.buffer, len(translations)), _LINES_AT_A_TIME)):
+    remaining = read_valid_lines(sys.stdin.buffer)
+    num_to_last_text = 0
+    while lines := list(islice(remaining, _LINES_AT_A_TIME)):
+        if count := count_to_last_text(lines):
+            num_to_last_text = len(translations) + count
         translations += (new := translator.translate(lines))
-        # The output is UTF-8 like the input, whatever the locale.
+        # The output is UTF-8, whatever the locale and the encoding of the input.
         sys.stdout.buffer.write("".join(f"{line}\n" for line in new).encode())
         sys.stdout.buffer.flush()
     if references is None:
         return
     if len(references) != len(translations):
-        raise ValueError(f"{reference} has {len(references)} lines, and {len(translations)} were translated")
+        if count_to_last_text(references) != num_to_last_text:
+            raise ValueError(
+                f"{reference} has {len(references)} lines, and {len(translations)} were translated"
+            )
+        references, translations = references[:num_to_last_text], translations[:num_to_last_text]
     if not references:
         raise ValueError(f"the input and {reference} are empty: there is nothing to measure")
     print(
         f"BLEU {bleu.measure(bleu.count(translations, references)):.2f}, {bleu.signature()}", file=sys.stderr
     )
-
-
-def _read(file: BinaryIO, num_read: int) -> Iterator[str]:
-    """Yields the remaining lines without their line endings. Only a line feed ends a line."""
-    for number, line in enumerate(file, start=num_read + 1):
-        try:
-            yield line.removesuffix(b"\n").removesuffix(b"\r").decode()
-        except UnicodeDecodeError as error:
-            raise ValueError(f"line {number} of the input is not UTF-8 text: convert it") from error

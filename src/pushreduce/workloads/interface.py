@@ -9,6 +9,7 @@ from typing import NamedTuple
 from torch import Tensor, nn
 
 from pushreduce.workloads.batches import Batch, TrainBatches
+from pushreduce.workloads.components.fingerprint import fingerprint
 from pushreduce.workloads.metric import Metric
 
 
@@ -50,6 +51,8 @@ class Workload(ABC):
     """The number of training samples of each rank."""
     batch_size_per_rank: int
     """The number of samples in a training batch. It is an upper bound if samples come in groups, as tokens do."""
+    data_warnings: Sequence[str] = ()
+    """What the user should know about the data, such as files that are not used. Each warning is one line."""
 
     @property
     @abstractmethod
@@ -67,6 +70,19 @@ class Workload(ABC):
     def files_of_model(self) -> dict[str, bytes]:
         """Returns the files that must be stored next to a saved model, such as its vocabulary, as contents by name."""
         return {}
+
+    def describe_data(self) -> dict[str, int | str]:
+        """Returns facts about the whole data set, which must be equal on all ranks, by the noun that names them.
+
+        They must not depend on the rank or on where a host keeps the data.
+        """
+        return {
+            **{
+                f"checksum of {name}": fingerprint(content) for name, content in self.files_of_model().items()
+            },
+            f"number of training {self.sample_noun}": self.num_train_samples,
+            f"number of validation {self.sample_noun}": self.num_validation_samples,
+        }
 
     @abstractmethod
     def train_batches(self) -> TrainBatches:

@@ -25,7 +25,7 @@ VOCABULARY = "vocabulary.model"
 PADDING, UNKNOWN, BEGIN, END = range(4)
 MIN_SIZE = 300
 """The smallest --vocabulary-size. The special tokens and the byte values alone take 260 pieces."""
-_LONGEST_LINE = 2**16 - 1
+LONGEST_LINE = 2**16 - 1
 """The longest training line in bytes.
 
 SentencePiece skips longer lines, and its default limit of 4192 would skip every line of some texts that have one
@@ -100,7 +100,7 @@ def train_vocabulary(lines: Iterable[str], path: Path, *, size: int, normalise: 
         model_type="bpe",
         vocab_size=size,
         character_coverage=0.9995,
-        max_sentence_length=_LONGEST_LINE,
+        max_sentence_length=LONGEST_LINE,
         byte_fallback=True,
         normalization_rule_name="nmt_nfkc" if normalise else "identity",
         remove_extra_whitespaces=normalise,
@@ -130,7 +130,7 @@ def _explain(error: RuntimeError) -> str:
     if too_low := re.search(r"smaller than required_chars\. \d+ vs (\d+)", message):
         return f"the text has too many different characters: give --vocabulary-size {too_low[1]} or more"
     if "sentences_.empty()" in message:
-        return f"every line of the text is empty or longer than {_LONGEST_LINE} bytes: use other text"
+        return f"every line of the text is empty or longer than {LONGEST_LINE} bytes: use other text"
     return f"SentencePiece reports {message[-160:]!r}: change --vocabulary-size or use more text"
 
 

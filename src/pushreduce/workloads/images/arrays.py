@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import fcntl
-import gzip
 import math
-import zlib
-from collections.abc import Iterator
-from contextlib import contextmanager
+import tarfile
+from collections.abc import Callable
+from contextlib import suppress
+from http.client import HTTPException
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +16,9 @@ from torch import Tensor
 from torch.nn import functional
 
 from pushreduce.workloads.batches import Batch, Loaded, Request
+from pushreduce.workloads.components.data_file import open_bytes
+from pushreduce.workloads.components.file_names import find_entry
+from pushreduce.workloads.components.fingerprint import fingerprint, spread_rows
 from pushreduce.workloads.images.dataset import ImageDataset, ImageSplit, Normalisation
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings
@@ -65,6 +68,9 @@ class ImageArrays(ImageSplit):
             white=self._white,
             crop_padding=self._crop_padding,
         )
+
+    def fingerprint(self) -> str:
+        return fingerprint(self.labels, self._images.numpy()[spread_rows(len(self))])
 
     def __getitem__(self, request: Request) -> Loaded:
         images = self._images[torch.from_numpy(request.rows)]
@@ -120,15 +126,21 @@ def open_fashion_mnist(settings: DataSettings, _own: ImageSettings, _seed: int) 
     directory of the Debian package dataset-fashion-mnist is searched as well.
     """
     directory = Path(settings.data_dir or "data/fashion-mnist")
-    if settings.download:
-        from torchvision.datasets import FashionMNIST
-
-        with _download("Fashion-MNIST", directory):
-            for is_train in (True, False):
-                FashionMNIST(str(directory), train=is_train, download=True)
     folders = [directory, directory / "FashionMNIST" / "raw"]
     if settings.data_dir is None:
         folders.append(_DEBIAN_FASHION_MNIST)
+    if not settings.download:
+        return _read_fashion_mnist(folders)
+
+    def download() -> None:
+        from torchvision.datasets import FashionMNIST
+
+        FashionMNIST(str(directory), download=True)  # It fetches the files of both splits.
+
+    return _read_or_download("Fashion-MNIST", directory, lambda: _read_fashion_mnist(folders), download)
+
+
+def _read_fashion_mnist(folders: list[Path]) -> ImageDataset:
     normalisation = Normalisation((0.2860,), (0.3530,))
     splits = []
     for prefix in ("train", "t10k"):
@@ -136,7 +148,7 @@ def open_fashion_mnist(settings: DataSettings, _own: ImageSettings, _seed: int) 
         labels = read_idx(_find_fashion_mnist(f"{prefix}-labels-idx1-ubyte", folders))
         if images.shape != (len(labels), 28, 28) or not len(labels) or labels.max() > 9:
             raise ValueError(
-                f"the {prefix} images and labels of Fashion-MNIST in {directory} do not match; download them again"
+                f"the {prefix} images and labels of Fashion-MNIST in {folders[0]} do not match; download them again"
             )
         splits.append(ImageArrays(images[:, None], labels, normalisation))
     train, validation = splits
@@ -148,9 +160,19 @@ def open_cifar10(settings: DataSettings, _own: ImageSettings, _seed: int) -> Ima
     from torchvision.datasets import CIFAR10
 
     directory = Path(settings.data_dir or "data/cifar10")
-    if settings.download:
-        with _download("CIFAR-10", directory):
-            CIFAR10(str(directory), download=True)
+    if not settings.download:
+        return _read_cifar10(directory)
+    return _read_or_download(
+        "CIFAR-10",
+        directory,
+        lambda: _read_cifar10(directory),
+        lambda: CIFAR10(str(directory), download=True),
+    )
+
+
+def _read_cifar10(directory: Path) -> ImageDataset:
+    from torchvision.datasets import CIFAR10
+
     try:
         # The files are pickles, so it matters that torchvision opens only files whose MD5 checksum it knows.
         train, validation = (CIFAR10(str(directory), train=is_train) for is_train in (True, False))
@@ -173,15 +195,13 @@ def open_cifar10(settings: DataSettings, _own: ImageSettings, _seed: int) -> Ima
 
 
 def read_idx(path: Path) -> np.ndarray:
-    """Reads a uint8 array from a file in MNIST's idx format. A file whose name ends in .gz is decompressed.
+    """Reads a uint8 array from a file in MNIST's idx format, which may be compressed.
 
     Raises:
         ValueError: The file is damaged or has another format.
     """
-    try:
-        content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
-    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-        raise ValueError(f"{path} is damaged ({error}); download it again") from error
+    with open_bytes(path) as file:
+        content = file.read()
     # The file is big-endian. It holds the element type, the number of dimensions, their sizes and the elements.
     magic = int.from_bytes(content[:4], "big")
     num_dimensions = magic & 0xFF
@@ -199,26 +219,35 @@ def read_idx(path: Path) -> np.ndarray:
 
 def _find_fashion_mnist(name: str, folders: list[Path]) -> Path:
     for folder in folders:
-        for path in (folder / f"{name}.gz", folder / name):
-            if path.is_file():
-                return path
+        # Some archivers unpack the files under the name that is stored inside them, which has a dot.
+        path = find_entry(folder, f"{name}.gz", name, name.replace("-idx", ".idx"))
+        if path is not None and path.is_file():
+            return path
     raise ValueError(
         f"no {name}.gz of Fashion-MNIST in {folders[0]}; add --download, or set --data-dir to the directory that "
         f"contains it (the Debian package dataset-fashion-mnist installs it in {_DEBIAN_FASHION_MNIST})"
     )
 
 
-@contextmanager
-def _download(name: str, directory: Path) -> Iterator[None]:
-    """Lets one rank per host download while the others wait, and turns a failure into a one-line error."""
+def _read_or_download(
+    name: str, directory: Path, read: Callable[[], ImageDataset], download: Callable[[], object]
+) -> ImageDataset:
+    """Reads a data set, and downloads it first if it is missing or incomplete.
+
+    Of the ranks that share a disk, one downloads while the others wait. A host that has the data needs neither
+    internet access nor a writable directory.
+    """
+    with suppress(ValueError):  # The read after the download reports whatever is still wrong.
+        return read()
     try:
         directory.mkdir(parents=True, exist_ok=True)
         with open(directory / ".download.lock", "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            yield
-    except (OSError, RuntimeError) as error:
-        reason = str(error).splitlines()[0]
+            download()  # torchvision does nothing if another rank has completed the files meanwhile.
+    except (OSError, RuntimeError, EOFError, HTTPException, tarfile.TarError) as error:
+        reason = " ".join(str(error).split()) or type(error).__name__
         raise ValueError(
             f"{name} could not be downloaded to {directory} ({reason}); "
             "copy it there from a machine with internet access"
         ) from error
+    return read()

@@ -6,13 +6,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from pushreduce.workloads.batches import Loaded, Request
+from pushreduce.workloads.components.fingerprint import fingerprint
 
 
 class ImageSplit(ABC):
@@ -23,6 +24,10 @@ class ImageSplit(ABC):
 
     def __len__(self) -> int:
         return len(self.labels)
+
+    def fingerprint(self) -> str:
+        """Returns a hash of the labels. A split that is read from files also hashes a few of its images."""
+        return fingerprint(self.labels)
 
     @abstractmethod
     def select(self, rows: np.ndarray) -> ImageSplit:
@@ -56,6 +61,13 @@ class ImageDataset:
     """The channels, height and width of the model's input."""
     class_names: list[str]
     normalisation: Normalisation
+    warnings: tuple[str, ...] = ()
+    """One line for each kind of file that was found but is not used."""
+
+    @cached_property
+    def fingerprints(self) -> tuple[str, str]:
+        """The fingerprints of the training and the validation split."""
+        return self.train.fingerprint(), self.validation.fingerprint()
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from __future__ import annotations
 import struct
 import warnings
 import zlib
+from collections.abc import Sequence
 from io import BytesIO
 from typing import Protocol
 
@@ -20,6 +21,7 @@ from torch import Tensor
 from torchvision.transforms import v2
 
 from pushreduce.workloads.batches import Batch, Loaded, Request
+from pushreduce.workloads.components.fingerprint import fingerprint, spread_rows
 from pushreduce.workloads.images.dataset import ImageDataset, ImageSplit, Normalisation, seeded_transforms
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings
@@ -80,6 +82,15 @@ class EncodedImages(ImageSplit):
         return EncodedImages(
             self._files.select(rows), self.labels[rows], self._image_size, skip_corrupt=self._skip_corrupt
         )
+
+    def fingerprint(self) -> str:
+        contents = []
+        for row in spread_rows(len(self)).tolist():
+            try:
+                contents.append(self._files.read(row))
+            except OSError:  # The rank that needs this image reports it by name.
+                contents.append(b"unreadable")
+        return fingerprint(self.labels, *contents)
 
     def __getitem__(self, request: Request) -> Loaded:
         images, rows, skipped = [], [], []
@@ -164,11 +175,16 @@ def image_dataset(
     train: tuple[Files, np.ndarray],
     validation: tuple[Files, np.ndarray],
     class_names: list[str],
+    unused: Sequence[str] = (),
 ) -> ImageDataset:
-    """Builds a data set from two splits, each given as its files and their labels."""
+    """Builds a data set from two splits, each given as its files and their labels.
+
+    Args:
+        unused: The warnings about files that are not part of either split.
+    """
     train_split, validation_split = (
         EncodedImages(files, labels, own.image_size, skip_corrupt=settings.skip_corrupt)
         for files, labels in (train, validation)
     )
     shape = (3, own.image_size, own.image_size)
-    return ImageDataset(train_split, validation_split, shape, class_names, _IMAGENET)
+    return ImageDataset(train_split, validation_split, shape, class_names, _IMAGENET, tuple(unused))

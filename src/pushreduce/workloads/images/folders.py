@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import os
+import unicodedata
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 from torchvision.datasets import ImageFolder
 from torchvision.datasets.folder import IMG_EXTENSIONS
 
+from pushreduce.workloads.components.file_names import entries_of, find_entry, is_system_file
 from pushreduce.workloads.images.dataset import ImageDataset
 from pushreduce.workloads.images.encoded import image_dataset
 from pushreduce.workloads.images.settings import ImageSettings
@@ -19,6 +20,8 @@ from pushreduce.workloads.settings import DataSettings
 
 _KAGGLE = Path("ILSVRC", "Data", "CLS-LOC")
 """The directory that contains train and val in the archive of Kaggle's ImageNet competition."""
+_LABEL_SUFFIXES = (".txt", ".csv", ".json", ".xml", ".md", ".mat")
+"""Labels and descriptions often lie next to the images, and need no warning."""
 
 
 class FolderFiles:
@@ -55,46 +58,94 @@ def open_image_folder(settings: DataSettings, own: ImageSettings, _seed: int) ->
     """Opens an ImageNet-style directory. The classes are the subdirectories of train, in alphabetical order."""
     directory = Path(settings.data_dir or "data/imagefolder")
     root = directory / _KAGGLE if (directory / _KAGGLE).is_dir() else directory
-    train = _scan(root / "train")
+    train_folder = _find_split(root, "train")
+    unused: list[str] = []
+    train = _Scan(train_folder, unused)
     classes: list[str] = list(train.classes)
+    folder = _find_split(root, "val", "validation", "valid")
     flat: list[Path] = []
-    if not (root / "val" / classes[0]).is_dir():
-        flat = sorted(path for path in root.glob("val/*") if path.suffix.lower() in IMG_EXTENSIONS)
+    if not (folder / classes[0]).is_dir():
+        flat = [path for path in entries_of(folder) if path.suffix.lower() in IMG_EXTENSIONS]
     if flat:
-        labels = read_validation_labels((directory, root, root / "val"), flat, classes)
+        labels = read_validation_labels((directory, root, folder), flat, classes)
         paths: Iterable[str | Path] = flat
+        others = set(entries_of(folder)) - set(flat)
+        unused += sorted(str(path) for path in others if path.suffix.lower() not in _LABEL_SUFFIXES)
     else:
-        validation = _scan(root / "val")
-        if classes != validation.classes:
-            different = sorted(set(classes) ^ set(validation.classes))
-            raise ValueError(
-                f"train and val in {root} must contain the same classes; only one of them has "
-                + ", ".join(different[:5])
-                + (f" and {len(different) - 5} more" if len(different) > 5 else "")
-            )
-        labels = np.array(validation.targets, dtype=np.int64)
+        validation = _Scan(folder, unused)
+        labels = _match_classes(classes, validation.classes, root)[validation.targets]
         paths = (path for path, _ in validation.samples)
+    warning = (
+        f"not all files in {root} are used, because an image must be named *{', *'.join(IMG_EXTENSIONS)} and be in "
+        f"the directory of its class: skipped {len(unused):,}, such as {', '.join(unused[:3])}"
+    )
     return image_dataset(
         settings,
         own,
         (
-            FolderFiles.from_paths(root / "train", (path for path, _ in train.samples)),
+            FolderFiles.from_paths(train_folder, (path for path, _ in train.samples)),
             np.array(train.targets, dtype=np.int64),
         ),
-        (FolderFiles.from_paths(root / "val", paths), labels),
+        (FolderFiles.from_paths(folder, paths), labels),
         classes,
+        [warning] if unused else [],
     )
 
 
-def _scan(folder: Path) -> Any:
-    if not folder.is_dir():
+def _find_split(root: Path, *names: str) -> Path:
+    folder = find_entry(root, *names)
+    if folder is None or not folder.is_dir():
         raise ValueError(
-            f"no directory {folder}; --data-dir must contain train and val, each with one subdirectory per class"
+            f"no directory {root / names[0]}; --data-dir must contain train and val, each with one subdirectory "
+            "per class"
         )
-    try:
-        return ImageFolder(str(folder))
-    except FileNotFoundError as error:  # There is no class, or a class has no image.
-        reason = str(error).splitlines()[0]
+    return folder
+
+
+def _match_classes(train: list[str], validation: list[str], root: Path) -> np.ndarray:
+    """Returns the index in `train` of each class in `validation`, int64. macOS may spell accents differently."""
+    if train == validation:
+        return np.arange(len(train), dtype=np.int64)
+    train, validation = (
+        [unicodedata.normalize("NFC", name) for name in names] for names in (train, validation)
+    )
+    if different := sorted(set(train) ^ set(validation)):
         raise ValueError(
-            f"{reason.rstrip('. ')}; give each class a directory of images, and remove empty directories"
-        ) from error
+            f"train and val in {root} must contain the same classes; only one of them has "
+            + ", ".join(different[:5])
+            + (f" and {len(different) - 5} more" if len(different) > 5 else "")
+        )
+    return np.array([train.index(name) for name in validation], dtype=np.int64)
+
+
+class _Scan(ImageFolder):
+    """torchvision's list of the images under a directory, without system files. Other files are added to `unused`."""
+
+    def __init__(self, folder: Path, unused: list[str]) -> None:
+        self._unused, self._prefix_length = unused, len(str(folder)) + 1
+        try:
+            super().__init__(str(folder), is_valid_file=self._is_image)
+        except FileNotFoundError as error:  # There is no class, or a class has no image.
+            reason = str(error).splitlines()[0]
+            raise ValueError(
+                f"{folder}: {reason.rstrip('. ')}; give each class a directory of images "
+                f"(*{', *'.join(IMG_EXTENSIONS)}), and remove empty directories"
+            ) from error
+
+    def find_classes(self, directory: str) -> tuple[list[str], dict[str, int]]:
+        entries = entries_of(Path(directory))
+        self._unused += [
+            str(path) for path in entries if path.is_file() and path.suffix.lower() not in _LABEL_SUFFIXES
+        ]
+        classes = sorted(path.name for path in entries if path.is_dir())
+        if not classes:
+            raise FileNotFoundError("it has no class directories")
+        return classes, {name: number for number, name in enumerate(classes)}
+
+    def _is_image(self, path: str) -> bool:
+        if any(map(is_system_file, path[self._prefix_length :].split(os.sep))):
+            return False
+        is_image = path.lower().endswith(IMG_EXTENSIONS)
+        if not is_image and not path.lower().endswith(_LABEL_SUFFIXES):
+            self._unused.append(path)
+        return is_image

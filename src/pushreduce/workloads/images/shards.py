@@ -22,12 +22,20 @@ from typing import NamedTuple
 import numpy as np
 
 from pushreduce.settings.atomic_file import atomic_file
+from pushreduce.settings.text_file import encoding_of
+from pushreduce.workloads.components.data_file import plain_name
+from pushreduce.workloads.components.file_names import entries_of, is_system_file
 from pushreduce.workloads.images.dataset import ImageDataset
 from pushreduce.workloads.images.encoded import image_dataset
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings
 
 _IMAGE_EXTENSIONS = ("jpg", "jpeg", "png", "webp")
+_RARER_IMAGE_EXTENSIONS = ("bmp", "gif", "jfif", "pgm", "ppm", "tif", "tiff")
+_METADATA = re.compile(r"(\./)?__[^/]*__($|/)")
+"""Matches the members that the webdataset library reserves for metadata, such as __meta__."""
+_INDEX_VERSION = 2
+"""It is part of a cached index's name. Raise it when the rules for reading a shard change."""
 _NUM_THREADS = 8
 _MAX_CLASSES = 10**6  # The model has one output for every class up to the largest label.
 # The size in bytes of the tar header before each file's data. The header starts with the file's name.
@@ -72,7 +80,9 @@ class ShardFiles:
 def open_shards(settings: DataSettings, own: ImageSettings, _seed: int) -> ImageDataset:
     """Opens WebDataset shards. The classes are the integers from 0 to the largest training label."""
     directory = Path(settings.data_dir or "data/webdataset")
-    train_paths, validation_paths = (_find(directory, split) for split in ("train", "val"))
+    (train_paths, compressed_train), (validation_paths, compressed_validation) = (
+        _find(directory, split) for split in ("train", "val")
+    )
     train, validation = read_index(train_paths), read_index(validation_paths)
     num_classes = int(train.labels.max()) + 1
     if int(validation.labels.max()) >= num_classes:
@@ -80,29 +90,43 @@ def open_shards(settings: DataSettings, own: ImageSettings, _seed: int) -> Image
             f"the validation shards in {directory} contain class {int(validation.labels.max())}, but the training "
             f"shards only go up to class {num_classes - 1}: check whether training shards are missing"
         )
+    compressed = [*compressed_train, *compressed_validation]
+    warnings = [
+        f"compressed shards cannot be read, so decompress them: skipped {len(compressed):,}, such as {path}"
+        for path in compressed[:1]
+    ]
     return image_dataset(
         settings,
         own,
         (ShardFiles(train_paths, train), train.labels),
         (ShardFiles(validation_paths, validation), validation.labels),
         [str(number) for number in range(num_classes)],
+        warnings,
     )
 
 
-def _find(directory: Path, split: str) -> list[Path]:
-    # The last match in a name decides the split. For example, retrieval-train-0000.tar is a training shard.
-    named = [
-        path
-        for path in directory.glob(f"*{split}*.tar")
-        if path.name.rfind(split) == max(map(path.name.rfind, ("train", "val")))
-    ]
-    paths = sorted([*named, *directory.glob(f"{split}*/*.tar")])
+def _find(directory: Path, split: str) -> tuple[list[Path], list[Path]]:
+    """Returns the shards of a split, and those that exist only in compressed form."""
+    found = []
+    for path in entries_of(directory):
+        name = path.name.lower()
+        if path.is_dir():
+            found += entries_of(path) if name.startswith(split) else []
+        # The last match in a name decides the split. For example, retrieval-train-0000.tar is a training shard.
+        elif name.rfind(split) == max(0, *map(name.rfind, ("train", "val"))):
+            found.append(path)
+    paths = sorted(path for path in found if path.suffix.lower() == ".tar")
+    unpacked = (
+        (path, path.with_suffix(".tar") if path.suffix.lower() == ".tgz" else plain_name(path))
+        for path in found
+    )
+    compressed = [path for path, plain in unpacked if plain.suffix.lower() == ".tar" and not plain.exists()]
     if not paths:
         raise ValueError(
             f"no shards *{split}*.tar in {directory}; set --data-dir to the directory that contains the uncompressed "
             "train-*.tar and val-*.tar"
         )
-    return paths
+    return paths, compressed
 
 
 def read_index(paths: Sequence[Path]) -> Index:
@@ -112,7 +136,7 @@ def read_index(paths: Sequence[Path]) -> Index:
         ValueError: A shard is damaged or contains an image without a label.
     """
     state = [(str(path.resolve()), path.stat().st_size, path.stat().st_mtime_ns) for path in paths]
-    name = hashlib.sha256(json.dumps(state).encode()).hexdigest()[:24]
+    name = hashlib.sha256(json.dumps([_INDEX_VERSION, state]).encode()).hexdigest()[:24]
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "pushreduce")
     cached = cache / f"shards-{name}.npz"
     try:
@@ -162,32 +186,70 @@ def _samples(path: Path) -> Iterator[tuple[int, int, int]]:
     """Yields the offset, size and label of every image in a shard."""
     try:
         with tarfile.open(path, "r:") as archive:
-            members = [member for member in _checked_members(archive) if member.isfile()]
+            members = [member for member in _checked_members(archive) if _is_data(member)]
             with path.open("rb") as file:
                 # A tar file that was truncated between two members lacks the closing block of zeros.
                 file.seek(archive.offset)
                 if file.read(_HEADER_BYTES) != bytes(_HEADER_BYTES):
                     raise tarfile.ReadError("it is truncated")
-            for key, files in groupby(members, lambda member: _split_name(member.name)[0]):
-                image = label = None
-                for member in files:
-                    extension = _split_name(member.name)[1]
-                    if extension in _IMAGE_EXTENSIONS:
-                        image = member
-                    elif extension in ("cls", "json") and label is None:
-                        content = archive.extractfile(member)
-                        assert content is not None
-                        label = _read_label(content.read())
-                if image is None or label is None:
-                    missing = (
-                        f"no image ({', '.join(_IMAGE_EXTENSIONS)})"
-                        if image is None
-                        else "no .cls or .json file with a non-negative integer label"
-                    )
-                    raise ValueError(f"{path}: {key} has {missing}: create the shard again")
-                yield image.offset_data, image.size, label
+            yield from _pair_images_with_labels(path, archive, members)
     except tarfile.TarError as error:
         raise ValueError(f"{path} is not a complete tar file ({error}): download it again") from error
+
+
+def _is_data(member: tarfile.TarInfo) -> bool:
+    # The directories further up only say where the shard's author kept the files, which may be ~/.cache.
+    is_system = any(map(is_system_file, member.name.split("/")[-2:]))
+    return member.isfile() and not is_system and not _METADATA.match(member.name)
+
+
+def _pair_images_with_labels(
+    path: Path, archive: tarfile.TarFile, members: Sequence[tarfile.TarInfo]
+) -> Iterator[tuple[int, int, int]]:
+    """Yields what `_samples` does. Members that are neither images nor labels, such as a README, are ignored."""
+    # Unless it is told to sort them, tar separates the files of a sample.
+    unpaired: dict[str, list[tarfile.TarInfo]] = {}
+    for key, adjacent in groupby(members, lambda member: _split_name(member.name)[0]):
+        files = [*unpaired.pop(key, []), *adjacent]
+        image, label = _find_image(files), _find_label(archive, files)
+        if image is None or label is None:
+            unpaired[key] = files
+        else:
+            yield image.offset_data, image.size, label
+    for key, files in unpaired.items():
+        if _find_image(files) is not None:
+            missing = "no .cls or .json file with a non-negative integer label"
+        elif _find_label(archive, files) is not None:
+            missing = f"no image ({', '.join(_IMAGE_EXTENSIONS)}), or several that could be meant"
+        else:
+            continue
+        raise ValueError(f"{path}: {key} has {missing}: create the shard again")
+
+
+def _find_image(files: Sequence[tarfile.TarInfo]) -> tarfile.TarInfo | None:
+    """Returns a sample's KEY.jpg or the like, or else its only other image, such as KEY.tif or KEY.input.png."""
+    if usual := [member for member in files if _split_name(member.name)[1] in _IMAGE_EXTENSIONS]:
+        return usual[-1]
+    others = [
+        member for member in files if _last_extension(member) in _IMAGE_EXTENSIONS + _RARER_IMAGE_EXTENSIONS
+    ]
+    return others[0] if len(others) == 1 else None
+
+
+def _find_label(archive: tarfile.TarFile, files: Sequence[tarfile.TarInfo]) -> int | None:
+    """Returns the first label in a sample's KEY.cls or KEY.json, or else that in its only KEY.NAME.cls."""
+    usual = [member for member in files if _split_name(member.name)[1] in ("cls", "json")]
+    others = [member for member in files if _split_name(member.name)[1].endswith(".cls")]
+    for member in usual + (others if len(others) == 1 else []):
+        content = archive.extractfile(member)
+        assert content is not None
+        if (label := _read_label(content.read())) is not None:
+            return label
+    return None
+
+
+def _last_extension(member: tarfile.TarInfo) -> str:
+    return _split_name(member.name)[1].rpartition(".")[2]
 
 
 def _checked_members(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
@@ -208,9 +270,10 @@ def _split_name(name: str) -> tuple[str, str]:
 def _read_label(content: bytes) -> int | None:
     """Returns the label in a .cls file (a number) or a .json file, or None if there is no valid label."""
     try:
-        value = json.loads(content)
+        text = content.decode(encoding_of(content))
+        value = json.loads(text).get("label") if text.lstrip().startswith("{") else text
+        # Like the webdataset library, this uses int(), which unlike JSON accepts 007.
+        label = int(value) if isinstance(value, str) else value
     except (ValueError, RecursionError):
         return None
-    if isinstance(value, dict):
-        value = value.get("label")
-    return value if isinstance(value, int) and 0 <= value < _MAX_CLASSES else None
+    return label if isinstance(label, int) and 0 <= label < _MAX_CLASSES else None

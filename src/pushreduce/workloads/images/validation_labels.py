@@ -7,14 +7,17 @@ WordNet IDs.
 
 from __future__ import annotations
 
-import csv
 import re
-from collections.abc import Iterator, Mapping, Sequence
+import unicodedata
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 
 import numpy as np
 
+from pushreduce.workloads.components.csv_file import MissingColumnError, read_csv
+from pushreduce.workloads.components.data_file import read_text
+from pushreduce.workloads.components.file_names import find_entry
 from pushreduce.workloads.images.matlab_file import read_columns
 
 _KIT = Path("ILSVRC2012_devkit_t12", "data")
@@ -36,14 +39,12 @@ def read_validation_labels(
     """
     for directory in directories:
         for folder in (directory, directory / _KIT):
-            if (folder / _GROUND_TRUTH).is_file():
-                return _match(folder / _GROUND_TRUTH, _from_kit(folder, images), images, classes)
-        if (directory / "LOC_val_solution.csv").is_file():
-            path = directory / "LOC_val_solution.csv"
-            return _match(path, _from_kaggle(path), images, classes)
-        if (directory / "val.txt").is_file():
-            path = directory / "val.txt"
-            return _match(path, _from_caffe(path, classes), images, classes)
+            if path := find_entry(folder, _GROUND_TRUTH):
+                return _match(path, _from_kit(path, images), images, classes)
+        if path := find_entry(directory, "LOC_val_solution.csv"):
+            return _match(path, _by_stem(path, _from_kaggle(path)), images, classes)
+        if path := find_entry(directory, "val.txt"):
+            return _match(path, _by_stem(path, _from_caffe(path, classes)), images, classes)
     raise ValueError(
         f"{images[0].parent} has no class subdirectories, and there are no labels for its images: put "
         f"LOC_val_solution.csv, val.txt or the unpacked {_KIT.parent} into {directories[0]}"
@@ -53,20 +54,36 @@ def read_validation_labels(
 def _match(
     path: Path, class_of_stem: Mapping[str, str], images: Sequence[Path], classes: Sequence[str]
 ) -> np.ndarray:
-    numbers = {name: number for number, name in enumerate(classes)}
+    numbers = {_composed(name): number for number, name in enumerate(classes)}
     labels = np.empty(len(images), dtype=np.int64)
     for i, image in enumerate(images):
-        name = class_of_stem.get(image.stem)
+        name = class_of_stem.get(_composed(image.stem))
         if name is None:
             raise ValueError(
                 f"{path} has no class for {image}: remove the image, or download the labels again"
             )
-        if name not in numbers:
+        if _composed(name) not in numbers:
             raise ValueError(
                 f"{image} is of class {name}, which has no directory in train: add one, or remove the image"
             )
-        labels[i] = numbers[name]
+        labels[i] = numbers[_composed(name)]
     return labels
+
+
+def _composed(name: str) -> str:
+    """Returns a name with its accents joined to their letters, which macOS separates in file names."""
+    return unicodedata.normalize("NFC", name)
+
+
+def _by_stem(path: Path, labels: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Returns the class of each image stem, and raises a ValueError if the label file gives one stem two classes."""
+    class_of_stem: dict[str, str] = {}
+    for stem, name in labels:
+        if (first := class_of_stem.setdefault(_composed(stem), name)) != name:
+            raise ValueError(
+                f"{path} gives {stem!r} both the class {first!r} and {name!r}: remove one of the lines"
+            )
+    return class_of_stem
 
 
 @contextmanager
@@ -80,11 +97,10 @@ def _reporting_parse_errors(path: Path, form: str) -> Iterator[None]:
         raise ValueError(f"{path} is damaged or does not contain {form}: download it again") from error
 
 
-def _from_kit(folder: Path, images: Sequence[Path]) -> dict[str, str]:
+def _from_kit(path: Path, images: Sequence[Path]) -> dict[str, str]:
     """Reads the development kit's ground truth, in which line i labels the image whose name ends in the number i."""
-    path = folder / _GROUND_TRUTH
-    meta = folder / "meta.mat"
-    if not meta.is_file():
+    meta = find_entry(path.parent, "meta.mat")
+    if meta is None:
         raise ValueError(
             f"{path} needs the development kit's meta.mat to map its numbers to classes: put meta.mat next to it"
         )
@@ -93,32 +109,43 @@ def _from_kit(folder: Path, images: Sequence[Path]) -> dict[str, str]:
         names = {
             int(number.item()): "".join(map(chr, word)) for number, word in zip(numbers, words, strict=True)
         }
+    lines = "".join(read_text(path)).split()
     with _reporting_parse_errors(path, "one number per line"):
-        class_of_line = [names.get(int(line), f"number {line}") for line in path.read_text().split()]
+        class_of_line = [names.get(int(line), f"number {line}") for line in lines]
     found = {}
     for image in images:
         number = re.search(r"_(\d+)$", image.stem)
         if number and 0 < int(number[1]) <= len(class_of_line):
-            found[image.stem] = class_of_line[int(number[1]) - 1]
+            found[_composed(image.stem)] = class_of_line[int(number[1]) - 1]
     return found
 
 
-def _from_kaggle(path: Path) -> dict[str, str]:
+def _from_kaggle(path: Path) -> Iterator[tuple[str, str]]:
     """Reads lines of the form `ImageId,PredictionString`. The second field holds one or more classes with boxes."""
-    with (
-        _reporting_parse_errors(path, "lines of the form ImageId,PredictionString"),
-        path.open(newline="") as file,
-    ):
-        return {row["ImageId"]: row["PredictionString"].split()[0] for row in csv.DictReader(file)}
+    try:
+        for number, (stem, prediction) in read_csv(path, ("ImageId", "PredictionString")):
+            if not prediction.strip():
+                raise ValueError(f"{path}, line {number}, has no class: add it, or download the labels again")
+            yield stem.strip(), prediction.split()[0]
+    except MissingColumnError as error:
+        raise ValueError(f"{error}: start it with the line ImageId,PredictionString") from error
 
 
-def _from_caffe(path: Path, classes: Sequence[str]) -> dict[str, str]:
+def _from_caffe(path: Path, classes: Sequence[str]) -> list[tuple[str, str]]:
     """Reads lines of the form `NAME.JPEG NUMBER`, where the classes are numbered from 0 in alphabetical order."""
-    with _reporting_parse_errors(path, "lines of the form NAME.JPEG NUMBER"), path.open() as file:
-        numbers = {Path(name).stem: int(number) for name, number in map(str.split, file)}
-    if max(numbers.values(), default=-1) + 1 != len(classes):
+    labels = []
+    for number, line in enumerate(read_text(path), start=1):
+        if match := re.fullmatch(r"(.*\S)\s+\+?(\d{1,9})", line.strip()):
+            # A name may have spaces, and directories with either kind of slash.
+            labels.append((PureWindowsPath(match[1]).stem, int(match[2])))
+        elif line.strip():
+            raise ValueError(
+                f"{path}, line {number}, is not of the form NAME.JPEG NUMBER: correct or remove it"
+            )
+    num_classes = max((label for _, label in labels), default=-1) + 1
+    if num_classes != len(classes):
         raise ValueError(
-            f"{path} has {max(numbers.values(), default=-1) + 1} classes but train has {len(classes)} directories, "
+            f"{path} has {num_classes} classes but train has {len(classes)} directories, "
             "so they cannot be matched: use LOC_val_solution.csv, which names the classes"
         )
-    return {stem: classes[number] for stem, number in numbers.items()}
+    return [(stem, classes[label]) for stem, label in labels]

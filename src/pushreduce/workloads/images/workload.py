@@ -7,6 +7,7 @@ The data sets themselves are in `arrays.py` (in memory), `folders.py` and `shard
 from __future__ import annotations
 
 import os
+import unicodedata
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import numpy as np
@@ -22,6 +23,7 @@ from pushreduce.workloads.batches import (
     load_batches,
     requests_in_order,
 )
+from pushreduce.workloads.components.fingerprint import fingerprint
 from pushreduce.workloads.components.loss import cross_entropy
 from pushreduce.workloads.images import SPEC, arrays, models, synthetic
 from pushreduce.workloads.images.dataset import ImageDataset
@@ -105,6 +107,8 @@ class ImageClassification(Workload):
         self.num_validation_samples = len(dataset.validation)
         self.shard_sizes = [len(shard) for shard in shards]
         self.batch_size_per_rank = batch_size
+        self.data_warnings = dataset.warnings
+        self._fingerprints = dataset.fingerprints
         self._train = dataset.train.select(shards[rank])
         self._validation = dataset.validation.select(np.arange(rank, len(dataset.validation), len(shards)))
         self._model = settings.model or SPEC.default_model
@@ -131,6 +135,18 @@ class ImageClassification(Workload):
         if self.name != "imagefolder":
             return {}
         return {"classes.txt": os.fsencode("".join(f"{name}\n" for name in self._class_names))}
+
+    def describe_data(self) -> dict[str, int | str]:
+        # A copy from macOS may spell the same names with separate accents.
+        names = (os.fsencode(unicodedata.normalize("NFC", name)) for name in self._class_names)
+        return {
+            "number of classes": len(self._class_names),
+            "checksum of the class names": fingerprint(*names),
+            "number of training images": self.num_train_samples,
+            "number of validation images": self.num_validation_samples,
+            "checksum of the training images and labels": self._fingerprints[0],
+            "checksum of the validation images and labels": self._fingerprints[1],
+        }
 
     def train_batches(self) -> TrainBatches:
         source: Source = self._train

@@ -33,6 +33,24 @@ class TextRecord:
     validation: Split
 
 
+def compare_with_record(directory: Path, num_tokens: tuple[int, int]) -> list[str]:
+    """Returns a warning for each split whose files do not have as many tokens as were prepared.
+
+    Args:
+        num_tokens: The numbers of training and validation tokens in the files in `directory`.
+    """
+    if not (directory / RECORD).exists():
+        return []
+    record = load_dataclass(TextRecord, directory / RECORD, kind="record")
+    splits = {"training": record.train, "validation": record.validation}
+    return [
+        f"the {name} files in {directory} have {found:,} tokens, but {split.tokens:,} were prepared: "
+        "check whether a file is missing or was copied twice"
+        for (name, split), found in zip(splits.items(), num_tokens, strict=True)
+        if found != split.tokens
+    ]
+
+
 def open_vocabulary(directory: Path) -> Vocabulary | None:
     """Returns the vocabulary of the tokens in `directory`, or None if another tool made them and there is none.
 

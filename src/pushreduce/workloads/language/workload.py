@@ -17,7 +17,7 @@ from pushreduce.workloads.components.vocabulary import VOCABULARY, Vocabulary
 from pushreduce.workloads.interface import TextSamples, Workload
 from pushreduce.workloads.language import SPEC
 from pushreduce.workloads.language.model import GPT, SIZES
-from pushreduce.workloads.language.record import open_vocabulary
+from pushreduce.workloads.language.record import compare_with_record, open_vocabulary
 from pushreduce.workloads.language.settings import LanguageSettings
 from pushreduce.workloads.language.shards import Sequences
 from pushreduce.workloads.settings import DataSettings
@@ -35,6 +35,7 @@ class Text:
     vocabulary: Vocabulary | None
     """The vocabulary, or None if another tool made the tokens. They then cannot be displayed as text."""
     vocabulary_size: int
+    warnings: tuple[str, ...] = ()
 
 
 def open_text(settings: DataSettings, own: LanguageSettings) -> Text:
@@ -57,7 +58,8 @@ def open_text(settings: DataSettings, own: LanguageSettings) -> Text:
     train, validation = (
         Sequences(directory, split, own.context_length, vocabulary_size) for split in ("train", "val")
     )
-    return Text(train, validation, vocabulary, vocabulary_size)
+    warnings = compare_with_record(directory, (train.num_tokens, validation.num_tokens))
+    return Text(train, validation, vocabulary, vocabulary_size, tuple(warnings))
 
 
 def partition_text(
@@ -115,6 +117,7 @@ class LanguageModelling(Workload):
         self.num_validation_samples = len(text.validation)
         self.shard_sizes = [len(shard) for shard in shards]
         self.batch_size_per_rank = batch_size
+        self.data_warnings = text.warnings
         self._train = text.train.select(shards[rank])
         self._validation = text.validation.select(np.arange(rank, len(text.validation), len(shards)))
         self._vocabulary, self._vocabulary_size = text.vocabulary, text.vocabulary_size
@@ -129,6 +132,14 @@ class LanguageModelling(Workload):
 
     def files_of_model(self) -> dict[str, bytes]:
         return {} if self._vocabulary is None else {VOCABULARY: self._vocabulary.content}
+
+    def describe_data(self) -> dict[str, int | str]:
+        return {
+            "size of the vocabulary": self._vocabulary_size,
+            **super().describe_data(),
+            "checksum of the training tokens": self._train.fingerprint(),
+            "checksum of the validation tokens": self._validation.fingerprint(),
+        }
 
     def train_batches(self) -> TrainBatches:
         order = SampleStream(len(self._train), self.batch_size_per_rank, seed=self._seed, rank=self._rank)

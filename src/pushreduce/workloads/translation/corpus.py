@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from pushreduce.workloads.components.fingerprint import fingerprint, spread_rows
 from pushreduce.workloads.components.vocabulary import VOCABULARY, Vocabulary
 from pushreduce.workloads.translation.text import find_text, read_references
 
@@ -41,6 +42,10 @@ class Sentences:
     def lengths(self) -> np.ndarray:
         """The number of tokens in each sentence, int64 [n]."""
         return np.diff(self.starts)
+
+    def fingerprint(self) -> str:
+        """Returns a hash of all lengths and of a few sentences."""
+        return fingerprint(self.starts, *(self[row] for row in spread_rows(len(self))))
 
 
 @dataclass(frozen=True)
@@ -74,12 +79,12 @@ def open_corpus(
     folder = tokens_folder(directory, languages)
     again = f"run pushreduce prepare-translation {directory} again"
     record = _read_record(folder, directory, languages)
-    for name, fingerprint in record["files"].items():
-        if not (folder / name).is_file() or fingerprint_of(folder / name) != fingerprint:
+    for name, expected in record["files"].items():
+        if not (folder / name).is_file() or fingerprint_of(folder / name) != expected:
             raise ValueError(f"{folder / name} is missing or does not match the {RECORD} next to it: {again}")
     # The training text may be absent, because a copy of the tokens is enough for training.
-    for name, fingerprint in record["texts"].items():
-        if (directory / name).is_file() and fingerprint_of(directory / name) != fingerprint:
+    for name, expected in record["texts"].items():
+        if (directory / name).is_file() and fingerprint_of(directory / name) != expected:
             raise ValueError(f"{directory / name} has changed since its tokens were made: {again}")
     vocabulary = Vocabulary(folder / VOCABULARY)
     source, target = (find_text(directory, validation_set, language) for language in languages)
@@ -128,7 +133,7 @@ def fingerprint_of(path: Path) -> str:
 
 def _read_record(folder: Path, directory: Path, languages: tuple[str, str]) -> dict[str, dict[str, str]]:
     try:
-        record = json.loads((folder / RECORD).read_text(encoding="utf-8"))
+        record = json.loads((folder / RECORD).read_bytes())  # Given bytes, it follows a byte-order mark.
         return {name: dict(record[name]) for name in ("files", "texts")}
     except OSError as error:
         options = "--source-language {} --target-language {}".format(*languages)

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from pushreduce.workloads import partition
 from pushreduce.workloads.batches import Batch, Request, TrainBatches
+from pushreduce.workloads.components.fingerprint import fingerprint
 from pushreduce.workloads.components.loss import cross_entropy
 from pushreduce.workloads.components.vocabulary import PADDING, VOCABULARY
 from pushreduce.workloads.interface import TextSamples, Workload
@@ -114,6 +115,16 @@ class Translation(Workload):
 
     def files_of_model(self) -> dict[str, bytes]:
         return {VOCABULARY: self._corpus.vocabulary.content}
+
+    def describe_data(self) -> dict[str, int | str]:
+        corpus = self._corpus
+        references = "\n".join(corpus.references).encode()
+        return {
+            **super().describe_data(),
+            "checksum of the training sources": corpus.train[0].fingerprint(),
+            "checksum of the training targets": corpus.train[1].fingerprint(),
+            "checksum of the validation text": fingerprint(corpus.validation[0].tokens, references),
+        }
 
     def train_batches(self) -> TrainBatches:
         sources, targets = (half.lengths[self._shard] + 1 for half in self._corpus.train)

@@ -21,6 +21,7 @@ from pushreduce.training.model import check_model_files
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.encoded import decode
 from pushreduce.workloads.images.settings import ImageSettings
+from pushreduce.workloads.images.shards import ShardFiles, read_index
 from pushreduce.workloads.images.validation_labels import read_validation_labels
 from pushreduce.workloads.interface import Workload
 from pushreduce.workloads.settings import DataSettings
@@ -266,6 +267,100 @@ def test_shards_that_are_damaged_or_without_classes_are_named(folders: Path, tmp
         archive.add(corrupt, "n0.jpg")
     with pytest.raises(ValueError, match=r"\A[^\n]*val-000001.tar: n0 has no \.cls[^\n]*\Z"):
         open_data(tmp_path / "shards", "webdataset")
+
+
+def test_what_other_systems_add_to_a_directory_is_ignored(folders: Path) -> None:
+    clean = open_data(folders)
+    expected = (clean.describe_data(), validation_set(clean))
+    image = next(folders.glob("train/*/*"))
+    for parent in (folders / "train", folders / "val", image.parent):
+        for name in ("._a.JPEG", ".DS_Store", "Thumbs.db", "__MACOSX/a/._b.jpg", ".ipynb_checkpoints/c.jpg"):
+            (parent / name).parent.mkdir(exist_ok=True, parents=True)
+            (parent / name).write_bytes(b"\0\5\26\7")
+    (folders / "val").rename(folders / "Validation")
+    (folders / "train").rename(folders / "Train")
+    workload = open_data(folders)
+    assert (workload.describe_data(), validation_set(workload)) == expected
+    assert not workload.data_warnings
+    (folders / "Train" / CLASSES[0] / "photo.HEIC").touch()
+    (warning,) = open_data(folders).data_warnings
+    assert warning.endswith(f"skipped 1, such as {folders}/Train/{CLASSES[0]}/photo.HEIC")
+
+
+def test_classes_match_however_their_accents_are_spelled(folders: Path) -> None:
+    """With a separate accent the class sorts first, and with a joined one it sorts last."""
+    expected = validation_set(open_data(folders))
+    (folders / "train" / CLASSES[0]).rename(folders / "train" / "e\u0301")
+    (folders / "val" / CLASSES[0]).rename(folders / "val" / "\u00e9")
+    assert validation_set(open_data(folders)) == expected
+
+
+@pytest.mark.parametrize("write", [write_kit, write_kaggle, write_caffe])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_labels_saved_on_windows_are_read_alike(folders: Path, write, encoding: str) -> None:
+    expected = validation_set(open_data(folders))
+    write(folders, flatten(folders))
+    (folders / "val" / "._ILSVRC2012_val_00000001.JPEG").touch()
+    (path,) = [*folders.rglob("*.txt"), *folders.glob("*.csv")]
+    text = path.read_text().replace(",", ";") + "\n"
+    if write is write_caffe:
+        text = text.replace("ILSVRC", "C:\\My images\\ILSVRC")
+    path.unlink()
+    path.with_name(path.name.upper()).write_text(text, encoding, newline="\r\n")
+    assert validation_set(open_data(folders)) == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [("a.JPEG -1", "line 10, is not of the form"), ("a.JPEG 0\na.JPEG 1", "gives 'a' both the class")],
+)
+def test_ambiguous_labels_are_refused(folders: Path, line: str, message: str) -> None:
+    write_caffe(folders, flatten(folders))
+    (folders / "val.txt").write_text((folders / "val.txt").read_text() + line)
+    with pytest.raises(ValueError, match=message):
+        open_data(folders)
+
+
+def samples_in(members: dict[str, bytes], path: Path) -> list[tuple[bytes, int]]:
+    """Writes a shard, and returns the images and labels that are read from it."""
+    with tarfile.open(path, "w") as shard:
+        for name, content in members.items():
+            member = tarfile.TarInfo(name)
+            member.size = len(content)
+            shard.addfile(member, io.BytesIO(content))
+    index = read_index([path])
+    return [(ShardFiles([path], index).read(row), label) for row, label in enumerate(index.labels)]
+
+
+def test_shards_may_have_other_members_and_spellings(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    members = {
+        **{"__meta__": b"", "__meta__/preview.jpg": b"", "README": b"", "README.md": b"", "info.json": b"{}"},
+        **{"._a.jpg": b"", "a.jpg": b"A", "._a.cls": b"", "a.cls": b"007"},
+        **{"x/.DS_Store": b"", "x/b.JPG": b"B", "x/._b.CLS": b"", "x/b.CLS": "1\r\n".encode("utf-16")},
+        **{"c.input.png": b"C", "c.output.cls": b" +2 "},
+        **{"d.tif": b"D", "e.jpg": b"E", "d.json": b'{"label": "03"}', "e.cls": b"4"},
+        **{"home/.cache/images/f.jpg": b"F", "home/.cache/images/f.cls": b"5"},
+    }
+    expected = [(b"A", 7), (b"B", 1), (b"C", 2), (b"D", 3), (b"E", 4), (b"F", 5)]
+    assert samples_in(members, tmp_path / "0.tar") == expected
+    with pytest.raises(ValueError, match="g has no image"):
+        samples_in(members | {"g.cls": b"1"}, tmp_path / "1.tar")
+    with pytest.raises(ValueError, match=r"g has no \.cls"):
+        samples_in(members | {"g.jpg": b"G", "g.cls": b"cat"}, tmp_path / "2.tar")
+
+
+def test_files_next_to_the_shards_are_ignored_or_reported(folders: Path, tmp_path: Path) -> None:
+    shards = tmp_path / "shards"
+    write_shards(folders, shards)
+    expected = open_data(shards, "webdataset").describe_data()
+    (shards / "imagenet-val-000001.tar").rename(shards / "imagenet-val-000001.TAR")
+    for name in ("._imagenet-train-000000.tar", "imagenet-train-000000.tar.gz", "imagenet-train-000002.tgz"):
+        (shards / name).write_bytes(b"\0\5\26\7")
+    workload = open_data(shards, "webdataset")
+    assert workload.describe_data() == expected
+    (warning,) = workload.data_warnings
+    assert warning.endswith(f"skipped 1, such as {shards}/imagenet-train-000002.tgz")
 
 
 @pytest.mark.parametrize("kind", ["grey", "cmyk", "rotated", "png named JPEG"])

@@ -1,6 +1,7 @@
 """Tests the partitions, augmentation and validation parts of image data sets, and the errors for bad files."""
 
 import gzip
+import shutil
 import struct
 import subprocess
 import sys
@@ -11,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from threaded_ranks import results_of
 
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.batches import WORDS_PER_SAMPLE
@@ -197,6 +199,48 @@ def test_fashion_mnist_is_read_and_damage_is_named(tmp_path: Path) -> None:
     path.write_bytes(path.read_bytes()[:-2000])
     with pytest.raises(ValueError, match=f"{path} is damaged"):
         build_workload(settings, SMALL, seed=0, rank=0, size=1)
+
+
+def unpacked(path: Path) -> bytes:
+    return gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
+
+
+def test_fashion_mnist_is_found_after_an_archiver_has_unpacked_it(tmp_path: Path) -> None:
+    write_fashion_mnist(tmp_path / "data")
+    settings = DataSettings(dataset="fashion-mnist", data_dir=str(tmp_path / "data"))
+    expected = build_workload(settings, SMALL, seed=0, rank=0, size=1).describe_data()
+    for path in list((tmp_path / "data").iterdir()):
+        content = unpacked(path)
+        path.unlink()
+        path.with_name(
+            path.name.removesuffix(".gz").replace("-idx", ".idx") if "train" in path.name else path.name
+        ).write_bytes(content)
+    assert build_workload(settings, SMALL, seed=0, rank=0, size=1).describe_data() == expected
+
+
+def test_each_disk_that_lacks_the_data_downloads_it_once(tmp_path: Path, monkeypatch) -> None:
+    write_fashion_mnist(tmp_path / "server")
+    shutil.copytree(tmp_path / "server", tmp_path / "host2")
+    fetched = []
+
+    def fetch(url: str, download_root: str, filename: str, md5: str) -> None:
+        fetched.append((Path(download_root).parts[-3], filename))
+        (path,) = (tmp_path / "server").glob(f"{Path(filename).stem}*")
+        Path(download_root, filename).write_bytes(gzip.compress(unpacked(path)))
+        Path(download_root, filename).with_suffix("").write_bytes(unpacked(path))
+
+    def open_data(communicator) -> int:
+        directory = tmp_path / f"host{communicator.rank // 3}"
+        settings = DataSettings(dataset="fashion-mnist", data_dir=str(directory), download=True)
+        communicator.barrier()
+        return build_workload(settings, SMALL, seed=0, rank=communicator.rank, size=9).num_train_samples
+
+    monkeypatch.setattr("torchvision.datasets.mnist.download_and_extract_archive", fetch)
+    assert results_of(9, open_data) == [40] * 9
+    names = sorted(path.name for path in (tmp_path / "server").iterdir())
+    archives = [name.removesuffix(".gz") + ".gz" for name in names]
+    assert sorted(fetched) == [(host, name) for host in ("host0", "host1") for name in archives]
+    assert sorted(path.name for path in (tmp_path / "host2").iterdir()) == names
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ from pushreduce.workloads import build_workload
 from pushreduce.workloads.interface import Workload
 from pushreduce.workloads.language.preparation import Documents, prepare
 from pushreduce.workloads.language.settings import LanguageSettings
+from pushreduce.workloads.language.shards import Sequences
 from pushreduce.workloads.settings import DataSettings
 
 OWN = LanguageSettings(context_length=8, vocabulary_size=1000)
@@ -225,3 +226,10 @@ def test_tokens_beyond_the_vocabulary_name_their_file(tmp_path: Path) -> None:
         ValueError, match=r"\A[^\n]*train-2.npy contains token \d+, but the vocabulary has only 90[^\n]*\Z"
     ):
         next(workload.train_batches())
+
+
+def test_raw_tokens_that_are_wider_than_16_bits_are_refused(tmp_path: Path) -> None:
+    for dtype in ("<u4", "<i8"):
+        np.arange(100, 2000, dtype=dtype).tofile(tmp_path / "train.bin")
+        with pytest.raises(ValueError, match="32-bit or 64-bit"):
+            Sequences(tmp_path, "train", 8, 2000)

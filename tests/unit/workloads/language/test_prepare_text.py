@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import io
+import random
 import re
+import tracemalloc
 from pathlib import Path
 
 import numpy as np
@@ -12,7 +15,7 @@ from experiments.corpora import documentation_text
 from pushreduce.cli import prepare_text
 from pushreduce.settings.file import load_dataclass
 from pushreduce.workloads.components.vocabulary import END, Vocabulary, train_vocabulary
-from pushreduce.workloads.language import preparation
+from pushreduce.workloads.language import documents, preparation
 from pushreduce.workloads.language.preparation import Documents
 from pushreduce.workloads.language.record import TextRecord
 
@@ -68,6 +71,124 @@ def test_every_document_is_recovered_from_exactly_one_split(
     )
 
 
+def book(num_words: int, space: str = " ", seed: int = 0) -> str:
+    rng = random.Random(seed)
+    words = ["".join(rng.choices("abcd\u00e9\u6f22", k=rng.randint(1, 7))) for _ in range(200)]
+    return "".join(
+        word + rng.choice([space, space, space * 3, "."]) for word in rng.choices(words, k=num_words)
+    )
+
+
+def prepare_files(directory: Path, contents: list[str], *options: str) -> tuple[list[str], list[str]]:
+    """Prepares one file per text, and returns the training and the validation documents."""
+    for number, content in enumerate(contents):
+        (directory / f"{number}.txt").write_text(content, encoding="utf-8")
+    prepare_text.main(
+        [str(directory), "--output", f"{directory}/tokens", "--vocabulary-size", "300", *options]
+    )
+    return read_tokens(directory / "tokens", "train"), read_tokens(directory / "tokens", "validation")
+
+
+@pytest.mark.parametrize("space", ["\n", " ", ""], ids=["lines", "one line", "no spaces"])
+def test_the_end_of_one_long_file_is_held_out(space: str, tmp_path: Path, capsys) -> None:
+    text = book(60_000, space) + "Z" * 500
+    (train,), (validation,) = prepare_files(tmp_path, [text])
+    assert train + validation == text
+    assert 0 <= len(validation) - 0.01 * len(text) < 100
+    assert validation.startswith(space)
+    assert "its end is held out" in capsys.readouterr().err
+    # The vocabulary has not seen the validation text, so it spells ZZ with two bytes.
+    assert len(Vocabulary(tmp_path / "tokens" / "vocabulary.model").encode(["ZZ"])[0]) == 2
+
+
+@pytest.mark.parametrize("note", ["A note.", "Another note.", "A third note.", "A fourth note."])
+def test_a_book_is_trained_on_even_next_to_a_note_and_a_copy(note: str, tmp_path: Path) -> None:
+    text = book(3000)
+    train, validation = prepare_files(tmp_path, [text, note, text])
+    starts, ends = ([each for each in split if each != note] for split in (train, validation))
+    assert [start + end for start, end in zip(starts, ends, strict=True)] == [text, text]
+    assert ends[0] == ends[1]
+    assert len(ends[0]) < 0.02 * len(text)
+    assert (train + validation).count(note) == 1
+
+
+def test_a_large_validation_share_of_two_books_is_reported(tmp_path: Path, capsys) -> None:
+    books = [book(3000, seed=seed) for seed in (0, 1)]
+    train, validation = prepare_files(tmp_path, books)
+    assert sorted(train + validation) == sorted(books)
+    assert "% of the text is held out" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("normalise", [False, True])
+def test_streaming_writes_the_same_file_as_encoding_whole_documents(normalise, tmp_path, monkeypatch) -> None:
+    texts = [book(300, " ", seed).replace(".", "\n  ") for seed in range(12)]
+    train_vocabulary(texts, tmp_path / "vocabulary.model", size=400, normalise=normalise)
+    vocabulary = Vocabulary(tmp_path / "vocabulary.model")
+    files = []
+    for part_characters in (10**6, 30):
+        monkeypatch.setattr(documents, "_PART_CHARACTERS", part_characters)
+        monkeypatch.setattr(preparation, "_BATCH_CHARACTERS", 10 * part_characters)
+        output = tmp_path / str(part_characters)
+        preparation.prepare(texts, output, vocabulary=vocabulary.path, validation_share=0.01)
+        files.append((output / "train-00000.npy").read_bytes())
+    whole = [np.append(tokens, END).astype(np.uint16) for tokens in vocabulary.encode(texts)]
+    held_out = np.load(output / "validation-00000.npy")
+    np.save(
+        expected := io.BytesIO(),
+        np.concatenate([each for each in whole if not np.array_equal(each, held_out)]),
+    )
+    assert files == [expected.getvalue()] * 2
+
+
+@pytest.mark.parametrize(("space", "separator"), [("\n", None), (" ", "---"), ("", None)])
+def test_memory_does_not_grow_with_a_file(space: str, separator, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(documents, "_PART_CHARACTERS", 2000)
+    monkeypatch.setattr(preparation, "_BATCH_CHARACTERS", 4000)
+    monkeypatch.setattr(preparation, "VOCABULARY_CHARACTERS", 10_000)
+    peaks = []
+    for repeats in (2, 16):
+        path = tmp_path / f"{repeats}.txt"
+        path.write_text(book(3000, space) * repeats, encoding="utf-8")
+        tracemalloc.start()
+        try:
+            preparation.prepare(
+                Documents([path], separator), path.with_suffix(""), vocabulary=300, validation_share=0.01
+            )
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+    assert peaks[1] - peaks[0] < path.stat().st_size / 4
+
+
+def test_a_text_that_changes_between_the_passes_is_refused(tmp_path: Path) -> None:
+    class Growing(Documents):
+        def __iter__(self):
+            yield from super().__iter__()
+            with open(self.files[0], "a") as file:
+                file.write("more")
+
+    train_vocabulary(DOCUMENTS, tmp_path / "vocabulary.model", size=300)
+    (tmp_path / "book.txt").write_text("one two three")
+    with pytest.raises(ValueError, match="the text changed"):
+        preparation.prepare(
+            Growing([tmp_path / "book.txt"]),
+            tmp_path / "tokens",
+            vocabulary=tmp_path / "vocabulary.model",
+            validation_share=0.2,
+        )
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["book.txt", "vocabulary.model"]
+
+
+def test_every_skipped_file_is_named(texts: Path, tmp_path: Path, capsys) -> None:
+    for name in ("a.pdf", "b\n.docx", "empty.txt"):
+        (texts / name).touch()
+    prepare_text.main(f"{texts} --output {tmp_path}/tokens --vocabulary-size 300".split())
+    lines = capsys.readouterr().err.splitlines()
+    assert [line.split(": ")[0] for line in lines] == [
+        f"skipped {texts}/{name}" for name in ("a.pdf", "b\\n.docx", "empty.txt")
+    ]
+
+
 def test_separator_lines_split_a_file_into_documents(tmp_path: Path) -> None:
     path = tmp_path / "all.txt"
     path.write_text("one\ntwo\n---\n\n---\nthree", encoding="utf-8")
@@ -88,8 +209,12 @@ def test_a_vocabulary_is_learnt_from_long_lines_too(tmp_path: Path) -> None:
         (lambda _: None, "texts --output texts", "texts exists"),
         (lambda _: None, "texts --vocabulary-size 9000", "cannot train a vocabulary of 9000"),
         (lambda _: None, "texts --vocabulary texts/0/0.txt", "0.txt is not a SentencePiece vocabulary"),
-        (lambda _: None, "texts/0/0.txt --vocabulary-size 300", "too few documents"),
-        (lambda texts: (texts / "1" / "9.txt").write_bytes(b"\xff\xfe"), "texts", "9.txt is not UTF-8 text"),
+        (lambda _: None, "texts/0/0.txt --separator x --validation-share 0.999", "too short to hold"),
+        (
+            lambda texts: (texts / "1" / "9.txt").write_bytes(b"a\n\xe9"),
+            "texts",
+            "9.txt, line 2, is not UTF-8",
+        ),
     ],
 )
 def test_a_failure_gives_a_one_line_error_and_leaves_no_files(
@@ -105,15 +230,14 @@ def test_a_failure_gives_a_one_line_error_and_leaves_no_files(
     assert not [*tmp_path.glob("data/*"), *tmp_path.glob("data/.*")]
 
 
-def test_the_remedies_for_a_small_text_work(tmp_path: Path, capsys) -> None:
-    (tmp_path / "text.txt").write_text("\n".join(document.replace("\n\n", "\n") for document in DOCUMENTS))
+def test_the_remedy_for_a_small_text_works(tmp_path: Path, capsys) -> None:
+    (tmp_path / "text.txt").write_text("\n".join(DOCUMENTS), encoding="utf-8")
     options = [str(tmp_path / "text.txt"), "--output", str(tmp_path / "tokens")]
-    for remedy in ("(--separator) '( )'", r"(--vocabulary-size) (\d+) or less"):
-        with pytest.raises(SystemExit, match="2"):
-            prepare_text.main(options)
-        error = capsys.readouterr().err
-        assert ".cc" not in error
-        options += re.findall(remedy, error)[0]
+    with pytest.raises(SystemExit, match="2"):
+        prepare_text.main(options)
+    error = capsys.readouterr().err
+    assert ".cc" not in error
+    options += re.findall(r"(--vocabulary-size) (\d+) or less", error)[0]
     prepare_text.main(options)
     assert "validation: 1 document, " in capsys.readouterr().out
 

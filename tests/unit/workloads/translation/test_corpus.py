@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import lzma
 import os
 import re
 import shutil
@@ -39,6 +40,10 @@ OPTIONS = ["--vocabulary-size", "330", "--max-tokens", "60", "--max-length-ratio
 def write(directory: Path, name: str, pairs: list[tuple[bytes, bytes]]) -> None:
     for side, language in enumerate(("en", "de")):
         (directory / f"{name}.{language}").write_bytes(b"".join(pair[side] + b"\n" for pair in pairs))
+
+
+def append(path: Path, content: bytes) -> None:
+    path.write_bytes(path.read_bytes() + content)
 
 
 def open_it(directory: Path) -> Corpus:
@@ -103,6 +108,30 @@ def test_memory_mapped_tokens_decode_to_the_usable_pairs(prepared: Path) -> None
         assert sentences.lengths.tolist() == [len(sentences[i]) for i in range(len(sentences))]
 
 
+@pytest.mark.parametrize(
+    ("name", "save"),
+    [
+        ("{}.en", lambda text: text.replace("\n", "\r\n").encode("utf-16")),
+        ("{}.en", lambda text: text.replace("\n", "\r").encode()),
+        ("{}.EN", lambda text: f"{text}\n \n".encode("utf-8-sig")),
+        ("{}.en.txt", lambda text: text.rstrip().encode()),
+        ("{}.en.xz", lambda text: lzma.compress(text.encode())),
+        ("{}.en.gz", str.encode),  # A browser has decompressed it.
+    ],
+)
+def test_text_from_other_systems_gives_the_same_corpus(name: str, save, tmp_path: Path) -> None:
+    for stem in ("train", "newstest2013"):
+        (tmp_path / name.format(stem)).write_bytes(save("".join(f"{source}\n" for source, _ in PAIRS)))
+        (tmp_path / f"{stem}.de").write_text("".join(f"{target}\n" for _, target in PAIRS) + "\n")
+    main([str(tmp_path), *OPTIONS])
+    record = tmp_path / "tokens.en-de" / "record.json"
+    record.write_text(record.read_text(), "utf-8-sig")
+    corpus = open_it(tmp_path)
+    for halves in (corpus.train, corpus.validation):
+        decoded = (corpus.vocabulary.decode(half[i] for i in range(len(half))) for half in halves)
+        assert list(zip(*decoded, strict=True)) == PAIRS
+
+
 def test_references_are_kept_verbatim(prepared: Path) -> None:
     corpus = open_it(prepared)
     assert corpus.references == ["  die  von a", "b von c"]
@@ -159,7 +188,14 @@ def test_a_failure_keeps_the_previously_prepared_corpus(
             "9 of 9 pairs are not UTF-8",
         ),
         (lambda corpus: (corpus / "train.en").write_text("a b c\n" * 9, "utf-16-le"), "are not UTF-8|has"),
-        (lambda corpus: (corpus / "train.en").rename(corpus / "train.en.gz"), "train.en.gz cannot be read"),
+        (
+            lambda corpus: (corpus / "train.en").write_bytes(gzip.compress(b"a\n" * 9)[:-9]),
+            "train.en is damaged",
+        ),
+        (
+            lambda corpus: append(corpus / "train.en", b"one more\n\n"),
+            "train.en has 654 lines but .* has 652",
+        ),
     ],
 )
 def test_text_that_cannot_be_used_is_refused(damage, message, corpus, capsys) -> None:

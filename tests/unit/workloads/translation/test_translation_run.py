@@ -135,9 +135,11 @@ def test_a_finished_model_can_be_measured_with_a_larger_beam(run: Path) -> None:
     assert settings.of_workload == TranslationSettings(max_extra_tokens=3, beam_size=4)
 
 
-def run_translate(monkeypatch: pytest.MonkeyPatch, *arguments: str | Path, text: str = "") -> None:
+def run_translate(
+    monkeypatch: pytest.MonkeyPatch, *arguments: str | Path, text: str = "", encoding="utf-8"
+) -> None:
     monkeypatch.setattr(sys, "argv", ["translate", *map(str, arguments)])
-    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode(encoding))))
     translate.main()
 
 
@@ -156,6 +158,19 @@ def test_lines_come_back_in_their_order(corpus, run, monkeypatch, capsys, tmp_pa
     translator = Translator(run, beam_size=4)
     for line, expected in list(zip(lines, translated, strict=True))[:5]:
         assert translator.translate([line]) == [expected]
+
+
+@pytest.mark.parametrize(("encoding", "ending"), [("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", "\r")])
+def test_input_from_other_systems_is_read_alike(encoding, ending, run, monkeypatch, capsys, tmp_path) -> None:
+    lines = ["one \u00e9 two three", "four five six seven"]
+    monkeypatch.setattr(Translator, "translate", lambda _, given: list(given))
+    (tmp_path / "references").write_bytes(ending.join([*lines, "", ""]).encode(encoding))
+    run_translate(
+        monkeypatch, run, "--reference", tmp_path / "references", text=ending.join(lines), encoding=encoding
+    )
+    captured = capsys.readouterr()
+    assert captured.out == "".join(f"{line}\n" for line in lines)
+    assert captured.err.startswith("BLEU 100.00")
 
 
 def test_a_translation_is_one_line_whatever_the_model_says(run, monkeypatch, capfdbinary) -> None:
@@ -190,11 +205,13 @@ def test_unusable_runs_and_arguments_give_a_one_line_error(
     (tmp_path / "images" / "settings.yaml").write_text("data: {dataset: digits}")
     (tmp_path / "short").write_text("eins\n")
     (tmp_path / "empty").touch()
+    (tmp_path / "latin").write_bytes(b"eins\nf\xfcnf\n")
     for arguments, words in {
         (tmp_path / "nothing",): "nothing",
         (tmp_path / "images",): "was trained on digits",
         (run, "--beam-size", "0"): "--beam-size must be 1 or more",
         (run, "--reference", tmp_path / "short"): "has 1 lines, and 2 were translated",
+        (run, "--reference", tmp_path / "latin"): "latin, line 2, is not UTF-8",
         (run, "--reference", tmp_path / "empty"): "are empty",
     }.items():
         with pytest.raises(SystemExit) as ending:

@@ -1,0 +1,82 @@
+"""Reads named columns from CSV and TSV files, as programs and spreadsheets write them."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice
+from pathlib import Path
+
+from pushreduce.workloads.components.data_file import plain_name, read_text
+
+_MAX_TITLE_LINES = 10
+_MAX_CELL_CHARACTERS = 2**31 - 1
+_NUM_SHOWN_COLUMNS = 12
+
+
+class MissingColumnError(ValueError):
+    """A table lacks a column. The message lists its columns and leaves the remedy to the caller."""
+
+    def __init__(self, place: Path | str, column: str, names: Iterable[str]) -> None:
+        shown = ", ".join(repr(name[:40]) for name in islice(names, _NUM_SHOWN_COLUMNS))
+        super().__init__(f"{place} has no column {column!r} (it has {shown or 'none'})")
+
+
+def find_column(names: Sequence[str], column: str) -> int | None:
+    """Returns the index of a column, or None. Without an exact match, case and surrounding spaces are ignored."""
+    found = [i for i, name in enumerate(names) if name == column] or [
+        i for i, name in enumerate(names) if name.strip().lower() == column.strip().lower()
+    ]
+    return found[0] if found else None
+
+
+def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str]]]:
+    """Yields the line number and the cells in `columns` of each row that is not empty.
+
+    The delimiter is the comma, semicolon, tab or bar with which the header has these columns. Titles and empty rows
+    may precede the header.
+
+    Raises:
+        MissingColumnError: The header lacks a column.
+        ValueError: A row does not fit the header, its quotes are wrong, or `read_text` fails.
+    """
+    csv.field_size_limit(_MAX_CELL_CHARACTERS)  # By default, a cell cannot hold a long document.
+    lines = read_text(path)
+    first_lines = list(islice(lines, _MAX_TITLE_LINES))
+    if not "".join(first_lines).strip():
+        return
+    num_titles, delimiter = _find_header(path, first_lines, columns)
+    rows = csv.reader(chain(first_lines[num_titles:], lines), delimiter=delimiter, strict=True)
+    remedy = "put cells with delimiters, quotes or line breaks into quotes, and double the quotes in them"
+    number = num_titles + 1
+    try:
+        header = next(rows)
+        indices = [index for column in columns if (index := find_column(header, column)) is not None]
+        number = num_titles + rows.line_num + 1
+        for row in rows:
+            if "".join(row).strip():
+                if len(row) <= max(indices) or "".join(row[len(header) :]).strip():
+                    raise ValueError(
+                        f"{path}, line {number}, has {len(row)} cells but the header has {len(header)}: {remedy}"
+                    )
+                yield number, [row[index] for index in indices]
+            number = num_titles + rows.line_num + 1
+    except csv.Error as error:
+        raise ValueError(f"{path}, line {number}, is not valid CSV ({error}): {remedy}") from error
+
+
+def _find_header(path: Path, lines: Sequence[str], columns: Sequence[str]) -> tuple[int, str]:
+    """Returns the number of lines above the header, and the delimiter."""
+    delimiters = "\t,;|" if plain_name(path).suffix.lower() == ".tsv" else ",;\t|"
+    names: list[str] = []
+    for number, line in enumerate(lines):
+        cells_by_delimiter = {each: next(csv.reader([line], delimiter=each), []) for each in delimiters}
+        for delimiter, cells in cells_by_delimiter.items():
+            # In a file with one column, the lines above would be data rather than titles.
+            can_be_header = len(cells) > 1 or not names
+            if can_be_header and all(find_column(cells, column) is not None for column in columns):
+                return number, delimiter
+        filled = [cell for cell in max(cells_by_delimiter.values(), key=len) if cell.strip()]
+        names = max(names, filled, key=len)
+    missing = next((column for column in columns if find_column(names, column) is None), columns[0])
+    raise MissingColumnError(path, missing, names)

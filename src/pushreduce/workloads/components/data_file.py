@@ -1,0 +1,151 @@
+"""Opens users' data files, however they are compressed and whichever system saved them.
+
+The compression and the encoding are recognised by content, because browsers decompress files without renaming them.
+Nothing here seeks, so pipes work too.
+"""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import gzip
+import io
+import lzma
+import re
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import IO, Any, TextIO
+
+from pushreduce.settings.text_file import encoding_of
+
+COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz")
+UNDECODABLE = "\udcff"
+"""The character that `open_text` puts in place of invalid bytes. It is a lone surrogate, so no valid text has it."""
+
+_HEAD_BYTES = 4096
+_DECOMPRESSORS: dict[bytes, Callable[[IO[bytes]], Any]] = {
+    rb"\x1f\x8b": gzip.open,
+    rb"BZh[1-9](1AY&SY|\x17rE8P\x90)": bz2.open,
+    rb"\xfd7zXZ\x00": lzma.open,
+}
+_NOT_TEXT = {
+    rb"\x28\xb5\x2f\xfd": "is compressed with Zstandard: decompress it with unzstd",
+    rb"PK\x03\x04": "is a zip archive or an office document: unpack it, or save it as plain text or CSV",
+    rb"(?s).{257}ustar(\x00|  \x00)": "is a tar archive: unpack it",
+    rb"%PDF-|\{\\rtf": "is a PDF or RTF document: save it as plain text",
+    rb"version https://git-lfs\.github\.com/spec/": "is only a Git LFS pointer: fetch its content with git lfs pull",
+}
+_MAX_NUL_FRACTION = 0.01
+"""Text may have a stray NUL character. UTF-16 without a byte-order mark has one at least in every space."""
+_MARK_ERRORS = "pushreduce.mark"
+codecs.register_error(_MARK_ERRORS, lambda error: (UNDECODABLE, error.end))  # type: ignore[attr-defined]
+
+
+def plain_name(path: Path) -> Path:
+    """Returns the path without the suffix of a compression."""
+    return path.with_suffix("") if path.suffix.lower() in COMPRESSION_SUFFIXES else path
+
+
+@contextmanager
+def open_bytes(source: Path | IO[bytes]) -> Iterator[IO[bytes]]:
+    """Yields the decompressed content of a file, or of a stream, which stays open.
+
+    Raises:
+        ValueError: The file cannot be opened, read or decompressed, even if the block is the first to notice.
+    """
+    try:
+        with ExitStack() as stack:
+            head, file = _peek(
+                stack.enter_context(open(source, "rb")) if isinstance(source, Path) else source
+            )
+            for signature, decompress in _DECOMPRESSORS.items():
+                if re.match(signature, head):
+                    file = stack.enter_context(decompress(file))
+            yield file
+    except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
+        if reason := getattr(error, "strerror", None):
+            problem = f"cannot be read ({reason}): check the path and its permissions"
+        else:
+            problem = f"is damaged ({error}): download or copy it again"
+        raise ValueError(f"{name_of(source)} {problem}") from error
+
+
+@contextmanager
+def open_text(source: Path | IO[bytes], *, keep_carriage_returns: bool = False) -> Iterator[TextIO]:
+    """Yields the text of a file, without a byte-order mark and with "\\n" as its line ending.
+
+    The encoding is UTF-8, unless a byte-order mark announces UTF-16 or UTF-32. Invalid bytes become `UNDECODABLE`.
+
+    Args:
+        keep_carriage_returns: Whether a carriage return is left as it is and does not end a line. This has no effect
+            on a file that ends its lines with carriage returns alone.
+
+    Raises:
+        ValueError: The file is not text, or `open_bytes` fails.
+    """
+    with open_bytes(source) as content:
+        head, file = _peek(content)
+        for signature, problem in _NOT_TEXT.items():
+            if re.match(signature, head):
+                raise ValueError(f"{name_of(source)} {problem}")
+        encoding = encoding_of(head)
+        start = head.decode(encoding, "replace")
+        if start.count("\0") > max(1, _MAX_NUL_FRACTION * len(start)):
+            raise ValueError(
+                f"{name_of(source)} has NUL characters, so it is binary or UTF-16 without a byte-order mark: "
+                "save it as UTF-8 text"
+            )
+        is_classic_mac = "\r" in start[:-1] and "\n" not in start
+        newline = "\n" if keep_carriage_returns and not is_classic_mac else None
+        yield io.TextIOWrapper(file, encoding, _MARK_ERRORS, newline)
+
+
+def read_text(path: Path, max_characters: int = -1, *, by_line: bool = True) -> Iterator[str]:
+    """Yields the text of `open_text` in consecutive parts of at most `max_characters`.
+
+    Args:
+        by_line: Whether every line ending also ends a part.
+
+    Raises:
+        ValueError: The file has invalid bytes, or `open_text` fails.
+    """
+    with open_text(path) as file:
+        read, number = file.readline if by_line else file.read, 1
+        while part := read(max_characters):
+            if UNDECODABLE in part:
+                raise not_text_error(path, number + part.count("\n", 0, part.index(UNDECODABLE)))
+            number += part.count("\n")
+            yield part
+
+
+def not_text_error(source: Path | IO[bytes], line_number: int) -> ValueError:
+    """Returns the error for a line with invalid bytes."""
+    return ValueError(f"{name_of(source)}, line {line_number}, is not UTF-8 text: convert the file to UTF-8")
+
+
+def name_of(source: Path | IO[bytes]) -> str:
+    """Returns what messages call a file or a stream."""
+    return str(source) if isinstance(source, Path) else "the input"
+
+
+def _peek(file: IO[bytes]) -> tuple[bytes, IO[bytes]]:
+    """Returns the first bytes of a stream, and a stream that still starts with them."""
+    head = file.read(_HEAD_BYTES)
+    return head, io.BufferedReader(_Prefixed(head, file))
+
+
+class _Prefixed(io.RawIOBase):
+    """A stream of `prefix`, followed by the rest of `file`."""
+
+    def __init__(self, prefix: bytes, file: IO[bytes]) -> None:
+        self._prefix = io.BytesIO(prefix)
+        # A short prefix means that the stream has ended. A terminal would wait for a second end of file.
+        self._file: Any = file if len(prefix) == _HEAD_BYTES else io.BytesIO()
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        return self._prefix.readinto(buffer) or self._file.readinto1(buffer)

@@ -1,0 +1,166 @@
+"""Reads the text column of JSON Lines, JSON, CSV and Parquet files, a few rows at a time."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from pushreduce.settings.extras import explain_missing_extras
+from pushreduce.workloads.components.csv_file import MissingColumnError, find_column, read_csv
+from pushreduce.workloads.components.data_file import read_text
+
+Cells = Iterator[tuple[str, object]]
+"""The place of each row, such as "line 7", and the value in its text column."""
+
+_READ_CHARACTERS = 2**18
+_PARQUET_ROWS = 256
+_BETWEEN_VALUES = re.compile(r"[\s\ufeff]*")
+"""Byte-order marks occur between values if files were concatenated."""
+_LONGEST_LITERAL = 16
+"""A JSON error this close to the end of the text read so far may only mean that a literal or an escape continues."""
+
+
+def read_column(path: Path, table_format: str, column: str) -> Iterator[str | None]:
+    """Yields the text in one column of each row, or None for a null.
+
+    Args:
+        table_format: "json", "csv" or "parquet".
+
+    Raises:
+        ValueError: The file is damaged, a row lacks the column, or the column does not hold text.
+    """
+    remedy = "name the column that holds the text with --column"
+    try:
+        for place, value in _READERS[table_format](path, column):
+            if value is not None and not isinstance(value, str):
+                raise ValueError(
+                    f"{path}, {place}, has a value of type {type(value).__name__} in the column {column!r}: {remedy}"
+                )
+            yield value
+    except MissingColumnError as error:
+        raise ValueError(f"{error}: {remedy}") from error
+
+
+def _csv_cells(path: Path, column: str) -> Cells:
+    return ((f"line {number}", cell) for number, (cell,) in read_csv(path, [column]))
+
+
+def _parquet_cells(path: Path, column: str) -> Cells:
+    with explain_missing_extras():
+        import pyarrow
+        import pyarrow.parquet
+
+    number = 0
+    try:
+        # Without a buffer size, a whole row group would be read at once, and it may be the whole file.
+        with pyarrow.parquet.ParquetFile(path, buffer_size=2**20, pre_buffer=False) as file:
+            names = file.schema_arrow.names
+            if (index := find_column(names, column)) is None:
+                raise MissingColumnError(path, column, names)
+            for batch in file.iter_batches(_PARQUET_ROWS, columns=[names[index]], use_threads=False):
+                for value in batch.column(0).to_pylist():
+                    number += 1
+                    # Some writers do not mark their strings as such.
+                    yield f"row {number}", value.decode() if isinstance(value, bytes) else value
+    except UnicodeDecodeError as error:
+        raise ValueError(
+            f"the column {column!r} of {path} is not UTF-8 text: choose another --column"
+        ) from error
+    except (pyarrow.ArrowException, OSError) as error:
+        reason = " ".join(str(error).split())
+        raise ValueError(f"{path} cannot be read as Parquet ({reason}): download or copy it again") from error
+
+
+def _json_cells(path: Path, column: str) -> Cells:
+    for number, value in _JsonStream(path).rows():
+        if isinstance(value, dict):
+            names = list(value)
+            if (index := find_column(names, column)) is None:
+                raise MissingColumnError(f"{path}, line {number},", column, names)
+            yield f"line {number}", value[names[index]]
+        else:
+            raise ValueError(
+                f"{path}, line {number}, is not a JSON object: write each document as {{{json.dumps(column)}: ...}}"
+            )
+
+
+class _JsonStream:
+    """A JSON file that is parsed one row at a time. Files named *.json hold JSON Lines as often as an array."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._parts = read_text(path, _READ_CHARACTERS, by_line=False)
+        self._decoder = json.JSONDecoder()
+        self._text, self._position, self._line = "", 0, 1
+
+    def rows(self) -> Iterator[tuple[int, object]]:
+        """Yields the line number and value of each element of the file's array, or else of each value in the file."""
+        if self._peek() != "[":
+            while self._peek():
+                yield self._line, self._value()
+            return
+        self._position += 1
+        while self._peek() != "]":
+            yield self._line, self._value()
+            if self._peek() == ",":
+                self._position += 1
+            elif self._peek() != "]":
+                raise self._error(self._line, "Expecting ',' or ']'")
+        self._position += 1
+        if self._peek():
+            raise self._error(self._line, "Extra data after the array")
+
+    def _peek(self) -> str:
+        """Skips whitespace and returns the next character, or "" at the end of the file."""
+        while True:
+            space = _BETWEEN_VALUES.match(self._text, self._position)
+            assert space is not None
+            self._advance(space.end())
+            if self._position < len(self._text) or not self._read_more():
+                return self._text[self._position : self._position + 1]
+
+    def _value(self) -> object:
+        while True:
+            try:
+                value, end = self._decoder.raw_decode(self._text, self._position)
+            except json.JSONDecodeError as error:
+                line = self._line + self._text.count("\n", self._position, error.pos)
+                is_cut = (
+                    error.msg.startswith("Unterminated") or len(self._text) - error.pos < _LONGEST_LITERAL
+                )
+                if not (is_cut and self._read_more()):
+                    raise self._error(
+                        line, error.msg.removesuffix(" at").removesuffix(" starting")
+                    ) from error
+            except RecursionError as error:
+                raise self._error(self._line, "It is nested too deeply") from error
+            else:
+                self._advance(end)
+                return value
+
+    def _advance(self, position: int) -> None:
+        self._line += self._text.count("\n", self._position, position)
+        self._position = position
+
+    def _read_more(self) -> bool:
+        """Doubles the unparsed text, so that a long row is not parsed many times. It returns False at the end."""
+        parts, num_new = [self._text[self._position :]], 0
+        while num_new <= len(parts[0]) and (part := next(self._parts, "")):
+            parts.append(part)
+            num_new += len(part)
+        self._text, self._position = "".join(parts), 0
+        return num_new > 0
+
+    def _error(self, line: int, reason: str) -> ValueError:
+        return ValueError(
+            f"{self._path}, line {line}, is not valid JSON ({reason}): correct or remove that row"
+        )
+
+
+_READERS: dict[str, Callable[[Path, str], Cells]] = {
+    "json": _json_cells,
+    "csv": _csv_cells,
+    "parquet": _parquet_cells,
+}

@@ -1,0 +1,56 @@
+"""Opens the data on all ranks and checks that every host has the same copy.
+
+Each rank computes the partition for itself. If the copies differed, ranks would train on overlapping samples, give one
+label or token different meanings, or disagree about the length of an epoch.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+from collections.abc import Callable
+
+from pushreduce.communication.interface.agreement import AgreedError, build_on_all
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.settings.error_text import in_one_line, without_breaks
+from pushreduce.settings.extras import explain_missing_extras
+from pushreduce.workloads.interface import Workload
+
+logger = logging.getLogger(__name__)
+
+
+def open_same_data(communicator: Communicator, build: Callable[[], Workload]) -> Workload:
+    """Returns this rank's result of `build()`. Rank 0 logs the warnings about the data. It is collective.
+
+    Raises:
+        AgreedError: on all ranks, if a rank cannot open the data or has other data than rank 0.
+    """
+    hosts = communicator.allgather(socket.gethostname())
+
+    def place(rank: int) -> str:
+        return f"rank {rank} on {hosts[rank]}"
+
+    def build_and_describe() -> tuple[Workload, dict[str, int | str]]:
+        try:
+            with explain_missing_extras():
+                workload = build()
+            return workload, workload.describe_data()
+        except (ValueError, OSError) as error:
+            if communicator.rank == 0 and len(set(hosts)) == 1:
+                raise
+            raise ValueError(f"{place(communicator.rank)}: {in_one_line(error)}") from error
+
+    workload, own = build_on_all(communicator, build_and_describe)
+    descriptions = communicator.allgather(own)
+    for rank, description in enumerate(descriptions):
+        for subject, expected in descriptions[0].items():
+            if (found := description.get(subject)) != expected:
+                raise AgreedError(
+                    f"the ranks have different data: the {subject} is {expected} for {place(0)} but {found} for "
+                    f"{place(rank)}; give every host a complete copy of the same data, and check its --data-dir"
+                )
+    warnings = communicator.allgather(list(workload.data_warnings))
+    if communicator.rank == 0:
+        for warning in dict.fromkeys(warning for of_rank in warnings for warning in of_rank):
+            logger.warning("%s", without_breaks(warning))
+    return workload
