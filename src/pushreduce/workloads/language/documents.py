@@ -19,8 +19,9 @@ from pushreduce.workloads.language.file_selection import (
 
 _PART_CHARACTERS = 2**18
 _DEFAULT_COLUMN = "text"
-_UP_TO_LAST_WORD = re.compile(r".*[^\s\u2581](?=[ \n])", re.DOTALL)
-"""Matches up to the end of the last complete word. SentencePiece writes a space as U+2581."""
+_END_OF_WORD = re.compile(r"[^\s\u2581](?=[ \n])")
+"""Matches the last character of a word. SentencePiece writes a space as U+2581."""
+_UP_TO_LAST_WORD = re.compile(f".*{_END_OF_WORD.pattern}", re.DOTALL)
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
@@ -70,7 +71,7 @@ class Documents:
             is_empty = True
             for is_text, group in groupby(self._read(path), lambda text: text is not None):
                 parts = cut_between_words(filter(None, group), _PART_CHARACTERS) if is_text else iter(())
-                blank = []
+                blank: list[str] = []
                 for part in parts:
                     if not part.isspace():
                         is_empty = False
@@ -139,6 +140,15 @@ def cut_between_words(pieces: Iterable[str], max_characters: int) -> Iterator[st
             pending, num_pending = [text[start:]], len(text) - start
     if num_pending:
         yield "".join(pending)
+
+
+def subdivide(part: str, min_characters: int) -> Iterator[str]:
+    """Yields a part in shorter ones, each up to the first word that ends after `min_characters`. No word is cut."""
+    start = 0
+    while match := _END_OF_WORD.search(part, start + min_characters):
+        yield part[start : match.end()]
+        start = match.end()
+    yield part[start:]
 
 
 def end_of_last_word(text: str, start: int, stop: int) -> int:

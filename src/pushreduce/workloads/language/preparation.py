@@ -25,7 +25,7 @@ from pushreduce.workloads.components.vocabulary import (
     Vocabulary,
     train_vocabulary,
 )
-from pushreduce.workloads.language.documents import Documents, cut_between_words, in_parts
+from pushreduce.workloads.language.documents import Documents, cut_between_words, in_parts, subdivide
 from pushreduce.workloads.language.holdout import Holdout
 from pushreduce.workloads.language.record import RECORD, Split, TextRecord
 
@@ -34,6 +34,8 @@ VOCABULARY_CHARACTERS = 100_000_000
 SHARD_TOKENS = 100_000_000
 """The maximum number of tokens in a shard, which its last documents may exceed."""
 _BATCH_CHARACTERS = 1_000_000
+_ENCODE_CHARACTERS = 1000
+"""SentencePiece encodes strings of this length more than twice as fast as those of a whole part."""
 _EXCERPT_CHARACTERS_PER_PIECE, _MIN_EXCERPT_CHARACTERS = 1000, 5_000_000
 """The size of a sample of excerpts. Evenly spaced excerpts represent a text better than as many whole documents."""
 _EXCERPT_LENGTH = 4000
@@ -153,7 +155,7 @@ class _ShardWriter:
         for part in parts:
             if self._num_pending_characters >= _BATCH_CHARACTERS:
                 self._encode()
-            self._parts.append(part)
+            self._parts += subdivide(part, _ENCODE_CHARACTERS)
             self._num_characters += len(part)
             self._num_pending_characters += len(part)
         self._last_parts.add(len(self._parts) - 1)

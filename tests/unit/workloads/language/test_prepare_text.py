@@ -127,6 +127,7 @@ def test_streaming_writes_the_same_file_as_encoding_whole_documents(normalise, t
     files = []
     for part_characters in (10**6, 30):
         monkeypatch.setattr(documents, "_PART_CHARACTERS", part_characters)
+        monkeypatch.setattr(preparation, "_ENCODE_CHARACTERS", part_characters // 3)
         monkeypatch.setattr(preparation, "_BATCH_CHARACTERS", 10 * part_characters)
         output = tmp_path / str(part_characters)
         preparation.prepare(texts, output, vocabulary=vocabulary.path, validation_share=0.01)
