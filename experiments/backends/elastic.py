@@ -20,9 +20,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from experiments.harness.checkout import TRAIN
 from experiments.harness.emulated_cluster import Emulated
-from experiments.harness.jobs import python
 from experiments.harness.table_files import markdown_table, write_rows, write_table
 
 HERE = Path(__file__).parent
@@ -31,7 +29,7 @@ MEETING_HOST = NUM_HOSTS - 1
 """torchrun's rendezvous lives on this host, which is therefore never killed. It is never rank 0."""
 TORCHRUN = (
     f"env TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 torchrun --nnodes {MIN_HOSTS}:{NUM_HOSTS} --max-restarts 100 "
-    f"--rdzv-backend c10d --rdzv-endpoint node{MEETING_HOST} --rdzv-conf last_call_timeout=5 --no-python"
+    f"--rdzv-backend c10d --rdzv-endpoint node{MEETING_HOST} --rdzv-conf last_call_timeout=5 -m pushreduce train"
 ).split()
 TRAINING = (
     "--model mlp --run-dir run --epochs 1000 --checkpoint-every-epochs 1 --emulated-step-seconds 0.2".split()
@@ -136,7 +134,7 @@ def main() -> None:
     parser.add_argument("--log", type=Path, help="write the output of all hosts to this file")
     arguments = parser.parse_args()
     generator, rows, cluster = random.Random(arguments.seed), [], Emulated("elastic")
-    job = ElasticJob(cluster, [*TORCHRUN, *python(str(TRAIN), *TRAINING)])
+    job = ElasticJob(cluster, [*TORCHRUN, *TRAINING])
     with tempfile.TemporaryDirectory() as disks:
         try:
             cluster.up("--hosts", str(NUM_HOSTS), "--rate", "100mbit", "--private-disks", disks)

@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from emulated import ROOT, TRAIN, python
+from emulated import ROOT
 from linked_environment import build_wheel, copy_sources, install
 
 from experiments.backends.elastic import ElasticJob
@@ -91,9 +91,8 @@ def test_the_readme_trains_on_two_hosts_without_mpi_or_horovod(cluster, tmp_path
 def test_an_elastic_job_continues_when_a_host_joins_and_when_rank_0_dies_with_its_disk(own, tmp_path):
     own.up("--hosts", "3", "--rate", "100mbit", "--private-disks", str(tmp_path / "disks"))
     (command,) = documented("docs/torchrun.md", "elastic")
-    launcher, options = command.replace("node0", "node2").split(" -m pushreduce train ")
-    training = [*options.split(), *"--model mlp --epochs 1000 --emulated-step-seconds 0.05".split()]
-    job = ElasticJob(own, ["env", *launcher.split(), "--no-python", *python(str(TRAIN), *training)])
+    options = "--model mlp --epochs 1000 --emulated-step-seconds 0.05"
+    job = ElasticJob(own, ["env", *command.replace("node0", "node2").split(), *options.split()])
     job.join(1)
     job.join(2)
     began = job.wait_for_training(0.0)
@@ -104,5 +103,6 @@ def test_an_elastic_job_continues_when_a_host_joins_and_when_rank_0_dies_with_it
         ((_, resumed),) = job.found(r"resumed at epoch ([\d.]+)", began)
         assert resumed >= reached - 2.1, job.output()  # The newest checkpoint may not have been copied yet.
     assert [size for _, size in job.found(r"using lasgd with (\d+) ranks")][-2:] == [3, 2]
+    assert "stopped before its end and saved a checkpoint" in job.output()
     (run_dir,) = (own.disk(1) / "runs").iterdir()
     assert "epoch 1.0" in (run_dir / "log.txt").read_text()

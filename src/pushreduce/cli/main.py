@@ -25,7 +25,7 @@ class Command(NamedTuple):
 
 
 COMMANDS = {
-    "train": Command("Train a model, in one process or under mpirun or horovodrun."),
+    "train": Command("Train a model, in one process or under torchrun, mpirun or horovodrun."),
     "recipes": Command("List the ready-made settings files, or print one."),
     "compare": Command("Compare finished runs in a table and a plot."),
     "simulate": Command("Train on a simulated cluster, in one process and in virtual time."),
@@ -40,7 +40,7 @@ COMMANDS = {
         "Check every algorithm against its oracle on this machine's GPU, or under a launcher."
     ),
     "topology": Command("Show how fast a communication graph reaches consensus."),
-    "prepare-text": Command("Tokenise plain text for training a language model."),
+    "prepare-text": Command("Tokenise text for training a language model."),
     "prepare-translation": Command("Tokenise parallel text for training a translation model."),
     "translate": Command("Translate text with a trained model."),
     "install-horovod": Command("Build and install Horovod for this environment."),

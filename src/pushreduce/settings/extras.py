@@ -12,6 +12,7 @@ EXTRA_OF_MODULE = {
     "torchvision": "vision",
     "sentencepiece": "text",
     "sacrebleu": "text",
+    "pyarrow": "parquet",
     "lightning": "lightning",
     "transformers": "transformers",
     "accelerate": "transformers",

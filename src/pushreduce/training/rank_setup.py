@@ -28,6 +28,7 @@ from pushreduce.training.reporting.append_only_file import disk_failure_handler
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
+from pushreduce.workloads.same_data import open_same_data
 
 logger = logging.getLogger(__name__)
 
@@ -48,13 +49,12 @@ def train_or_evaluate(settings: Settings, communicator: Communicator) -> int:
     if settings.evaluate is not None:
         # The training's partition of the data may not fit a different number of ranks.
         data = replace(data, batch_size_per_rank=None, shard_proportions=None)
-    workload = build_on_all(
+    workload = open_same_data(
         communicator,
         lambda: workloads.build_workload(
             data, settings.of_workload, seed=settings.seed, rank=communicator.rank, size=communicator.size
         ),
     )
-    _check_same_data(communicator, workload)
     if settings.evaluate is not None:
         _evaluate_file(settings, communicator, workload, device)
         return 0
@@ -170,19 +170,6 @@ def _copy_records(loop: TrainingLoop) -> None:
             raise
         if loop.communicator.rank == 0:
             logger.warning("the run's files cannot be copied between the hosts: %s", error)
-
-
-def _check_same_data(communicator: Communicator, workload: Workload) -> None:
-    """Refuses data sets of different sizes, which hosts with their own copies may have. It is collective."""
-    own = (workload.num_train_samples, workload.num_validation_samples)
-    of_ranks = communicator.allgather((own, socket.gethostname()))
-    (first, first_host), noun = of_ranks[0], workload.sample_noun
-    for rank, (sizes, host) in enumerate(of_ranks):
-        if sizes != first:
-            raise AgreedError(
-                f"rank {rank} on {host} finds {sizes[0]} training and {sizes[1]} validation {noun}, but rank 0 on "
-                f"{first_host} finds {first[0]} and {first[1]}: copy the whole data set to every host"
-            )
 
 
 def loader_workers(communicator: Communicator) -> int:

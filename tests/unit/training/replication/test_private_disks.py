@@ -13,13 +13,12 @@ import subprocess
 import threading
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
 from threaded_ranks import error_of, results_of
 
-from pushreduce.training import rank_setup, run_directory
+from pushreduce.training import run_directory
 from pushreduce.training.checkpointing.checkpoint import Checkpoints, fingerprint
 from pushreduce.training.checkpointing.names import complete_checkpoints
 from pushreduce.training.replication import checkpoints as replicated
@@ -197,16 +196,6 @@ def test_a_checkpoint_of_an_earlier_release_moves_to_several_disks(tmp_path, rel
             size, on_rank(tmp_path, disks, lambda job: job.checkpoints.load_newest(model), resume=True)
         )
         assert {(each.path.name, each.same_layout) for each in loaded} == {(newest.name, True)}
-
-
-def test_hosts_with_data_sets_of_different_sizes_are_refused():
-    def check(communicator):
-        size = 100 - (communicator.rank == 2)
-        workload = SimpleNamespace(num_train_samples=size, num_validation_samples=9, sample_noun="images")
-        rank_setup._check_same_data(communicator, workload)
-
-    assert results_of(2, check) == [None, None]
-    assert "finds 99 training and 9 validation images" in str(error_of(3, check))
 
 
 def test_a_returning_host_does_not_bring_back_an_abandoned_history(tmp_path, caplog):
