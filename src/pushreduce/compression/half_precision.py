@@ -12,11 +12,12 @@ import torch
 from torch import nn
 
 from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.compression.wire import HALF_TYPES
 
 _LARGE = 0.1
 """The fraction of the mean parameter size from which a gradient is rounded. The smaller ones together are less than a
-tenth of the model, and Horovod fuses their all-reduces.
+tenth of the model, and a communicator can fuse their all-reduces.
 """
 
 
@@ -32,9 +33,17 @@ class RoundedWeights:
         wire_dtype: a key of `HALF_TYPES`.
         common: the memory for c [num_elements]. An algorithm may overwrite it with a better prediction of the next
             weights, as long as that is the same on all ranks.
+        late_reads: if it is given, it reports an overflow on a GPU a step later, without waiting for the device.
     """
 
-    def __init__(self, communicator: Communicator, wire_dtype: str, common: torch.Tensor) -> None:
+    def __init__(
+        self,
+        communicator: Communicator,
+        wire_dtype: str,
+        common: torch.Tensor,
+        late_reads: LateReads | None = None,
+    ) -> None:
+        self._late_reads = late_reads
         self._communicator, self._dtype, self.common = communicator, HALF_TYPES[wire_dtype], common
         self.full_precision = True
         """Whether the next all-reduce uses full precision, because c is not known yet or no residual may remain.
@@ -56,30 +65,43 @@ class RoundedWeights:
         num_elements = len(self.common)
         if self.full_precision:
             handle = self._communicator.average_async(message, name, out=out)
-            return _CombinedHandle([handle], lambda: self._remember(handle.wait()))
+            return CombinedHandle([handle], lambda: self._remember(handle.wait()))
         weights, mean = message[:num_elements], out[:num_elements]
         residual = torch.sub(weights, self.common, out=mean)
         distance = self._communicator.average_rounded_async(residual, name, self._dtype)
-        tail = self._communicator.average_async(
-            message[num_elements:], f"{name}.behind", out=out[num_elements:]
-        )
+        handles = [distance]
+        if len(message) > num_elements:
+            tail = message[num_elements:]
+            handles.append(self._communicator.average_async(tail, f"{name}.behind", out=out[num_elements:]))
 
         def complete() -> torch.Tensor:
-            tail.wait()
+            for handle in reversed(handles):
+                handle.wait()
             mean_distance = distance.wait()
-            if self._dtype == torch.float16 and not bool(mean_distance.isfinite().all()):
-                raise FloatingPointError(
-                    "the change of the weights does not fit float16: use --wire-dtype bfloat16 for its larger range"
-                )
+            if self._dtype == torch.float16:
+                self._check_fits(mean_distance.isfinite().all())
             weights.sub_(residual)
             torch.add(self.common, mean_distance, out=mean)
             return self._remember(out)
 
-        return _CombinedHandle([distance, tail], complete)
+        return CombinedHandle(handles, complete)
+
+    def _check_fits(self, fits: torch.Tensor) -> None:
+        if self._late_reads is None:
+            _refuse_overflow(bool(fits))
+        else:
+            self._late_reads.add(fits, _refuse_overflow)
 
     def _remember(self, average: torch.Tensor) -> torch.Tensor:
         self.common.copy_(average[: len(self.common)])
         return average
+
+
+def _refuse_overflow(fits: bool) -> None:
+    if not fits:
+        raise FloatingPointError(
+            "the change of the weights does not fit float16: use --wire-dtype bfloat16 for its larger range"
+        )
 
 
 class RoundedGradients:
@@ -134,7 +156,7 @@ class RoundedGradients:
                 self.residual.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
             return out
 
-        return _CombinedHandle([handle], complete)
+        return CombinedHandle([handle], complete)
 
     def _shaped(self, flat: torch.Tensor) -> torch.Tensor:
         return flat.as_strided(self._size, self._stride, flat.storage_offset())
@@ -145,7 +167,7 @@ def is_large(parameter: nn.Parameter, parameters: Sequence[nn.Parameter]) -> boo
     return parameter.numel() * len(parameters) >= _LARGE * sum(each.numel() for each in parameters)
 
 
-class _CombinedHandle:
+class CombinedHandle:
     """A single handle for several all-reduces in flight.
 
     Args:

@@ -64,6 +64,8 @@ def orthonormalise_stacks(stacks: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     """Does the same as `orthonormalise` for tensors [matrices, rows, r]."""
     if not stacks:
         return []
+    if stacks[0].device.type != "cpu":
+        return _orthonormalise_without_branches(stacks)
     bases, are_independent = [], []
     for stack in stacks:
         basis, triangle = torch.linalg.qr(stack)
@@ -72,11 +74,36 @@ def orthonormalise_stacks(stacks: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         are_independent.append(is_new.all(dim=-1))
         bases.append(basis * diagonal.sign().unsqueeze(-2))  # These signs match Gram-Schmidt below.
     places = [(number, i) for number, stack in enumerate(stacks) for i in range(len(stack))]
-    # This is the only synchronisation with the device.
     for (number, i), is_independent in zip(places, torch.cat(are_independent).tolist(), strict=True):
         if not is_independent:
             bases[number][i] = _without_dependent_columns(stacks[number][i])
     return bases
+
+
+def _orthonormalise_without_branches(stacks: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Does the same without asking an accelerator which matrices have dependent columns, which would wait for it.
+
+    If A = Q R, then Gram-Schmidt on A gives Q times the result of Gram-Schmidt on R. The small R of all stacks are
+    processed together, so the number of kernels depends on r and hardly on the number of matrices.
+    """
+    bases, triangles = zip(*map(torch.linalg.qr, stacks), strict=True)
+    by_shape: dict[torch.Size, list[int]] = {}
+    for index, triangle in enumerate(triangles):
+        by_shape.setdefault(triangle.shape[1:], []).append(index)
+    results: dict[int, torch.Tensor] = {}
+    for indices in by_shape.values():
+        together = torch.cat([triangles[index] for index in indices])
+        least = _INDEPENDENCE_THRESHOLD * torch.linalg.vector_norm(together, dim=-2, keepdim=True)
+        small = torch.zeros_like(together)
+        for j in range(together.shape[-1]):
+            remainder = together[..., j : j + 1]
+            for _ in range(2):
+                remainder = remainder.baddbmm(small, small.mT @ remainder, alpha=-1)
+            norm = torch.linalg.vector_norm(remainder, dim=-2, keepdim=True)
+            small[..., j : j + 1] = torch.where(norm > least[..., j : j + 1], remainder / norm, 0.0)
+        for index, own in zip(indices, small.split([len(stacks[index]) for index in indices]), strict=True):
+            results[index] = bases[index] @ own
+    return [results[index] for index in range(len(stacks))]
 
 
 def _without_dependent_columns(matrix: torch.Tensor) -> torch.Tensor:

@@ -18,11 +18,7 @@ _CANARY_TOLERANCES = {torch.float64: 1e-9, torch.float32: 1e-3, torch.bfloat16: 
 
 
 class Wire:
-    """Encodes and decodes payloads.
-
-    The mailbox is in CPU memory. If the numerator is on a GPU, payloads are staged through one pinned buffer, so that
-    the
-    copies run at the full speed of the bus.
+    """Encodes and decodes payloads, which are in CPU memory. `staged_mailbox.py` moves a GPU's payloads.
 
     Args:
         name: "full" (the payload's own precision), "bfloat16" or "float16".
@@ -32,9 +28,6 @@ class Wire:
     def __init__(self, name: str, numerator: torch.Tensor) -> None:
         self.dtype = HALF_TYPES.get(name, numerator.dtype)
         self._device = numerator.device
-        self._pinned: torch.Tensor | None = None
-        if self._device.type == "cuda":
-            self._pinned = torch.empty(len(numerator), dtype=self.dtype, pin_memory=True)
         self.num_bytes_per_element = self.dtype.itemsize
         self._at_least_float32 = torch.promote_types(self.dtype, torch.float32)
 
@@ -44,17 +37,31 @@ class Wire:
         Raises:
             FloatingPointError: if the values do not fit float16.
         """
-        payload = torch.from_numpy(memory).view(self.dtype)
-        if self._pinned is None:
-            sent = torch.mul(x, share, out=payload)
-        else:
-            sent = (x * share).to(self.dtype)
-            payload.copy_(self._pinned.copy_(sent))
-        if self.dtype == torch.float16 and not bool(sent.isfinite().all()):
+        if self._device.type != "cpu":
+            sent = self.rounded(x, share)
+            self.write(sent, memory)
+            return sent
+        sent = torch.mul(x, share, out=self.view(memory))
+        self._check_fits(sent)
+        return sent
+
+    def rounded(self, x: torch.Tensor, share: float) -> torch.Tensor:
+        """Returns the values that `encode` would write, on x's device."""
+        return (x * share).to(self.dtype)
+
+    def write(self, sent: torch.Tensor, memory: NDArray[np.uint8]) -> None:
+        """Copies the result of `rounded` into `memory`. It raises the errors of `encode`."""
+        self._check_fits(self.view(memory).copy_(sent))
+
+    def view(self, memory: NDArray[np.uint8]) -> torch.Tensor:
+        """Returns the payload in `memory`, without copying or checking it."""
+        return torch.from_numpy(memory).view(self.dtype)
+
+    def _check_fits(self, payload: torch.Tensor) -> None:
+        if self.dtype == torch.float16 and not bool(payload.isfinite().all()):
             raise FloatingPointError(
                 "weights do not fit float16: use --wire-dtype bfloat16, which has a larger range"
             )
-        return sent
 
     def decode(self, memory: NDArray[np.uint8], weight: float, where: str) -> torch.Tensor:
         """Returns the payload on x's device, after checking it. On the CPU, the result is a view of `memory`.
@@ -63,11 +70,19 @@ class Wire:
             FloatingPointError: if the payload contains NaN or infinity.
             RuntimeError: if the canary contradicts `weight`.
         """
-        payload = torch.from_numpy(memory).view(self.dtype)
-        if not math.isfinite(payload.sum(dtype=self._at_least_float32)):
-            raise FloatingPointError(f"the weights {where} are not finite")
+        payload = self.view(memory)
+        self.check_total(float(self.total(payload)), where)
         self.check_canary(float(payload[-1]), weight, where)
-        return payload if self._pinned is None else self._pinned.copy_(payload).to(self._device)
+        return payload.to(self._device)
+
+    def total(self, payload: torch.Tensor) -> torch.Tensor:
+        """Returns a scalar that is finite if the whole payload is."""
+        return payload.sum(dtype=self._at_least_float32)
+
+    def check_total(self, total: float, where: str) -> None:
+        """Raises FloatingPointError if the result of `total` is not finite."""
+        if not math.isfinite(total):
+            raise FloatingPointError(f"the weights {where} are not finite")
 
     def check_canary(self, canary: float, weight: float, where: str) -> None:
         """Raises RuntimeError if the canary does not match the weight that came with the values."""

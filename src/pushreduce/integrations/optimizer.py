@@ -118,7 +118,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             refuse_sharded(model, *parts_of(wrapped))
             layout = hashlib.sha256(repr(layout_of(model, wrapped)).encode()).digest()
             return (
-                layout,
+                (layout, any(each.device.type != "cpu" for each in parameters_of(wrapped))),
                 settings_of(algorithm, settings),
                 algorithm,
                 worker,
@@ -131,6 +131,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if any(each[1:] != chosen[0][1:] for each in chosen):
             raise UsageError(
                 "DistributedOptimizer's arguments differ between ranks: pass the same on all ranks"
+            )
+        if any(each[0][1] != chosen[0][0][1] for each in chosen):
+            raise UsageError(
+                "the model is on a GPU on some ranks and on the CPU on others: use the same kind of device on all ranks"
             )
         if any(each[0] != chosen[0][0] for each in chosen):
             raise UsageError(

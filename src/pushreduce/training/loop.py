@@ -14,7 +14,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import NoReturn, TypeVar
+from functools import partial
+from typing import NoReturn, TypeVar, cast
 
 import torch
 from torch import nn
@@ -24,6 +25,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training import run_state
 from pushreduce.training.checkpoint_pause import is_stopped_by_disk, save_checkpoint
 from pushreduce.training.compute.autocast import autocast
+from pushreduce.training.compute.step_times import Times, step_times_of
 from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
 from pushreduce.training.reporting.metrics import MetricsRecord
 from pushreduce.training.reporting.pending_losses import PendingLosses, StepFacts
@@ -70,7 +72,7 @@ class TrainingLoop(Run):
         self.clock = communicator.clock
         self.stop_signal = stop_signal
         self._clock_started = 0.0
-        self._loading_seconds = 0.0  # Time spent loading data in the current step.
+        self._times = step_times_of(self.algorithm)
         if settings.resume:
             self.resumed_from_samples = run_state.restore(self)
         self.record = MetricsRecord(
@@ -136,19 +138,13 @@ class TrainingLoop(Run):
 
     def _step(self) -> None:
         clock, stats = self.clock, self.algorithm.stats
-        start = clock.now()
-        before = (stats.local_update_seconds, stats.communication_seconds, stats.blocked_seconds)
         bytes_before = stats.bytes_sent
         samples_before = self.algorithm.progress.samples
-        self._loading_seconds = 0.0
-        learning_rate = self.learning_rate(samples_before)
-        for group in self.optimizer.param_groups:
-            group["lr"] = learning_rate
-        loss, num_samples = self._forward_backward()
-        computed = clock.now()
-        # SGD-AR starts its all-reduces during backward().
-        in_backward = stats.communication_seconds - before[1]
-        non_compute_seconds = in_backward + self._loading_seconds  # Neither counts as compute time.
+        with self._times.computing():
+            learning_rate = self.learning_rate(samples_before)
+            for group in self.optimizer.param_groups:
+                group["lr"] = learning_rate
+            loss, num_samples = self._forward_backward()
         with (
             self._aborting_if_non_finite(),
             phase("algorithm_step"),
@@ -166,17 +162,21 @@ class TrainingLoop(Run):
             wall_seconds=self.wall_seconds + clock.now() - self._clock_started,
             learning_rate=learning_rate,
             num_samples=num_samples,
-            loading_seconds=self._loading_seconds,
-            compute_seconds=computed - start - non_compute_seconds,
-            local_update_seconds=stats.local_update_seconds - before[0],
-            communication_seconds=stats.communication_seconds - before[1],
-            blocked_seconds=stats.blocked_seconds - before[2],
+            loading_seconds=0.0,
+            compute_seconds=0.0,
+            local_update_seconds=0.0,
+            communication_seconds=0.0,
+            blocked_seconds=0.0,
             bytes_sent=stats.bytes_sent - bytes_before,
         )
+        self._times.end_step(partial(self._add_times, facts))
         self._losses.add(loss, facts)
-        self._stragglers.add(facts)
         if self._losses.are_due:
             self._fetch_losses()
+
+    def _add_times(self, facts: StepFacts, times: Times) -> None:
+        facts.update(cast(StepFacts, times))
+        self._stragglers.add(facts)
 
     def _measuring_last_update(self, samples: int) -> AbstractContextManager[None]:
         """Measures the step's update if this rank expects the step to be the last before an evaluation."""
@@ -196,6 +196,7 @@ class TrainingLoop(Run):
             self._abort_diverged(str(error))
 
     def _show_step(self, loss: float, facts: StepFacts) -> None:
+        self._times.read()  # The loss has arrived, so the device has finished this step.
         record = self.record.step(loss, facts)
         if self.view:
             self.view.step(record)
@@ -229,14 +230,11 @@ class TrainingLoop(Run):
         return sum(losses[1:], losses[0]) * (self.samples_per_step / num_samples), num_samples
 
     def _load(self, read: Callable[[], T]) -> T:
-        start = self.clock.now()
         try:
-            with phase("load"):
-                loaded = read()
+            with self._times.loading(), phase("load"):
+                return read()
         except ValueError as error:  # Only this rank has met the unreadable file.
             self._abort(str(error))
-        self._loading_seconds += self.clock.now() - start
-        return loaded
 
     def _own_parameters(self) -> torch.Tensor:
         own = self.algorithm.parameters.new_payload()

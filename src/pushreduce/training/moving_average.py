@@ -62,13 +62,16 @@ class MovingAverage:
         # This rank's earlier estimate was above the count that the ranks have since agreed on.
         if samples <= self._samples:
             return
-        with Timed(self._algorithm.stats, "local_update_seconds", self._algorithm.communicator.clock):
+        algorithm = self._algorithm
+        with Timed(
+            algorithm.stats, "local_update_seconds", algorithm.communicator.clock, algorithm.device_timer
+        ):
             new = -math.expm1(self._decay_rate * (self._samples - samples))
             self._samples = samples
             self._weight += new * (1.0 - self._weight)
             share = new / self._weight
             self._parameters.mul_(1.0 - share)
-            self._algorithm.parameters.add_to(self._parameters, alpha=share)
+            algorithm.parameters.add_to(self._parameters, alpha=share)
             if self._buffers:
                 new_buffers = [
                     b.to(own.dtype) for b, own in zip(self._model_buffers, self._buffers, strict=True)

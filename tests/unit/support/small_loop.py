@@ -23,17 +23,17 @@ SETTINGS = run_settings(
 )
 
 
-def build(settings: Settings, communicator, tmp_path: Path, **more) -> TrainingLoop:
+def build(settings: Settings, communicator, tmp_path: Path, device=None, **more) -> TrainingLoop:
     workload = build_workload(
         settings.data, settings.of_workload, seed=0, rank=communicator.rank, size=communicator.size
     )
-    cpu = torch.device("cpu")
+    device = device or torch.device("cpu")
     settings = replace(settings, run_dir=str(tmp_path / "run"))
-    model = initial_model(settings, workload, cpu)
+    model = initial_model(settings, workload, device)
     directory = RunDirectory.create(settings, communicator)
     if communicator.rank == 0:
         directory.save_settings(settings)
-    return TrainingLoop(settings, communicator, workload, model, directory, cpu, **more)
+    return TrainingLoop(settings, communicator, workload, model, directory, device, **more)
 
 
 def train(

@@ -52,7 +52,7 @@ class ADPSGD(AsyncAlgorithm):
     See `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: on all ranks, if the MPI library's windows cannot be used.
+        ValueError: on all ranks, if the communicator has no remote locks.
         FloatingPointError: from `step` or `finish` on one rank, if a partner's weights are not finite.
     """
 
@@ -113,9 +113,9 @@ class ADPSGD(AsyncAlgorithm):
     def _apply(self) -> None:
         """Applies the result of an exchange: x <- x + m - s."""
         with self._timed("communication_seconds"), torch.no_grad():
-            self.parameters.add_(
-                torch.sub(self._result, self._sent, out=self._sent).to(self.parameters.device)
-            )
+            moved = torch.sub(self._result, self._sent, out=self._sent)
+            # The next write to this memory is a copy from the same stream, so it cannot overtake this one.
+            self.parameters.add_(moved.to(self.parameters.device, non_blocking=True))
             if not math.isfinite(float(self._result.sum())):
                 raise FloatingPointError(
                     f"the weights that rank {self.communicator.rank} averaged with in step {self._step_number} "

@@ -1,7 +1,7 @@
 """SGD-AR, synchronous all-reduce SGD, which averages the gradients of all workers before every step.
 
 A post-accumulate-gradient hook starts a gradient's all-reduce as soon as `backward()` has computed it, so communication
-overlaps the rest of the backward pass. Horovod fuses the gradients that are ready at the same time.
+overlaps the rest of the backward pass. The communicator may fuse the gradients that are ready at the same time.
 
 The mean is taken over samples: sum_i b_i g_i / sum_i b_i, where b_i is the number of samples of rank i in this round,
 or 0 if its data has run out. The hook does not know b_i yet, so it sends g_i unweighted. This is correct up to a factor
@@ -9,13 +9,12 @@ if all contributing ranks have the same b_i. Otherwise a second all-reduce corre
 loop divides every rank's summed loss by the same number D (`loss_divisor`), because the hook then sends b_i g_i / D.
 
 With a 16-bit `wire_dtype`, large gradients are rounded, and the rounding error is added to the next gradient (error
-feedback: Seide et al. 2014, Karimireddy et al. 2019). Small gradients keep full precision, because Horovod fuses them.
+feedback: Seide et al. 2014, Karimireddy et al. 2019). Small gradients keep full precision, because they can be fused.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import accumulate
@@ -92,8 +91,8 @@ class AllReduceSGD(Algorithm):
         self._accumulating = False
         self._loss_divisor = 0  # D of the current step, or 0 if there is none.
         self._round = 0
-        self._own_sums: deque[tuple[int, torch.Tensor]] = deque(maxlen=2)
-        """`_sum_of_own()` by step. It is used on accelerators, where a non-finite value is detected one step late."""
+        self._own_sums: dict[int, torch.Tensor] = {}
+        """`_sum_of_own()` of the last two steps, for accelerators, where a non-finite value is detected a step late."""
         self._versions: dict[int, int] = {}
         """The version counters of the gradients in flight, by parameter index."""
         self._hooks: list[RemovableHandle] = []
@@ -173,7 +172,8 @@ class AllReduceSGD(Algorithm):
         self._post(index)
         gradient = self._trainable[index].grad
         self._versions[index] = gradient._version if gradient is not None else 0
-        self.stats.communication_seconds += clock.now() - start
+        if self.device_timer is None:  # A GPU keeps computing meanwhile.
+            self.stats.communication_seconds += clock.now() - start
 
     def _post(self, index: int, *, is_missing: bool = False) -> None:
         gradient = dense_gradient(self._trainable[index])
@@ -244,7 +244,8 @@ class AllReduceSGD(Algorithm):
                 self._averages[index] = parameter.grad  # The next round's mean reuses this memory.
             self._contributions.place(averages, contributions, num_samples)
             if self.parameters.device.type == "cuda":
-                self._own_sums.append((self._step_number, self._sum_of_own()))
+                self._own_sums[self._step_number] = self._sum_of_own()
+                self._own_sums.pop(self._step_number - 2, None)
         return samples, num_finishing, num_stopping
 
     def _end_round(self, num_samples: int, samples: int, *, stop_wanted: bool) -> None:
@@ -291,12 +292,15 @@ class AllReduceSGD(Algorithm):
 
         It can communicate, because all ranks hold the same mean and so arrive here in the same step.
         """
-        if self.communicator.size == 1 or self.updater.gradients_are_finite():
+        is_late = step < self._step_number  # If so, `.grad` no longer holds that step's mean.
+        if self.communicator.size == 1 or (not is_late and self.updater.gradients_are_finite()):
             super()._refuse_non_finite(step)  # Only the update overflowed.
         own = torch.zeros(self.communicator.size)
-        own[self.communicator.rank] = not math.isfinite(dict(self._own_sums).get(step, self._sum_of_own()))
+        own[self.communicator.rank] = not math.isfinite(self._own_sums.get(step, self._sum_of_own()))
         ranks = self.communicator.average(own, self._name("non_finite")).nonzero().flatten().tolist()
         whose = f"on rank {', '.join(map(str, ranks))}" if ranks else "as a sum over the ranks"
+        if is_late and not ranks:
+            whose += ", or its update overflowed"
         if self._wire_dtype == "float16" and not ranks:
             whose += ", or does not fit float16 (--wire-dtype bfloat16 has a larger range)"
         raise FloatingPointError(f"the gradient at step {step} is not finite {whose}")

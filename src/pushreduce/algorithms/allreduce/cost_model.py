@@ -47,11 +47,11 @@ def overlapped_allreduce(
     has_counters: bool = True,
     is_rounded: bool = False,
 ) -> Timeline:
-    """Returns the timeline of SGD-AR when gradients are sent during the backward pass, as in Horovod and PyTorch DDP.
+    """Returns the timeline of SGD-AR when gradients are sent during the backward pass, as in PyTorch DDP.
 
     The forward pass takes the share of a step that `training/compute/emulated_compute.py` gives it. In the remaining
     time,
-    the gradients become ready at equal intervals, from the last parameter to the first. Whenever Horovod is idle, it
+    the gradients become ready at equal intervals, from the last parameter to the first. Whenever the link is idle, it
     averages all gradients that are ready on every rank, and later gradients wait for the next cycle. The model assumes
     that
     rounded gradients are fused too, and that the two stages of their all-reduce run one after the other.

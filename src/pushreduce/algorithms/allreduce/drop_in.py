@@ -9,28 +9,33 @@ neither. In every round, each rank says what it is doing:
 
 If some ranks average while others step, or ranks step with different numbers of samples or loss scales, the early
 mean was the wrong one. All ranks then return to their own gradients, and from then on average in `step()` only.
+
+Different scales show in a sample of the gradients, and reading that would make the CPU wait for a GPU. On a GPU, ranks
+therefore vote with the previous step's sample. They vote again with the current one only in the first few rounds, and
+if anything is irregular. If only the previous step was irregular, they take rank 0's weights and optimizer state.
 """
 
 from __future__ import annotations
 
 import logging
-import zlib
 from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import torch
-from torch import nn
 
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
+from pushreduce.algorithms.allreduce.buffers import WatchedBuffers, versions_of
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.errors import RankEndedError, UsageError
+from pushreduce.communication.interface.host_copy import HostCopy
 
 logger = logging.getLogger(__name__)
 
 _NUM_SAMPLED_TENSORS, _NUM_SAMPLED_ELEMENTS = 16, 1024
+_NUM_EXACT_ROUNDS = 4
 
 
 class _Vote(NamedTuple):
@@ -68,8 +73,11 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         self._placed: list[tuple[int, int]] = []
         self._placed_sample = torch.empty(0)
         self._mean_is_outdated = False
-        self._buffer_places = _buffers_that_affect_training(self.model)
-        self._buffer_fingerprint = _fingerprint(self._buffers())
+        self._buffers = WatchedBuffers(self.model)
+        self._votes_late = self.parameters.device.type == "cuda"
+        self._own_vote = _Vote()
+        self._previous_sample: HostCopy | None = None
+        self._have_diverged = False
 
     def average_gradients(self) -> None:
         if not self.averages_early:
@@ -89,13 +97,13 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             return
         self._place_means(counters, 1)
         self.is_averaged = True
-        self._placed, self._placed_sample = _versions(self._gradients()), self._sample()
+        self._placed, self._placed_sample = versions_of(self._gradients()), self._sample()
 
     def before_accumulating(self) -> bool:
         if not self.is_averaged:
             return False
         self.is_averaged = False
-        if _versions(self._gradients()) != self._placed or not torch.equal(
+        if versions_of(self._gradients()) != self._placed or not torch.equal(
             self._sample(), self._placed_sample
         ):
             return False  # The loop has cleared or changed the mean, and continues from that value.
@@ -109,37 +117,45 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             return
         holds_mean = self.is_averaged and num_samples > 0
         self.is_averaged = False
-        buffers = self._buffers()
-        before, self._buffer_fingerprint = self._buffer_fingerprint, _fingerprint(buffers)
-        layout = zlib.crc32(repr([(each.shape, each.dtype) for each in buffers]).encode())
         missing = self._missing()
         own = _Vote(
             steps=1,
             num_samples=num_samples,
-            changed_buffers=before != self._buffer_fingerprint,
-            buffer_layout=layout,
+            holds_mean=holds_mean,
+            changed_buffers=self._buffers.have_changed(),
+            buffer_layout=self._buffers.layout(),
         )
-        if holds_mean:
-            # A vote must stay finite, because all ranks' votes are read from one average.
-            sample = self._sample().nan_to_num(0.0, 0.0, 0.0)
-            own = own._replace(
-                holds_mean=1,
-                sampled_norm=float(sample.norm()),
-                sampled_sum=float(sample @ torch.arange(len(sample), dtype=sample.dtype).cos()),
-                is_edited=_versions(self._gradients()) != self._placed or self._scale() is None,
-            )
+        previous, self._previous_sample = self._previous_sample, None
+        if holds_mean and not self._votes_late:
+            own = self._with_current_sample(own)
+        elif holds_mean and previous is not None:
+            own = _with_sample(own, previous.wait())
         vote, counters = self._post_vote(own), self._post_counters(num_samples)
         if not holds_mean:
             self._post_gradients()
         votes = self._read_votes(vote)
-        if all(each.holds_mean for each in votes) and not _irregularity(votes):
+        if _is_regular(votes):
+            if self._votes_late:
+                self._previous_sample = HostCopy(self._sample())
             self._update(counters, votes, num_samples, has_mean=True)
         else:
             self._average_again(votes, counters, own, missing)
         can_copy = all(each.steps and each.buffer_layout == votes[0].buffer_layout for each in votes)
         if can_copy and any(each.changed_buffers for each in votes):
-            broadcast_tensors(self.communicator, buffers, self._name("buffers"))
-            self._buffer_fingerprint = _fingerprint(buffers)
+            broadcast_tensors(self.communicator, self._buffers.tensors(), self._name("buffers"))
+            self._buffers.accept()
+        if self._have_diverged:
+            self._have_diverged = False
+            self._take_state_of_rank_0()
+
+    def _with_current_sample(self, own: _Vote) -> _Vote:
+        is_edited = versions_of(self._gradients()) != self._placed or self._scale() is None
+        return _with_sample(own, self._sample().cpu())._replace(is_edited=is_edited)
+
+    def _take_state_of_rank_0(self) -> None:
+        states = [self.optimizer.state.get(each, {}) for each in self._trainable]
+        tensors = [each for state in states for each in state.values() if isinstance(each, torch.Tensor)]
+        broadcast_tensors(self.communicator, [*self.parameters.buffers, *tensors], self._name("replicas"))
 
     def _update(self, counters: Handle, votes: list[_Vote], num_samples: int, *, has_mean: bool) -> bool:
         """Ends a round in which no rank only averages. Returns whether all ranks were finishing.
@@ -239,17 +255,27 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
 
     def _post_vote(self, own: _Vote) -> Handle:
         learning_rates = sum(float(group["lr"]) for group in self.optimizer.param_groups)
-        own = own._replace(learning_rates=learning_rates, stop_wanted=self._stop_wanted)
+        self._own_vote = own = own._replace(learning_rates=learning_rates, stop_wanted=self._stop_wanted)
         rows = torch.zeros(self.communicator.size, len(own), dtype=torch.float64)
         rows[self.communicator.rank] = torch.tensor(own, dtype=torch.float64)
         return self.communicator.average_async(rows, self._name("vote"))
 
     def _read_votes(self, vote: Handle) -> list[_Vote]:
-        with self._timed("blocked_seconds"):
-            votes = [_Vote(*row) for row in (self._wait(vote) * self.communicator.size).tolist()]
-        if cause := _irregularity(votes):
+        votes = self._wait_for_votes(vote)
+        cause, is_sure = _irregularity(votes), _is_regular(votes) and self._round >= _NUM_EXACT_ROUNDS
+        if self._votes_late and any(each.holds_mean for each in votes) and not is_sure:
+            self._have_diverged = all(each.holds_mean for each in votes) and _samples_differ(votes)
+            own = self._own_vote
+            votes = self._wait_for_votes(
+                self._post_vote(self._with_current_sample(own) if own.holds_mean else own)
+            )
+        if cause := _irregularity(votes) or cause:
             self._stop_averaging_early(cause)
         return votes
+
+    def _wait_for_votes(self, vote: Handle) -> list[_Vote]:
+        with self._timed("blocked_seconds"):
+            return [_Vote(*row) for row in (self._wait(vote) * self.communicator.size).tolist()]
 
     def _missing(self) -> list[int]:
         return [index for index, parameter in enumerate(self._trainable) if parameter.grad is None]
@@ -257,16 +283,12 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
     def _gradients(self) -> list[torch.Tensor]:
         return [parameter.grad for parameter in self._trainable if parameter.grad is not None]
 
-    def _buffers(self) -> list[torch.Tensor]:
-        buffers = (module._buffers.get(name) for module, name in self._buffer_places)
-        return [each for each in buffers if each is not None and not each.is_complex()]
-
     def _sample(self) -> torch.Tensor:
         """Returns a few thousand elements of the gradients, which reveal edits by `GradScaler.unscale_` or `.data`."""
         gradients = self._gradients()
         chosen = gradients[:: max(1, len(gradients) // _NUM_SAMPLED_TENSORS)]
         parts = [each.as_strided((min(each.numel(), _NUM_SAMPLED_ELEMENTS),), (1,)) for each in chosen]
-        return (torch.cat(parts) if parts else torch.empty(0)).detach().cpu().double()
+        return (torch.cat(parts) if parts else torch.empty(0)).detach().double()
 
     def _scale(self) -> float | None:
         """Returns the factor by which the loop has scaled the mean, as unscaling and clipping do, or else None."""
@@ -282,31 +304,25 @@ def _irregularity(votes: list[_Vote]) -> str:
     """Returns why the early mean is wrong for this step. The result is empty if the mean is right or there is none."""
     if any(each.averages for each in votes) and any(each.steps for each in votes):
         return "ranks ran different numbers of backward passes before step()"
-    norms = [each.sampled_norm for each in votes if each.holds_mean]
-    if norms and len({round(each.num_samples) for each in votes} - {0}) > 1:
+    if any(each.holds_mean for each in votes) and len({round(each.num_samples) for each in votes} - {0}) > 1:
         return "ranks gave step() different numbers of samples"
-    sums = [each.sampled_sum for each in votes if each.holds_mean]
-    if norms and max(max(norms) - min(norms), max(sums) - min(sums)) > 1e-3 * max(norms):
+    if _samples_differ(votes):
         return "ranks scaled or changed their gradients in different ways before step()"
     return ""
 
 
-def _versions(tensors: list[torch.Tensor]) -> list[tuple[int, int]]:
-    return [(id(each), 0 if each.is_inference() else each._version) for each in tensors]
+def _is_regular(votes: list[_Vote]) -> bool:
+    return all(each.holds_mean for each in votes) and not _irregularity(votes)
 
 
-def _fingerprint(buffers: list[torch.Tensor]) -> object:
-    """Returns a value that changes with the buffers. It samples values too, since `.data` bypasses versions."""
-    samples = [each.detach().flatten()[:: each.numel() // _NUM_SAMPLED_ELEMENTS + 1] for each in buffers]
-    sums = [each.double().sum().to(samples[0].device) for each in samples]
-    return _versions(buffers), torch.stack(sums).nan_to_num().tolist() if sums else []
+def _samples_differ(votes: list[_Vote]) -> bool:
+    norms = [each.sampled_norm for each in votes if each.holds_mean]
+    sums = [each.sampled_sum for each in votes if each.holds_mean]
+    return bool(norms) and max(max(norms) - min(norms), max(sums) - min(sums)) > 1e-3 * max(norms)
 
 
-def _buffers_that_affect_training(model: nn.Module) -> list[tuple[nn.Module, str]]:
-    """Returns the buffers to copy from rank 0. DDP copies all, but running statistics matter only in `consensus()`."""
-    return [
-        (module, name)
-        for module in model.modules()
-        if not isinstance(module, nn.modules.batchnorm._NormBase)
-        for name, _ in module.named_buffers(recurse=False)
-    ]
+def _with_sample(own: _Vote, sample: torch.Tensor) -> _Vote:
+    """Adds a CPU sample of the mean to a vote, which must stay finite because all are read from one average."""
+    sample = sample.nan_to_num(0.0, 0.0, 0.0)
+    total = float(sample @ torch.arange(len(sample), dtype=sample.dtype).cos())
+    return own._replace(sampled_norm=float(sample.norm()), sampled_sum=total)

@@ -14,6 +14,7 @@ from pushreduce._compat.formats.checkpoints import migrate_algorithm_state
 from pushreduce._compat.formats.version import with_format
 from pushreduce.algorithms.base.consensus_buffers import average_buffers
 from pushreduce.algorithms.base.deferred_update import DeferredUpdate
+from pushreduce.algorithms.base.device_timer import DeviceTimer
 from pushreduce.algorithms.base.finite import FiniteCheck
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.local_update import LocalUpdater, refuse_closure
@@ -23,6 +24,7 @@ from pushreduce.algorithms.base.unfinished import Unfinished
 from pushreduce.algorithms.base.waiting import Waits, until
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.interface.host_copy import LateReads
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -102,6 +104,10 @@ class Algorithm(ABC):
         """The worker that each rank belongs to. Each rank is one worker, unless whole hosts are (`host_worker.py`)."""
         self.progress = Progress(size=communicator.size)
         self.stats = Stats()
+        device = self.parameters.device
+        self.device_timer = DeviceTimer(self.stats, device) if device.type == "cuda" else None
+        """The timer of `stats` on a GPU. On a CPU, the communicator's clock is used."""
+        self._late_reads = LateReads()
         self._num_steps = 0  # Only steps with a gradient count.
         self._trainable_set = TrainableSet(model, optimizer, self.parameters)
         self._finite_checks: list[FiniteCheck] = []
@@ -208,8 +214,10 @@ class Algorithm(ABC):
 
         Raises:
             RuntimeError: if messages may be in flight. Call `finish()` first.
+            FloatingPointError: see `refuse_unreported_non_finite`.
         """
         self.refuse_in_flight()
+        self.refuse_unreported_non_finite()
         common = {"agreed_samples": self.progress.agreed_samples, "num_steps": self._num_steps}
         return with_format({**common, **self._state()})
 
@@ -256,6 +264,19 @@ class Algorithm(ABC):
         """Raises RuntimeError if `is_in_flight` is true."""
         if self.is_in_flight:
             raise RuntimeError("the last steps may be in flight: call finish() first")
+
+    def refuse_unreported_non_finite(self) -> None:
+        """Raises FloatingPointError if an accelerator's last step was not finite. Call it before saving anything.
+
+        It waits for the device, but does not communicate.
+        """
+        for check in self._finite_checks:
+            if (step := check.peek()) is not None:
+                raise FloatingPointError(
+                    f"step {step} was not finite on rank {self.communicator.rank}, so its state must not be saved: "
+                    "resume from an earlier state with a lower learning rate"
+                )
+        self._late_reads.read_all()
 
     def refuse_moved_parameters(self) -> None:
         """Raises ValueError if the optimizer's parameters are no longer the synchronised ones."""
@@ -335,6 +356,7 @@ class Algorithm(ABC):
         with self._timed("local_update_seconds"):
             self._take_optimizer_step()
             self.check_finite(self._finite, self.parameters.buffers)
+            self._late_reads.read_due()  # A bad gradient is reported first, because it would fail these checks too.
 
     def _run(self, waits: Waits[T]) -> T:
         """Runs a waiting generator to its end. Meanwhile, this process's other algorithms serve the other ranks."""
@@ -361,7 +383,7 @@ class Algorithm(ABC):
 
     def _timed(self, counter: str) -> Timed:
         """Returns a context that adds its duration to a counter of `stats`, and appears in a profiler's trace."""
-        return Timed(self.stats, counter, self.communicator.clock)
+        return Timed(self.stats, counter, self.communicator.clock, self.device_timer)
 
     @property
     def _learning_rate(self) -> float:
@@ -394,6 +416,7 @@ class Algorithm(ABC):
         self._refuse_unready()
         self.refuse_moved_parameters()
         self._algorithm_group.begin_step(self)
+        self._late_reads.begin_step()
         self._deferred.apply_to(self.parameters)
 
     def _finishing(self) -> Waits[None]:
@@ -406,6 +429,9 @@ class Algorithm(ABC):
         for check in self._finite_checks:
             if (step := check.settle()) is not None:
                 self._refuse_non_finite(step)
+        self._late_reads.read_all()
+        if self.device_timer is not None:
+            self.device_timer.read(wait=True)
 
     def _refuse_unready(self) -> None:
         if self._in_consensus:

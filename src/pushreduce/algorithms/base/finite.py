@@ -31,9 +31,14 @@ class FiniteCheck:
 
     def settle(self) -> int | None:
         """Returns the last step if its tensors were not finite and `look` has not reported this yet, or else None."""
+        found, self._pending = self.peek(), None
+        return found
+
+    def peek(self) -> int | None:
+        """Returns the same as `settle`, but leaves the result to be reported again."""
         if self._pending is None:
             return None
-        (total, step), self._pending = self._pending, None
+        total, step = self._pending
         return None if math.isfinite(total.wait()) else step
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from pushreduce.algorithms.base.device_timer import DeviceTimer
 from pushreduce.algorithms.base.phases import phase
 from pushreduce.algorithms.base.spec import Quantity
 from pushreduce.communication.interface.communicator import Clock
@@ -36,7 +37,11 @@ class Progress:
 
 @dataclass
 class Stats:
-    """The cumulative counters of one rank since the algorithm was created."""
+    """The cumulative counters of one rank since the algorithm was created.
+
+    On a GPU, the times are the GPU's own (see `device_timer.py`). They and the gauges lag by a step or two, and are
+    complete after `finish()`.
+    """
 
     bytes_sent: int = 0
     """The payload bytes passed to the communicator, which may differ from the bytes on the wire."""
@@ -46,7 +51,7 @@ class Stats:
     communication_seconds: float = 0.0
     """The time spent copying, sending and applying messages. It excludes waiting."""
     blocked_seconds: float = 0.0
-    """The time spent waiting for other ranks."""
+    """The time spent waiting for other ranks. On a GPU, it is the time for which that waiting left the GPU idle."""
     counters: Counter[str] = field(default_factory=Counter)
     """The algorithm's own counters, under the names that its spec declares (see `Quantity`)."""
     distributions: dict[str, Counter[int]] = field(default_factory=lambda: defaultdict(Counter))
@@ -68,21 +73,31 @@ class Timed:
     """A context manager that adds its duration to a counter.
 
     It is a class because a generator-based context manager would slow a small model's step more. A profiler's trace
-    shows
-    it under the counter's name: "local_update", "communication" or "blocked".
+    shows it under the counter's name: "local_update", "communication" or "blocked".
+
+    Args:
+        device_timer: the timer that replaces `clock` on a GPU.
     """
 
-    __slots__ = ("_clock", "_counter", "_phase", "_start", "_stats")
+    __slots__ = ("_clock", "_counter", "_device_timer", "_phase", "_start", "_stats")
 
-    def __init__(self, stats: Stats, counter: str, clock: Clock) -> None:
-        self._stats, self._counter, self._clock = stats, counter, clock
+    def __init__(
+        self, stats: Stats, counter: str, clock: Clock, device_timer: DeviceTimer | None = None
+    ) -> None:
+        self._stats, self._counter, self._clock, self._device_timer = stats, counter, clock, device_timer
 
     def __enter__(self) -> None:
         self._phase = phase(self._counter.removesuffix("_seconds"))
         self._phase.__enter__()
-        self._start = self._clock.now()
+        if self._device_timer is None:
+            self._start = self._clock.now()
+        else:
+            self._device_timer.enter(self._counter)
 
     def __exit__(self, *_error: object) -> None:
-        seconds = getattr(self._stats, self._counter) + self._clock.now() - self._start
-        setattr(self._stats, self._counter, seconds)
+        if self._device_timer is None:
+            seconds = getattr(self._stats, self._counter) + self._clock.now() - self._start
+            setattr(self._stats, self._counter, seconds)
+        else:
+            self._device_timer.exit()
         self._phase.__exit__(None, None, None)

@@ -17,6 +17,7 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.components.counted_message import CountedMessage
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Handle
 
@@ -82,7 +83,7 @@ class Contributions:
 
         Args:
             gradients: the mean over samples, one tensor per parameter.
-            told: the sum or the mean of all ranks' `own` [num_elements].
+            reduced: the sum or the mean of all ranks' `own` [num_elements].
             num_samples: this rank's b.
         """
         *totals, samples = reduced.tolist()
@@ -108,7 +109,7 @@ class Contributions:
         """Temporarily sets the learning rates to their mean over the ranks, which is bitwise identical on all ranks.
 
         Args:
-            told: the sum or the mean of all ranks' `own`. At least one rank must have had samples.
+            reduced: the sum or the mean of all ranks' `own`. At least one rank must have had samples.
         """
         *totals, samples = reduced.tolist()
         groups = self._optimizer.param_groups
@@ -140,8 +141,13 @@ class GradientPayload:
         """Returns an uninitialised payload."""
         return self._parameters.new_payload(self.contributions.num_elements)
 
-    def write(self, num_samples: int, payload: torch.Tensor) -> None:
+    def write(
+        self, num_samples: int, payload: torch.Tensor, contributions: torch.Tensor | None = None
+    ) -> None:
         """Writes this rank's payload. With 0 samples, its gradients do not count. The gradients may alias `payload`.
+
+        Args:
+            contributions: CPU memory for the `Contributions`. By default, they are written to the end of `payload`.
 
         Raises:
             FloatingPointError: if the gradients are not finite and may not be skipped. On accelerators it is raised one
@@ -153,20 +159,20 @@ class GradientPayload:
                 torch.mul(dense_gradient(parameter).to(flat.payload_dtype), num_samples, out=part)
             else:
                 part.zero_()
-        payload[flat.num_elements :] = torch.tensor(
-            self.contributions.own(num_samples), dtype=flat.payload_dtype
-        )
+        own = torch.tensor(self.contributions.own(num_samples), dtype=flat.payload_dtype)
+        (payload[flat.num_elements :] if contributions is None else contributions).copy_(own)
         if not self._algorithm.updater.tolerates_non_finite:
-            self._algorithm.check_finite(self._finite, [payload])
+            self._algorithm.check_finite(self._finite, [payload[: flat.num_elements]])
 
-    def read(self, num_samples: int, payload: torch.Tensor) -> None:
+    def read(self, num_samples: int, payload: torch.Tensor, reduced: torch.Tensor | None = None) -> None:
         """Puts the mean over samples in `.grad`, as views of `payload`. See `Contributions.place`.
 
         Args:
             num_samples: this rank's b.
             payload: the sum or the mean of all ranks' payloads. It is overwritten.
+            reduced: the sum or the mean of their `Contributions`, if those are not at the end of `payload`.
         """
-        reduced = payload[self._parameters.num_elements :]
+        reduced = payload[self._parameters.num_elements :] if reduced is None else reduced
         samples = reduced[-1]
         means = [
             part.div_(samples).to(parameter.dtype)
@@ -196,16 +202,22 @@ class AveragedGradients:
             algorithm.communicator,
             name,
         )
+        self._message: CountedMessage | None = None
 
     def start(self, num_samples: int) -> Handle:
         """Starts the collective all-reduce of the gradients. See `GradientPayload.write`."""
-        own = self._payload.new()
-        self._payload.write(num_samples, own)
-        return self._communicator.average_async(own, self._name)
+        self._message = message = CountedMessage(
+            self._payload.new(), self._payload.contributions.num_elements
+        )
+        self._payload.write(num_samples, message.values, message.counters)
+        return message.average_async(self._communicator, self._name)
 
     def apply(self, num_samples: int, handle: Handle) -> None:
         """Replaces this rank's gradients by the mean. See `GradientPayload.read`."""
-        self._payload.read(num_samples, handle.wait())
+        message, self._message = self._message, None
+        assert message is not None, "start() must come first"
+        handle.wait()
+        self._payload.read(num_samples, message.mean_values, message.mean_counters)
 
     def withdraw(self) -> None:
         """See `Contributions.withdraw`."""

@@ -1,6 +1,7 @@
 """Sums the payloads of a host's ranks and copies the leader's parameters to them, in every step.
 
-Ranks that compute on CPUs use shared memory, and ranks on GPUs use NCCL. `host_worker.py` decides when this happens.
+Ranks that compute on CPUs use shared memory, and ranks on GPUs use a `DeviceGroup`. `host_worker.py` decides when this
+happens.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ class HostExchange(ABC):
         host: the ranks of the host.
         parameters: this rank's parameters.
         num_elements: the length of a payload, which has the parameters' payload dtype.
+        num_counters: the number of elements at its end that the CPU writes and reads.
 
     Raises:
         RuntimeError: on this rank only, if it runs out of memory.
@@ -32,7 +34,15 @@ class HostExchange(ABC):
     """The sum of all rows [num_elements], after `sum`. Only the leader may overwrite it, as the memory may be shared.
     """
 
-    def __init__(self, host: HostGroup, parameters: FlatParameters, num_elements: int) -> None:
+    counters: torch.Tensor
+    """This rank's counters [num_counters] in CPU memory. They replace the end of `row`, and may be that end."""
+    total_counters: torch.Tensor
+    """The sum of all ranks' `counters`, after `sum`."""
+
+    def __init__(
+        self, host: HostGroup, parameters: FlatParameters, num_elements: int, num_counters: int = 0
+    ) -> None:
+        self._num_counters = num_counters
         # A reference to `parameters` would keep their old memory alive after the leader's algorithm has moved them.
         self._host, self._num_elements, self._dtype = host, num_elements, parameters.payload_dtype
         self._layout = [(len(buffer), buffer.dtype) for buffer in parameters.buffers]
@@ -74,6 +84,8 @@ class SharedMemoryExchange(HostExchange):
         self._rows = host.shared(host.size * num_elements, self._dtype).view(host.size, num_elements)
         self._leaders_buffers = [host.shared(length, dtype) for length, dtype in self._layout]
         self.row, self.total = self._rows[host.rank], self._rows[0]
+        first = num_elements - self._num_counters
+        self.counters, self.total_counters = self.row[first:], self.total[first:]
 
     def sum(self) -> None:
         self._host.sum_rows(self._rows)
@@ -88,18 +100,26 @@ class SharedMemoryExchange(HostExchange):
 
 
 class DeviceExchange(HostExchange):
-    """An exchange between the ranks' GPUs, ordered with their computation. NCCL chooses the order of summation."""
+    """An exchange between the ranks' GPUs, ordered with their computation. The order of summation is not defined."""
 
-    def __init__(self, host: HostGroup, parameters: FlatParameters, num_elements: int) -> None:
-        super().__init__(host, parameters, num_elements)
+    def __init__(
+        self, host: HostGroup, parameters: FlatParameters, num_elements: int, num_counters: int = 0
+    ) -> None:
+        super().__init__(host, parameters, num_elements, num_counters)
         self.row = torch.empty(num_elements, dtype=self._dtype, device=parameters.device)
         self.total = self.row
 
     def connect(self) -> None:
-        self._devices = self._host.on_devices(self.row)
+        host = self._host
+        self._devices = host.on_devices(self.row)
+        length = max(self._num_counters, 1)  # Shared memory cannot be empty.
+        rows = host.shared(host.size * length, self._dtype).view(host.size, length)
+        self._counter_rows = rows[:, : self._num_counters]
+        self.counters, self.total_counters = self._counter_rows[host.rank], self._counter_rows[0]
 
     def sum(self) -> None:
-        self._devices.sum_in_place(self.row)
+        self._host.sum_rows(self._counter_rows)
+        self._devices.sum_in_place(self.row[: self._num_elements - self._num_counters])
 
     def adopt(self, parameters: FlatParameters) -> None:
         """Does nothing, because the parameters are broadcast from their current memory."""

@@ -4,7 +4,7 @@ This is the setting of LASGD and SGP in the LASGD paper, where a worker is a mac
 paper's WLASGD has one worker per accelerator.) The unchanged algorithm runs on the first rank of each host, the leader,
 with a communicator that contains only the leaders. A step of host h, whose ranks are i, is:
 
-    g_h <- sum_i b_i g_i / sum_i b_i         through shared memory, or NCCL on GPUs, bypassing Horovod's queue
+    g_h <- sum_i b_i g_i / sum_i b_i         within the host, without queueing behind the network's all-reduces
     the leader's algorithm takes its step with g_h and sum_i b_i samples
     x_i <- x_h, on every rank                in the same way (`host_exchange.py`)
 
@@ -84,7 +84,10 @@ class HostWorker(Algorithm):
         if self._host.size > 1:
             self._gradients = GradientPayload(self)
             num_elements = self._gradients.num_elements + ControlCounters.LENGTH
-            self._exchange = exchange_for(self.parameters)(self._host, self.parameters, num_elements)
+            num_counters = num_elements - self.parameters.num_elements
+            self._exchange = exchange_for(self.parameters)(
+                self._host, self.parameters, num_elements, num_counters
+            )
 
     def _connect(self) -> None:
         if self._exchange is not None:
@@ -106,6 +109,7 @@ class HostWorker(Algorithm):
         inner.progress.share = share
         inner.updater.scaler = None  # The gradients are unscaled before they are summed.
         self.parameters, self.progress, self.stats = inner.parameters, inner.progress, inner.stats
+        self.device_timer = inner.device_timer
         if self._exchange is not None:
             self._exchange.adopt(inner.parameters)
             # The earlier payload object would keep the parameters' old memory alive.
@@ -155,11 +159,11 @@ class HostWorker(Algorithm):
         exchange = self._exchange
         assert exchange is not None
         with self._timed("communication_seconds"):
-            self._gradients.write(own.samples, exchange.row[: -ControlCounters.LENGTH])
-            own.write_to(exchange.row[-ControlCounters.LENGTH :])
+            self._gradients.write(own.samples, exchange.row, exchange.counters[: -ControlCounters.LENGTH])
+            own.write_to(exchange.counters[-ControlCounters.LENGTH :])
         with self._timed("blocked_seconds"):
             exchange.sum()
-            return ControlCounters.sum_from(exchange.total[-ControlCounters.LENGTH :], 1)
+            return ControlCounters.sum_from(exchange.total_counters[-ControlCounters.LENGTH :], 1)
 
     def _lead(
         self, inner: Algorithm, counters: ControlCounters, own_samples: int, *, all_finishing: bool
@@ -171,7 +175,8 @@ class HostWorker(Algorithm):
             return
         if self._exchange is not None:
             with self._timed("communication_seconds"):
-                self._gradients.read(own_samples, self._exchange.total[: -ControlCounters.LENGTH])
+                contributions = self._exchange.total_counters[: -ControlCounters.LENGTH]
+                self._gradients.read(own_samples, self._exchange.total, contributions)
         if counters.samples > 0:
             inner.step(counters.samples)
         else:
@@ -209,6 +214,11 @@ class HostWorker(Algorithm):
     def assist(self) -> None:
         assert self._inner is not None
         self._inner.assist()
+
+    def refuse_unreported_non_finite(self) -> None:
+        super().refuse_unreported_non_finite()
+        if self._inner is not None:
+            self._inner.refuse_unreported_non_finite()
 
     def withdraw_stop(self) -> None:
         """See `Algorithm.withdraw_stop`."""

@@ -14,13 +14,16 @@ from contextlib import contextmanager
 
 import torch
 
+from pushreduce.algorithms.base.device_timer import DeviceTimer
 from pushreduce.algorithms.base.phases import phase
 from pushreduce.algorithms.base.progress import Stats, Timed
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.round_counters import RoundCounters
+from pushreduce.algorithms.components.staged_mailbox import StagedMailbox
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.flat import FlatParameters
-from pushreduce.communication.interface.mailbox import Message
+from pushreduce.communication.interface.host_copy import LateReads
+from pushreduce.communication.interface.mailbox import Bytes, Mailbox, Message
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.compression.wire import Wire
 
@@ -40,6 +43,7 @@ class PushSum:
         counters: the control counters. A waiting rank keeps exchanging them, because others may wait for them.
         stats: the statistics in which times and messages are counted.
         on_apply: called with every message that has been added.
+        device_timer, late_reads: those of the algorithm. Without them, a GPU's messages are copied synchronously.
     """
 
     def __init__(
@@ -54,19 +58,24 @@ class PushSum:
         counters: RoundCounters,
         stats: Stats,
         on_apply: Callable[[Message], None],
+        device_timer: DeviceTimer | None = None,
+        late_reads: LateReads | None = None,
     ) -> None:
         self._parameters, self._communicator, self._topology = parameters, communicator, topology
-        self._biased = biased
+        self._biased, self._device_timer = biased, device_timer
         self._counters, self._stats, self._on_apply = counters, stats, on_apply
         self.x = parameters.new_payload(1)
         self.weight = 1.0  # w
         self.begin()
         self._wire = Wire(wire_dtype, self.x)
-        self._mailbox = communicator.open_mailbox(
+        mailbox = communicator.open_mailbox(
             topology,
             num_payload_bytes=len(self.x) * self._wire.num_bytes_per_element,
             num_slot_rounds=num_slot_rounds,
         )
+        self._mailbox: Mailbox | StagedMailbox = mailbox
+        if parameters.device.type == "cuda" and late_reads is not None:
+            self._mailbox = StagedMailbox(mailbox, self._wire, communicator, parameters.device, late_reads)
         self.sending_round = -1
         """The latest sending round that this worker has reached. Messages of later rounds wait in their slots."""
 
@@ -141,10 +150,7 @@ class PushSum:
             with self._blocked():
                 memory = self._mailbox.outgoing(self.sending_round, reserved)
             with self._busy():
-                sent = self._wire.encode(self.x, share, memory)
-                self.x.sub_(sent, alpha=len(reserved))  # Subtracting the rounded values conserves the sum.
-                self._mailbox.send(self.sending_round, reserved, share * self.weight)
-                self.weight -= len(reserved) * (share * self.weight)
+                self._send(reserved, share, memory)
             self._stats.messages += len(reserved)
             self._stats.bytes_sent += len(reserved) * len(memory)
         for to in receivers:
@@ -152,6 +158,18 @@ class PushSum:
                 self._mailbox.skip(self.sending_round, to)
                 self._stats.counters["messages_kept_back"] += 1
         return reserved, share
+
+    def _send(self, to: list[int], share: float, memory: Bytes) -> None:
+        """Sends a share of x and w to each rank in `to`. Subtracting the rounded values from x conserves the sum."""
+        mailbox, weight = self._mailbox, share * self.weight
+        if isinstance(mailbox, StagedMailbox):
+            sent = self._wire.rounded(self.x, share)
+            mailbox.send_later(self.sending_round, to, weight, sent, memory)
+            self.x.sub_(sent, alpha=len(to))
+        else:
+            self.x.sub_(self._wire.encode(self.x, share, memory), alpha=len(to))
+            mailbox.send(self.sending_round, to, weight)
+        self.weight -= len(to) * weight
 
     def _reserve(self, to: int, patience_seconds: float | None) -> Waits[bool]:
         """Waits for a slot at rank `to`, and returns whether the message may be sent.
@@ -192,7 +210,10 @@ class PushSum:
         with self._busy():
             rank = self._communicator.rank
             where = f"from rank {message.source} in sending round {message.round_number}, on rank {rank},"
-            self.x.add_(self._wire.decode(message.payload, message.weight, where))
+            if isinstance(self._mailbox, StagedMailbox):
+                self.x.add_(self._mailbox.decode(message, where))
+            else:
+                self.x.add_(self._wire.decode(message.payload, message.weight, where))
             self.weight += message.weight
         self._on_apply(message)
 
@@ -208,6 +229,8 @@ class PushSum:
             RuntimeError: if a message was lost or applied twice.
         """
         rank, size = self._communicator.rank, self._communicator.size
+        if isinstance(self._mailbox, StagedMailbox):
+            self._mailbox.flush()
         self._wire.check_canary(float(self.x[-1]), self.weight, f"after the drain on rank {rank}")
         self.x[-1] = self.weight  # This keeps rounding errors from accumulating.
         handle = self._communicator.average_async(torch.tensor([self.weight], dtype=torch.float64), name)
@@ -231,12 +254,16 @@ class PushSum:
     # -- time ------------------------------------------------------------------------------------------------------
 
     def _busy(self) -> Timed:
-        return Timed(self._stats, "communication_seconds", self._communicator.clock)
+        return Timed(self._stats, "communication_seconds", self._communicator.clock, self._device_timer)
 
     @contextmanager
     def _blocked(self) -> Iterator[None]:
         """Counts the context's duration as blocked time, except for the time spent applying messages."""
         clock, stats = self._communicator.clock, self._stats
+        if self._device_timer is not None:
+            with Timed(stats, "blocked_seconds", clock, self._device_timer):
+                yield
+            return
         start, busy = clock.now(), stats.communication_seconds
         with phase("blocked"):
             yield

@@ -55,7 +55,7 @@ class DPSGD(Gossip):
     See `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: on all ranks, if the MPI library's windows cannot be used.
+        ValueError: on all ranks, if no mailbox can be opened.
         FloatingPointError: from `step` or `finish` on one rank, if it receives weights that are not finite.
     """
 
@@ -85,6 +85,8 @@ class DPSGD(Gossip):
             counters=self._counters,
             stats=self.stats,
             on_apply=lambda message: None,
+            device_timer=self.device_timer,
+            late_reads=self._late_reads,
         )
         if settings.correction == "d2":
             self._c = torch.zeros_like(self._push_sum.x)
@@ -109,7 +111,7 @@ class DPSGD(Gossip):
             yield from self._mix(push_sum)
             if self._c is not None:
                 self._c.add_(push_sum.x)  # c(k+1) = x(k+1) - (x(k) + d(k))
-                self._c[-1] = 0.0  # The canary gets no correction.
+                self._c[-1].zero_()  # The canary gets no correction.
         self._record_round("round", num_samples)
 
     def _local_step(self, push_sum: PushSum, num_samples: int) -> None:

@@ -62,7 +62,7 @@ class AsynchronousEASGD(AsyncAlgorithm):
     See `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: on all ranks, if the MPI library's windows cannot be used.
+        ValueError: on all ranks, if the communicator has no remote locks.
     """
 
     def __init__(

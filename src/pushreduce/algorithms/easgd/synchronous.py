@@ -75,7 +75,10 @@ class SynchronousEASGD(WeightAveraging):
             return
         self._samples_before = self.progress.agreed_samples
         pull = fragment.sent.sub_(self._centre)
-        self.stats.gauges["centre_distance"] = math.sqrt(float(pull.square().sum(dtype=torch.float64)))
+        self._late_reads.add(
+            pull.square().sum(dtype=torch.float64),
+            lambda square: self.stats.gauges.update(centre_distance=math.sqrt(square)),
+        )
         self.parameters.add_(pull, alpha=-self._alpha)
         self._centre.lerp_(fragment.mean, self.settings.moving_rate)
 

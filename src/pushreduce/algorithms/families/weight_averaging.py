@@ -21,6 +21,7 @@ from torch import nn
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.control_counters import ControlCounters, check_num_ranks
+from pushreduce.algorithms.components.counted_message import CountedMessage
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.half_precision import RoundedWeights
@@ -37,6 +38,8 @@ class Fragment:
         self.rounded: RoundedWeights | None = None
         self.message, self.result = message, result
         """The message and its mean, which may share memory. Each holds the weights followed by the control counters."""
+        self.counted = CountedMessage(message, ControlCounters.LENGTH, result)
+        """The part of the message that is sent, and the place of its counters."""
 
     @property
     def sent(self) -> torch.Tensor:
@@ -109,10 +112,14 @@ class WeightAveraging(Algorithm):
         messages = self.parameters.new_payload(num_extra).split(lengths)
         results = self.parameters.new_payload(num_extra).split(lengths) if self._keeps_sent else messages
         self._fragments = [Fragment(*each) for each in zip(ends, messages, results, strict=False)]
+        if self._is_own_mean:
+            for fragment in self._fragments:
+                tails = [each[fragment.num_elements :] for each in (fragment.message, fragment.result)]
+                fragment.counted = CountedMessage(tails[0], ControlCounters.LENGTH, tails[1])
         if self._is_rounded:
             common = self.parameters.new_payload().split([each.num_elements for each in self._fragments])
             for fragment, its_common in zip(self._fragments, common, strict=True):
-                fragment.rounded = RoundedWeights(communicator, wire_dtype, its_common)
+                fragment.rounded = RoundedWeights(communicator, wire_dtype, its_common, self._late_reads)
         self._in_flight: deque[_InFlight] = deque()
         self._round = 0  # The first round that has not been applied.
         self._mean_learning_rate = 0.0  # The latest mean over the ranks that are still training.
@@ -150,17 +157,16 @@ class WeightAveraging(Algorithm):
         fragment = self._fragments[index]
         assert len(self._in_flight) < len(self._fragments), "the fragment is still in flight"
         with self._timed("communication_seconds"):
-            first = fragment.num_elements if self._is_own_mean else 0
             if not self._is_own_mean:
                 self._take_snapshot(fragment)
             learning_rate = 0.0 if finishing else self._learning_rate
             samples = self.progress.own_samples - sum(each.own_samples for each in self._in_flight)
             counters = ControlCounters(samples, int(finishing), int(self._stop_wanted), learning_rate)
-            counters.write_to(fragment.message[fragment.num_elements :])
-            message, result = fragment.message[first:], fragment.result[first:]
-            sender = fragment.rounded or self.communicator
+            counters.write_to(fragment.counted.counters)
+            message = fragment.counted.counters if self._is_own_mean else fragment.message
             num_bytes = fragment.rounded.num_bytes(message) if fragment.rounded else message.nbytes
-            handle = sender.average_async(message, self._name(f"weights.{index}"), out=result)
+            name = self._name(f"weights.{index}")
+            handle = fragment.counted.average_async(self.communicator, name, fragment.rounded)
         self._in_flight.append(_InFlight(handle, samples, learning_rate))
         end = fragment.first + fragment.num_elements
         rounded = fragment.rounded is not None and not fragment.rounded.full_precision
@@ -185,7 +191,7 @@ class WeightAveraging(Algorithm):
         oldest, size = self._in_flight.popleft(), self.communicator.size
         fragment = self._fragments[self._round % len(self._fragments)]
         with self._timed("communication_seconds"), torch.no_grad():
-            totals = ControlCounters.sum_from(fragment.result[fragment.num_elements :], size)
+            totals = ControlCounters.sum_from(fragment.counted.mean_counters, size)
             self._apply_counters(totals, oldest.own_samples, oldest.learning_rate, self._round)
             if not self._is_own_mean:
                 self._apply_mean(fragment)

@@ -24,6 +24,7 @@ outer step may cover fewer than H local steps.
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -122,9 +123,10 @@ class LocalSGD(WeightAveraging):
         first, mean = fragment.first, fragment.mean
         if self._have_moved(fragment):  # Otherwise momentum alone would move the mean at every finish().
             if self._keeps_sent:
-                self.stats.gauges["drift"] = float(torch.dist(mean, fragment.sent))
+                distances = torch.dist(mean, fragment.sent).view(1)
             else:
-                self.stats.gauges["drift"] = self.parameters.squared_distance(mean, first) ** 0.5
+                distances = self.parameters.partial_distances(mean, first)
+            self._late_reads.add(distances, self._report_drift)
             if self.settings.outer != "none":
                 self._outer_step(fragment)
         # All workers are at y, apart from their rounding residuals.
@@ -139,6 +141,9 @@ class LocalSGD(WeightAveraging):
             self.parameters.add_(torch.sub(mean, fragment.sent, out=fragment.sent), first)
         else:
             self.parameters.copy_from(mean, first)  # (3)
+
+    def _report_drift(self, distances: list[float]) -> None:
+        self.stats.gauges["drift"] = math.hypot(*distances)
 
     def _outer_step(self, fragment: Fragment) -> None:
         """Runs the outer optimizer (equations 4 to 6)."""

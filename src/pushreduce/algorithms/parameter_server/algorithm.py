@@ -50,7 +50,7 @@ class ParameterServer(AsyncAlgorithm):
     See `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: on all ranks, if the MPI library's windows cannot be used.
+        ValueError: on all ranks, if the communicator has no remote locks.
         FloatingPointError: from `step` or `finish` on one rank, if the servers' parameters are not finite.
     """
 
@@ -129,7 +129,8 @@ class ParameterServer(AsyncAlgorithm):
                     "not finite: look for the first error on another rank"
                 )
             moved = torch.sub(self._pulled, self._sent, out=self._sent)
-            self.parameters.add_(moved.to(self.parameters.device))
+            # The next write to this memory is a copy from the same stream, so it cannot overtake this one.
+            self.parameters.add_(moved.to(self.parameters.device, non_blocking=True))
         self._pulled, self._last_pulled = self._last_pulled, self._pulled
         for change in self._servers.trace_entries():
             self._record("change", **change)

@@ -30,6 +30,7 @@ from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import GradientPayload
 from pushreduce.algorithms.components.control_counters import ControlCounters
+from pushreduce.algorithms.components.counted_message import CountedMessage
 from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.pipesgd.damping import Damping
 from pushreduce.algorithms.pipesgd.low_rank import ErrorFeedback, LowRankPayload
@@ -88,8 +89,10 @@ class PipeSGD(GradientAveraging):
             self._error_feedback = ErrorFeedback(self, settings.sent_rank, self._length + 1, seed)
             self._gradients = self._error_feedback.slots
         num_elements = self._gradients[0].num_elements + ControlCounters.LENGTH
+        num_counters = self._gradients[0].contributions.num_elements + ControlCounters.LENGTH
+        dtype, device = self.parameters.payload_dtype, self.parameters.device
         self._payloads = [
-            torch.empty(num_elements, dtype=self.parameters.payload_dtype, device=self.parameters.device)
+            CountedMessage(torch.empty(num_elements, dtype=dtype, device=device), num_counters)
             for _ in range(self._length + 1)
         ]
         self._in_flight: deque[_InFlight] = deque()
@@ -122,36 +125,37 @@ class PipeSGD(GradientAveraging):
         """Starts the all-reduce of round k, which holds b g(x_k), b, the learning rates and the control counters."""
         number = self._round + len(self._in_flight)
         slot = number % len(self._payloads)
-        payload, size = self._payloads[slot], self._gradients[slot].num_elements
+        payload = self._payloads[slot]
+        contributions, counters = _split(payload.counters)
         with self._computing():
-            self._gradients[slot].write(num_samples, payload[:size])
+            self._gradients[slot].write(num_samples, payload.values, contributions)
             learning_rate = 0.0 if finishing else self._learning_rate
             ControlCounters(num_samples, int(finishing), int(self._stop_wanted), learning_rate).write_to(
-                payload[size:]
+                counters
             )
-            handle = self.communicator.average_async(payload, self._name(f"gradients.{slot}"), out=payload)
+            handle = payload.average_async(self.communicator, self._name(f"gradients.{slot}"))
         self._in_flight.append(_InFlight(handle, num_samples, learning_rate))
         self.progress.own_samples += num_samples
         step = self._num_steps if num_samples > 0 else None
         self._record("post", round=number, step=step, num_samples=num_samples, **self._places(number))
         self._num_steps += num_samples > 0
         self.stats.messages += 1
-        self.stats.bytes_sent += payload.nbytes
+        self.stats.bytes_sent += payload.values.nbytes + payload.counters.nbytes
 
     def _update(self) -> bool:
         """Waits for the oldest mean gradient and applies it. Returns whether all ranks were finishing."""
         oldest, slot = self._in_flight[0], self._round % len(self._payloads)
         payload, gradients = self._payloads[slot], self._gradients[slot]
-        size, contributions = gradients.num_elements, gradients.contributions
+        contributions, counters = _split(payload.mean_counters)
         with self._timed("blocked_seconds"):
             self._wait(oldest.handle)
         self._in_flight.popleft()
-        totals = ControlCounters.sum_from(payload[size:], self.communicator.size)
+        totals = ControlCounters.sum_from(counters, self.communicator.size)
         if totals.samples > 0:
             own_gradients = [parameter.grad for parameter in self.parameters.parameters]
-            with contributions.at_mean_rates(payload[size - contributions.num_elements : size]):
+            with gradients.contributions.at_mean_rates(contributions):
                 with self._computing():
-                    gradients.read(0, payload[:size])
+                    gradients.read(0, payload.mean_values, contributions)
                 self._local_update()
                 self._record("apply", round=self._round, learning_rate=self._learning_rate)
             for parameter, gradient in zip(self.parameters.parameters, own_gradients, strict=True):
@@ -199,3 +203,8 @@ class PipeSGD(GradientAveraging):
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)
         self._restore({"round": self._round})
+
+
+def _split(counters: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Returns the `Contributions` and the `ControlCounters` with which a message ends."""
+    return counters[: -ControlCounters.LENGTH], counters[-ControlCounters.LENGTH :]

@@ -57,9 +57,11 @@ class LowRankPayload:
         self.bases = error_feedback.first_bases
         """The P and Q of each stack, alternating."""
 
-    def write(self, num_samples: int, payload: torch.Tensor) -> None:
+    def write(
+        self, num_samples: int, payload: torch.Tensor, contributions: torch.Tensor | None = None
+    ) -> None:
         """Writes this rank's payload, multiplied by b. A missing gradient sends zeros and leaves its residual
-        unchanged.
+        unchanged. The arguments are those of `GradientPayload.write`.
 
         Raises:
             FloatingPointError: if the gradients are not finite and may not be skipped. On accelerators it is raised one
@@ -75,13 +77,14 @@ class LowRankPayload:
             ):
                 _split(stack, *bases, *own)
             payload.mul_(num_samples)
-            payload[sum(self._sizes) :] = payload.new_tensor(self.contributions.own(num_samples))
+        own_contributions = torch.tensor(self.contributions.own(num_samples), dtype=payload.dtype)
+        (payload[sum(self._sizes) :] if contributions is None else contributions).copy_(own_contributions)
         if not self._algorithm.updater.tolerates_non_finite:
             self._algorithm.check_finite(self._finite, [payload])
 
-    def read(self, num_samples: int, payload: torch.Tensor) -> None:
-        """Decompresses the mean of all ranks' payloads into `.grad`. It overwrites `payload`."""
-        reduced = payload[sum(self._sizes) :]
+    def read(self, num_samples: int, payload: torch.Tensor, reduced: torch.Tensor | None = None) -> None:
+        """Decompresses the mean of all ranks' payloads into `.grad`. See `GradientPayload.read`."""
+        reduced = payload[sum(self._sizes) :] if reduced is None else reduced
         uncompressed, factors = self._parts(payload)
         payload[: sum(self._sizes)].div_(reduced[-1])
         means = dict(zip(self._uncompressed, uncompressed, strict=True))
@@ -150,8 +153,9 @@ def _split(stack: Stack, p: torch.Tensor, q: torch.Tensor, a: torch.Tensor, b: t
             view.add_(dense_gradient(parameter))  # (5)
     a.copy_(times(m, q))  # (6)
     b.copy_(times(m.mT, p))
-    if missing:
-        a[missing] = b[missing] = 0.0
+    for i in missing:  # Indexing with the list would copy it to the device and wait.
+        a[i].zero_()
+        b[i].zero_()
     m.baddbmm_(*_as_two_factors(p, q, a, b), alpha=-1)  # (7)
 
 

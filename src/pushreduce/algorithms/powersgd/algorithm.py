@@ -38,6 +38,7 @@ from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions, dense_gradient
 from pushreduce.algorithms.components.control_counters import ControlCounters
+from pushreduce.algorithms.components.counted_message import CountedMessage
 from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
 from pushreduce.communication.interface.communicator import Communicator, Handle
@@ -58,7 +59,7 @@ class _InFlight:
     """The all-reduce of the residuals R_i."""
 
     handle: Handle
-    low_rank_norm: float
+    low_rank_norm: torch.Tensor
     """The norm of P Q^T over all matrices."""
 
 
@@ -126,13 +127,15 @@ class PowerSGD(GradientAveraging):
             parts = [*(self._own_gradient(each, num_samples) for each in self._uncompressed), *lefts]
             if not self.updater.tolerates_non_finite:
                 self.check_finite(self._finite_to_send, parts)
-            counters = parts[0].new_empty(ControlCounters.LENGTH)
+            counters = torch.empty(ControlCounters.LENGTH, dtype=parts[0].dtype)
             ControlCounters(num_samples, int(finishing), int(self._stop_wanted), learning_rate).write_to(
                 counters
             )
-            contributions = parts[0].new_tensor(self._contributions.own(num_samples))
-            message = [*(num_samples * part for part in parts), contributions, counters]
-        *means, contributions, counters = yield from self._average("left", message)  # (4)
+            contributions = torch.tensor(self._contributions.own(num_samples), dtype=counters.dtype)
+            message = [num_samples * part for part in parts]
+        *means, contributions, counters = yield from self._average(
+            "left", message, [contributions, counters]
+        )  # (4)
         totals = ControlCounters.sum_from(counters, self.communicator.size)
         if totals.samples > 0:
             torch._foreach_div_(means, contributions[-1])
@@ -239,14 +242,25 @@ class PowerSGD(GradientAveraging):
         self.stats.bytes_sent += message.nbytes
         return self.communicator.average_async(message, self._name(what), out=message)
 
-    def _average(self, what: str, parts: Sequence[torch.Tensor]) -> Waits[list[torch.Tensor]]:
-        """Returns the mean of each part over all ranks, using a single all-reduce."""
+    def _average(
+        self, what: str, parts: Sequence[torch.Tensor], counters: Sequence[torch.Tensor] = ()
+    ) -> Waits[list[torch.Tensor]]:
+        """Returns the mean of each part, and then of each CPU vector in `counters`, using a single message."""
         with self._timed("communication_seconds"):
-            handle = self._post(torch.cat([part.flatten() for part in parts]), what)
+            num_counters = sum(map(len, counters))
+            whole = torch.cat([*(part.flatten() for part in parts), parts[0].new_empty(num_counters)])
+            message = CountedMessage(whole, num_counters)
+            if counters:
+                torch.cat(list(counters), out=message.counters)
+            self.stats.messages += 1
+            self.stats.bytes_sent += whole.nbytes
+            handle = message.average_async(self.communicator, self._name(what))
         with self._timed("blocked_seconds"):
             yield Wait(handle.done)
-        means = handle.wait().split([part.numel() for part in parts])
-        return [mean.view(part.shape) for mean, part in zip(means, parts, strict=True)]
+        handle.wait()
+        means = message.mean_values.split([part.numel() for part in parts])
+        mean_counters = message.mean_counters.split(list(map(len, counters))) if counters else ()
+        return [*(mean.view(part.shape) for mean, part in zip(means, parts, strict=True)), *mean_counters]
 
     def _wait_for_residuals(self) -> Waits[None]:
         """Waits for the all-reduce of the residuals, if one is in flight. Each residual then holds the mean."""
@@ -259,11 +273,14 @@ class PowerSGD(GradientAveraging):
         with self._timed("communication_seconds"):
             self._report_low_rank_share(in_flight.low_rank_norm)
 
-    def _report_low_rank_share(self, low_rank_norm: float) -> None:
+    def _report_low_rank_share(self, low_rank_norm: torch.Tensor) -> None:
         """Reports the share of the matrices' norm that P Q^T captures, which is orthogonal to the residual."""
-        norm = math.hypot(low_rank_norm, _norm([self._residuals]))
-        if norm > 0.0:
-            self.stats.gauges["low_rank_share"] = low_rank_norm / norm
+
+        def report(norms: list[float]) -> None:
+            if (norm := math.hypot(*norms)) > 0.0:
+                self.stats.gauges["low_rank_share"] = norms[0] / norm
+
+        self._late_reads.add(torch.stack([low_rank_norm, _norm([self._residuals])]), report)
 
     # -- the state -------------------------------------------------------------------------------------------------
 
@@ -304,6 +321,6 @@ class PowerSGD(GradientAveraging):
             self._residuals.zero_()
 
 
-def _norm(tensors: Sequence[torch.Tensor]) -> float:
+def _norm(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Returns the L2 norm of all tensors together."""
-    return float(torch.linalg.vector_norm(torch.stack(torch._foreach_norm(list(tensors)))))
+    return torch.linalg.vector_norm(torch.stack(torch._foreach_norm(list(tensors))))

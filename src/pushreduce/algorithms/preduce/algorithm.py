@@ -66,7 +66,7 @@ class PReduce(AsyncAlgorithm):
     See `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: on all ranks, if there are fewer than P workers or the MPI library's windows cannot be used. `step`
+        ValueError: on all ranks, if there are fewer than P workers or remote locks are not available. `step`
             raises it if another algorithm of the process has unfinished steps.
         FloatingPointError: from `step` or `finish` on one rank, if its group's mean is not finite.
     """

@@ -57,7 +57,7 @@ class SGP(Gossip):
     `seed` chooses the random graph.
 
     Raises:
-        ValueError: on all ranks, if the graph does not fit the number of ranks, if MPI's windows cannot be used, or if
+        ValueError: on all ranks, if the graph does not fit the number of ranks, if no mailbox can be opened, or if
             `momentum_correction` is set and the optimizer has no momentum.
         FloatingPointError: from `step` or `finish` on one rank, if weights that it sends or receives are not finite.
     """
@@ -98,6 +98,8 @@ class SGP(Gossip):
             counters=self._counters,
             stats=self.stats,
             on_apply=self._record_message,
+            device_timer=self.device_timer,
+            late_reads=self._late_reads,
         )
 
     @property

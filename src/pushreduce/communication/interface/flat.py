@@ -204,12 +204,16 @@ class FlatParameters:
 
     def squared_distance(self, payload: torch.Tensor, first: int = 0) -> float:
         """Returns ||payload - parameters||^2, starting at element `first` and accumulated in float64."""
-        square = 0.0
-        for ours, theirs in self._pieces(payload, first):
-            # This works in pieces because torch also makes a float64 copy of the values that it sums.
-            difference = theirs - ours
-            square += float(torch.linalg.vector_norm(difference, dtype=torch.float64)) ** 2
-        return square
+        return sum(norm**2 for norm in self.partial_distances(payload, first).tolist())
+
+    def partial_distances(self, payload: torch.Tensor, first: int = 0) -> torch.Tensor:
+        """Returns a short float64 vector on the device whose norm is ||payload - parameters||. It does not wait."""
+        # This works in pieces because torch also makes a float64 copy of the values that it sums.
+        norms = [
+            torch.linalg.vector_norm(theirs - ours, dtype=torch.float64)
+            for ours, theirs in self._pieces(payload, first)
+        ]
+        return torch.stack(norms) if norms else payload.new_zeros(0, dtype=torch.float64)
 
     def _pieces(self, payload: torch.Tensor, first: int = 0) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
         """Yields the pairs of `_parts` in small pieces, so that temporary tensors need little memory."""

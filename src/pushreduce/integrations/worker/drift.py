@@ -14,6 +14,7 @@ import torch
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.integrations.worker.sample import ParameterSample
 
 logger = logging.getLogger(__name__)
@@ -43,6 +44,7 @@ class DriftCheck:
         self._communicator, self._name, self._describe = communicator, name, describe
         self._sample = ParameterSample(flat)
         self._num_updates = self._posted_at = 0
+        self._copy: HostCopy | None = None  # A GPU's sample is sent at the next update, when it has arrived.
         self._handle: Handle | None = None
         self._distance, self._has_warned = 0.0, False
 
@@ -52,6 +54,7 @@ class DriftCheck:
         Raises:
             UsageError: On all ranks, if the replicas have suddenly diverged.
         """
+        self._send_sample()
         if self._num_updates - self._posted_at >= _READ_AFTER_UPDATES:
             self.settle()
         is_early = self._num_updates < _EVERY_UPDATES and self._num_updates % _READ_AFTER_UPDATES == 0
@@ -67,6 +70,7 @@ class DriftCheck:
 
     def settle(self) -> None:
         """Reads the average that is in flight, if there is one."""
+        self._send_sample()
         if self._handle is None:
             return
         handle, self._handle = self._handle, None
@@ -92,6 +96,13 @@ class DriftCheck:
 
     def _post(self) -> None:
         self.settle()
-        values = self._sample.take().cpu().double()
-        self._handle = self._communicator.average_async(torch.stack([values, values.square()]), self._name)
-        self._posted_at = self._num_updates
+        self._copy, self._posted_at = HostCopy(self._sample.take()), self._num_updates
+        if not self._copy.is_in_flight:
+            self._send_sample()
+
+    def _send_sample(self) -> None:
+        if self._copy is not None:
+            values, self._copy = self._copy.wait().double(), None
+            self._handle = self._communicator.average_async(
+                torch.stack([values, values.square()]), self._name
+            )

@@ -21,6 +21,8 @@ def save(worker: Worker, algorithm_name: str, *, with_own: bool) -> dict[str, An
         with_own: Whether to include this rank's own state, which is possible only if no messages are in flight.
     """
     algorithm = worker.algorithm
+    with worker.coordinator.lock:
+        algorithm.refuse_unreported_non_finite()
     for each in worker.updates.master_weights:
         each.before_saving()
     if worker.loaded is not None:

@@ -22,7 +22,7 @@ from pushreduce.integrations.worker.deferred_change import DeferredChange
 from pushreduce.integrations.worker.drift import DriftCheck
 from pushreduce.integrations.worker.initial_state import broadcast_optimizer_state
 from pushreduce.integrations.worker.parameters import parameters_of, refuse_sharded
-from pushreduce.integrations.worker.replaced_weights import ReplacedWeights
+from pushreduce.integrations.worker.replaced_weights import replaced_weights_of
 from pushreduce.integrations.worker.restart import LoadedState, Report, is_needed, restart
 from pushreduce.integrations.worker.updates import Updates
 
@@ -118,7 +118,7 @@ class Worker:
         self.coordinator.members[algorithm.number] = self
         flat, is_alone = algorithm.parameters, communicator.size == 1
         self.early_average = algorithm if isinstance(algorithm, EarlyAverage) else None
-        self._replaced = ReplacedWeights(flat) if self.early_average is None else None
+        self._replaced = replaced_weights_of(flat) if self.early_average is None else None
         self.drift = None
         self._clipping: DeferredClipping | None = None
         self._hook: BackwardHook | None = None
@@ -236,16 +236,22 @@ class Worker:
             self._deferred.apply()
             self._deferred = None
 
-    def _must_restart(self) -> bool:
+    def _must_restart(self, *, in_step: bool = False) -> bool:
         if self._is_superseded:
             return False
         # The script may have assigned `parameter.data`, as `model.to()` does.
-        self.algorithm.parameters.reclaim()
+        has_moved = self.algorithm.parameters.reclaim()
         self._apply_deferred_change()
-        return self.loaded is not None or (self._replaced is not None and self._replaced.are_replaced())
+        if self.loaded is not None:
+            return True
+        if self._replaced is None or (in_step and not has_moved and self._replaced.can_skip_check()):
+            return False
+        return self._replaced.are_replaced()
 
     def _restart_if_needed(self) -> None:
-        if not self.is_in_consensus and (self._must_restart() or self.coordinator.restart_is_requested()):
+        if not self.is_in_consensus and (
+            self._must_restart(in_step=True) or self.coordinator.restart_is_requested()
+        ):
             self.coordinator.meet(RESTART, drains=[self.algorithm.number])
 
     @contextmanager

@@ -35,7 +35,7 @@ class StepFacts(TypedDict):
     num_samples: int
     """The number of samples that this rank processed in this step."""
     loading_seconds: float
-    """The time spent waiting for this step's batches."""
+    """The time spent waiting for this step's batches. On a GPU, this and the next four times are the GPU's own."""
     compute_seconds: float
     local_update_seconds: float
     communication_seconds: float

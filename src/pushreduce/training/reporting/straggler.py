@@ -1,8 +1,8 @@
 """Warns once per run about a rank that is much slower than the others, and says how long they wait.
 
 Each rank measures its recent steps, and the ranks compare their times at milestones. A rank's time includes its own
-work and any period in which its process was stalled, but not waiting for other ranks. Times are measured on the CPU,
-so an accelerator's time counts only when the CPU waits for it.
+work and any period in which its process was stalled, but not waiting for other ranks. On a GPU, the times are the
+GPU's own (see `compute/step_times.py`).
 """
 
 from __future__ import annotations

@@ -1,0 +1,213 @@
+"""Every algorithm runs on fake GPUs, gives the result of the CPU, and waits for the GPU no more than is recorded here."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+
+import pytest
+import torch
+from fake_device import CUDA, is_on_gpu, run_on_fake_gpus
+from small_loop import SETTINGS, build
+from torch import nn
+from torch.nn.utils import parameters_to_vector
+from torch.utils._pytree import tree_map_only
+
+from pushreduce import DistributedOptimizer, algorithms
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.integrations.choice import settings_of
+from pushreduce.training.reporting.metrics import read_records
+from pushreduce.training.settings.optimizer import OptimizerSettings
+
+ALLOWED_WAITS = {"adpsgd": 1, "preduce": 2, "easgd": 2, "parameter-server": 1}
+"""The waits in a step. These algorithms change weights in CPU memory, under a lock. All others may not wait at all."""
+
+VARIANTS = [
+    *((name, {}) for name in algorithms.specs()),
+    ("allreduce", {"wire_dtype": "bfloat16"}),
+    ("lasgd", {"wire_dtype": "float16", "gradient_point": 0.7}),
+    ("lasgd", {"staleness": 3}),
+    ("sgp", {"staleness": 1}),
+    ("sgp", {"wire_dtype": "float16", "allreduce_warmup_steps": 6, "momentum_correction": 0.2}),
+    ("dpsgd", {"mixing": "after", "correction": "d2"}),
+    ("localsgd", {"local_steps": 2, "outer": "slowmo", "allreduce_warmup_steps": 6}),
+    ("localsgd", {"local_steps": 2, "staleness": 1, "num_fragments": 2, "wire_dtype": "bfloat16"}),
+    ("pipesgd", {"staleness": 2, "compression_rank": 2}),
+    ("powersgd", {"residual": "feedback"}),
+    ("easgd", {"communication_period": 1}),
+    ("easgd", {"communication_period": 2, "centre_update": "synchronous"}),
+]
+each_variant = pytest.mark.parametrize(("name", "options"), VARIANTS, ids=str)
+NUM_STEPS, NUM_START_UP_STEPS = 9, 4
+CPU = torch.device("cpu")
+
+
+def allowed_waits(name: str, options: dict) -> int:
+    return 0 if options.get("centre_update") == "synchronous" else ALLOWED_WAITS.get(name, 0)
+
+
+def assert_waits_at_most(allowed: int, waits) -> None:
+    assert len(waits) > NUM_START_UP_STEPS
+    assert [dict(each) for each in waits[NUM_START_UP_STEPS:] if each.total() > allowed] == []
+
+
+def new_model(device, **sgd):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(16, 16), nn.BatchNorm1d(16, affine=False), nn.Tanh(), nn.Linear(16, 4))
+    model.register_buffer("table", torch.ones(3))
+    model.to(device)
+    return model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, **sgd)
+
+
+def train(communicator, gpu, model, update, num_steps=NUM_STEPS) -> None:
+    generator = torch.Generator().manual_seed(communicator.rank)
+    for _ in range(num_steps):
+        inputs = torch.randn(8, 16, generator=generator).to(CUDA if gpu else CPU)
+        with gpu.step() if gpu else nullcontext():
+            (gpu.compute if gpu else communicator.clock.sleep)(0.1)
+            model.zero_grad()
+            update(model(inputs).square().mean())
+
+
+def weights_of(model) -> torch.Tensor:
+    return parameters_to_vector(model.parameters()).detach().cpu()
+
+
+def run_algorithm(name, options, communicator, gpu, *, worker="process", scales=False):
+    """Trains, and continues in a new algorithm from a state on the CPU. Returns the consensus and the sample count."""
+
+    def start():
+        model, optimizer = new_model(CUDA if gpu else CPU, fused=scales or None)
+        scaler = torch.amp.GradScaler("cuda" if gpu else "cpu", init_scale=8.0) if scales else None
+        settings = settings_of(name, options)
+        algorithm = algorithms.build(
+            name, model, optimizer, communicator, settings, worker=worker, max_grad_norm=0.5, scaler=scaler
+        )
+
+        def update(loss) -> None:
+            (scaler.scale(loss) if scaler else loss).backward()
+            algorithm.step(8)
+
+        return model, algorithm, update
+
+    model, algorithm, update = start()
+    train(communicator, gpu, model, update)
+    algorithm.finish()
+    waits = list(gpu.waits) if gpu else []
+    states = tree_map_only(
+        torch.Tensor, lambda each: each.cpu().clone(), [model.state_dict(), algorithm.state_dict()]
+    )
+    algorithm.close()
+    model, algorithm, update = start()
+    model.load_state_dict(states[0])
+    algorithm.load_state_dict(states[1])
+    train(communicator, gpu, model, update, 1 + communicator.rank)
+    with algorithm.consensus():
+        assert all(is_on_gpu(each) == bool(gpu) for each in model.parameters())
+        return weights_of(model), algorithm.progress.samples, waits
+
+
+def compare_with_cpu(name, options, cluster, allowed, **how) -> None:
+    on_gpus = run_on_fake_gpus(cluster, lambda ranks, gpu: run_algorithm(name, options, ranks, gpu, **how))
+    on_cpus = cluster.run(lambda ranks: run_algorithm(name, options, ranks, None, **how))
+    is_timing_dependent = allowed_waits(name, options) > 0 or (
+        name in ("lasgd", "sgp") and "staleness" in options
+    )
+    for (weights, samples, waits), (expected, expected_samples, _) in zip(on_gpus, on_cpus, strict=True):
+        assert_waits_at_most(allowed, waits)
+        assert samples == expected_samples
+        torch.testing.assert_close(weights, expected, rtol=0, atol=0.05 if is_timing_dependent else 1e-5)
+
+
+@each_variant
+def test_an_algorithm(name, options) -> None:
+    compare_with_cpu(name, options, SimulatedCluster(2), allowed_waits(name, options))
+
+
+@pytest.mark.parametrize("name", ["lasgd", "pipesgd"])
+def test_a_single_rank(name) -> None:
+    compare_with_cpu(name, {}, SimulatedCluster(1), 0)
+
+
+@pytest.mark.parametrize("name", ["lasgd", "sgp"])
+def test_hosts_as_workers(name) -> None:
+    compare_with_cpu(name, {}, SimulatedCluster(4, ranks_per_host=2), 0, worker="host")
+
+
+@pytest.mark.parametrize(
+    ("name", "allowed"),
+    [("allreduce", 0), ("lasgd", 0), ("sgp", 0), ("localsgd", 0), ("pipesgd", 1), ("powersgd", 1)],
+)
+def test_loss_scaling(name, allowed) -> None:
+    """Pipe-SGD and PowerSGD must know whether this rank's samples count before they send its gradient."""
+    compare_with_cpu(name, {}, SimulatedCluster(2), allowed, scales=True)
+
+
+def run_optimizer(name, options, communicator, gpu, *, scales=False):
+    model, optimizer = new_model(CUDA if gpu else CPU)
+    optimizer = DistributedOptimizer(optimizer, model, name, communicator=communicator, **options)
+    scaler = torch.amp.GradScaler("cuda" if gpu else "cpu", init_scale=8.0, enabled=scales)
+
+    def update(loss) -> None:
+        scaler.scale(loss).backward()
+        optimizer.synchronize()  # On real ranks, backward() does this.
+        scaler.unscale_(optimizer)
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        scaler.step(optimizer)
+        scaler.update()
+
+    train(communicator, gpu, model, update)
+    with optimizer.consensus():
+        return weights_of(model), gpu.waits if gpu else []
+
+
+@each_variant
+def test_the_distributed_optimizer(name, options) -> None:
+    results = run_on_fake_gpus(
+        SimulatedCluster(2), lambda ranks, gpu: run_optimizer(name, options, ranks, gpu)
+    )
+    for weights, waits in results:
+        assert_waits_at_most(allowed_waits(name, options), waits)
+        assert torch.equal(weights, results[0][0])
+
+
+@pytest.mark.parametrize("name", ["allreduce", "lasgd"])
+def test_a_grad_scaler_makes_the_distributed_optimizer_wait_once_like_a_plain_one(name) -> None:
+    cluster = SimulatedCluster(2)
+    (weights, waits), _ = run_on_fake_gpus(
+        cluster, lambda ranks, gpu: run_optimizer(name, {}, ranks, gpu, scales=True)
+    )
+    assert_waits_at_most(1, waits)
+    assert torch.equal(
+        weights, cluster.run(lambda ranks: run_optimizer(name, {}, ranks, None, scales=True))[0][0]
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "autocast"), [*((name, "none") for name in algorithms.specs()), ("lasgd", "float16")]
+)
+def test_the_training_loop(tmp_path, name, autocast) -> None:
+    settings = replace(
+        SETTINGS,
+        algorithm=name,
+        training=replace(SETTINGS.training, autocast=autocast, epochs=0.7),
+        optimizer=OptimizerSettings(ema_decay=0.9, max_grad_norm=1.0),
+    )
+
+    def body(communicator, gpu):
+        loop = build(settings, communicator, tmp_path, CUDA)
+        step = loop._step
+
+        def watched_step() -> None:
+            with gpu.step():
+                gpu.compute(0.1)
+                step()
+
+        loop._step = watched_step
+        assert loop.run()
+        return gpu.waits
+
+    for rank, waits in enumerate(run_on_fake_gpus(SimulatedCluster(2), body)):
+        assert_waits_at_most(allowed_waits(name, {}), waits)
+        records = read_records(tmp_path / "run" / f"metrics.rank{rank}.jsonl")
+        assert [each["step"] for each in records if each["kind"] == "step"] == list(range(1, len(waits) + 1))

@@ -1,0 +1,270 @@
+"""Gives every rank of a simulated cluster a fake GPU, so that the CUDA code runs on a machine without one.
+
+    def body(communicator, gpu):
+        model = nn.Linear(4, 4).to(CUDA)
+        with gpu.step():
+            gpu.compute(0.1)
+            ...
+        return gpu.waits
+
+    run_on_fake_gpus(SimulatedCluster(2), body)
+
+A tensor on the fake GPU is a CPU tensor whose storage is tagged. It reports `CUDA` as its device to everything but
+torch itself, so its arithmetic is exactly that of the CPU. A run fails if an operator mixes devices, or if memory is
+used or freed before a stream is done with it. `Gpu.waits` lists where the host has waited for the current step.
+
+A collective starts when all ranks' streams have reached it. Waits inside torch's CUDA kernels are modelled only for
+the operators in `_BLOCKING`.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import contextmanager
+from functools import cache, partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+from fake_streams import Event, Gpu, Job, Memory, Stream, call_site
+from greenlet import getcurrent
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from pushreduce.algorithms.components import staged_mailbox
+from pushreduce.communication.simulated.exchange import Exchange
+
+CUDA = torch.device("cuda", 0)
+
+_BLOCKING = {
+    *("_local_scalar_dense", "equal", "is_nonzero", "allclose", "nonzero", "masked_select", "bincount"),
+    *("_unique2", "unique_consecutive", "_linalg_check_errors", "_linalg_svd", "_linalg_eigh"),
+}
+"""The operators whose CUDA kernels return a value, an error code or a data-dependent shape to the host."""
+_FACTORIES = "empty zeros ones full tensor as_tensor arange rand randn eye empty_like zeros_like".split()
+
+
+def run_on_fake_gpus(cluster, body, *, copy_seconds: float = 1e-3):
+    """Runs `body(communicator, gpu)` on every rank of a `SimulatedCluster`, and returns the results."""
+    mode = _FakeGpus()
+
+    def with_gpu(communicator):
+        mode.scheduler = communicator._exchange.scheduler
+        gpu = mode.gpus[communicator.rank] = Gpu(mode.scheduler, mode.faults, copy_seconds)
+        return body(communicator, gpu)
+
+    with pytest.MonkeyPatch.context() as patch:
+        for install in (_patch_tensors, _patch_factories, _patch_cuda, _patch_cluster):
+            install(partial(patch.setattr, raising=False), mode)
+        with mode:
+            results = cluster.run(with_gpu)
+    assert not mode.faults, "\n".join(dict.fromkeys(mode.faults))
+    return results
+
+
+def is_on_gpu(tensor) -> bool:
+    memory = _memory(tensor)
+    return memory is not None and not memory.is_pinned
+
+
+def _memory(tensor) -> Memory | None:
+    is_dense = isinstance(tensor, torch.Tensor) and tensor.layout == torch.strided
+    return getattr(tensor.untyped_storage(), "fake_memory", None) if is_dense else None
+
+
+def _tagged(tensor: torch.Tensor, memory: Memory | None) -> torch.Tensor:
+    tensor.untyped_storage().fake_memory = memory
+    return tensor
+
+
+def _tensors(values) -> list[torch.Tensor]:
+    nested = (each if isinstance(each, list | tuple) else (each,) for each in values)
+    return [each for group in nested for each in group if isinstance(each, torch.Tensor)]
+
+
+@cache
+def _written_arguments(operator) -> list[tuple[int, str]]:
+    arguments = enumerate(operator._schema.arguments)
+    return [(index, each.name) for index, each in arguments if each.alias_info and each.alias_info.is_write]
+
+
+class _FakeGpus(TorchDispatchMode):
+    """Sees every operator, checks its arguments and puts its results on the right device."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.gpus: dict[int, Gpu] = {}
+        self.faults: list[str] = []
+        self.scheduler = None
+
+    @property
+    def gpu(self) -> Gpu | None:
+        """The GPU of the running rank. It is None while the simulated network delivers a result."""
+        if isinstance(job := getcurrent(), Job):
+            return job.gpu
+        return self.gpus.get(self.scheduler.running) if self.scheduler else None
+
+    def allocate(self, tensor: torch.Tensor) -> torch.Tensor:
+        gpu = self.gpu
+        memory = Memory(stream=gpu.stream if gpu else None)
+        return _tagged(tensor, memory)
+
+    def __torch_dispatch__(self, operator, types, arguments=(), keywords=None):
+        keywords = keywords or {}
+        result = operator(*arguments, **keywords)
+        if operator.is_view:
+            return result
+        inputs = _tensors([*arguments, *keywords.values()])
+        name, gpu = operator.overloadpacket.__name__, self.gpu
+        has_device = any(map(is_on_gpu, inputs))
+        written = _tensors(
+            arguments[index] if index < len(arguments) else keywords.get(key)
+            for index, key in _written_arguments(operator)
+        )
+        if has_device and name.startswith("_amp_"):  # Torch's GradScaler believes that it runs on a CPU.
+            written += [self.allocate(each) for each in inputs if _memory(each) is None]
+        elif has_device:
+            new = [each for each in _tensors([result]) if not any(each is other for other in inputs)]
+            written += [self.allocate(each) for each in new if each.layout == torch.strided]
+        if gpu is None:
+            return result
+        if has_device:
+            self._launch(gpu, name, inputs, written, is_non_blocking=arguments[-1] is True)
+        for each in inputs + written:
+            if (memory := _memory(each)) is not None:
+                stream = gpu.stream if has_device else None
+                memory.access(gpu, stream, writes=any(each is other for other in written))
+        return result
+
+    def _launch(self, gpu: Gpu, name: str, inputs, written, *, is_non_blocking: bool) -> None:
+        on_host = [each for each in inputs if each.layout == torch.strided and not is_on_gpu(each)]
+        is_transfer = name == "copy_" and bool(on_host)
+        gpu.stream.queue(gpu.copy_seconds if is_transfer and on_host[0].numel() > 64 else 0.0)
+        if is_transfer:
+            if not (is_non_blocking and _memory(on_host[0])):
+                gpu.wait_for_stream()
+        elif name in _BLOCKING or (name.startswith("index") and any(each.dim() for each in on_host)):
+            gpu.wait_for_stream()
+        elif any(each.dim() > 0 and each.numel() > 0 for each in on_host) or not all(map(is_on_gpu, written)):
+            self.faults.append(f"{name} mixes devices in {call_site()}")
+
+
+def _is_cuda(device) -> bool:
+    return isinstance(device, torch.device | str) and torch.device(device).type == "cuda"
+
+
+def _is_called_by_torch() -> bool:
+    return sys._getframe(2).f_globals.get("__name__", "").startswith("torch.")
+
+
+def _patch_tensors(patch, mode: _FakeGpus) -> None:
+    base, empty_like = torch._C.TensorBase, torch.empty_like
+
+    def device(tensor):
+        return CUDA if is_on_gpu(tensor) and not _is_called_by_torch() else base.device.__get__(tensor)
+
+    def to(tensor, *arguments, **keywords):
+        copy = keywords.pop("copy", False)
+        target, dtype, non_blocking, memory_format = torch._C._nn._parse_to(*arguments, **keywords)
+        if arguments and is_on_gpu(arguments[0]):
+            target = CUDA
+        stays = target is None or _is_cuda(target) == is_on_gpu(tensor)
+        options = {"dtype": dtype or tensor.dtype, "memory_format": memory_format or torch.preserve_format}
+        if stays or (not _is_cuda(target) and _is_called_by_torch()):
+            return base.to(tensor, copy=copy, **options)
+        moved = _tagged(empty_like(tensor, **options), Memory(is_pinned=True) if non_blocking else None)
+        return (mode.allocate(moved) if _is_cuda(target) else moved).copy_(tensor, non_blocking)
+
+    def read(tensor) -> None:
+        if (gpu := mode.gpu) is not None and (memory := _memory(tensor)) is not None:
+            if is_on_gpu(tensor):
+                gpu.wait_for_stream()
+            memory.access(gpu, None, writes=False)
+
+    def tolist(tensor):
+        read(tensor)
+        return base.tolist(tensor)
+
+    def numpy(tensor, **keywords):
+        if is_on_gpu(tensor):
+            raise TypeError("can't convert cuda:0 device type tensor to numpy")
+        read(tensor)
+        return base.numpy(tensor, **keywords)
+
+    def new_tensor(tensor, data, **keywords):
+        return to(base.new_tensor(tensor, data, **keywords), device(tensor))
+
+    def pin_memory(tensor):
+        return tensor if _memory(tensor) else _tagged(tensor.clone(), Memory(is_pinned=True))
+
+    patch(torch.Tensor, "device", property(device))
+    patch(torch.Tensor, "is_cuda", property(lambda tensor: is_on_gpu(tensor) and not _is_called_by_torch()))
+    patch(torch.Tensor, "cpu", lambda tensor: to(tensor, "cpu"))
+    patch(torch.Tensor, "is_pinned", lambda tensor: _memory(tensor) is not None and not is_on_gpu(tensor))
+    patch(torch.Tensor, "record_stream", lambda tensor, stream: _memory(tensor).recorded_streams.add(stream))
+    for method in (to, tolist, numpy, new_tensor, pin_memory):
+        patch(torch.Tensor, method.__name__, method)
+
+
+def _patch_factories(patch, mode: _FakeGpus) -> None:
+    def create(name, factory, *arguments, device=None, pin_memory=False, **keywords):
+        tensor = factory(*arguments, device="cpu" if _is_cuda(device) else device, **keywords)
+        if pin_memory:
+            return _tagged(tensor, Memory(is_pinned=True))
+        if _is_cuda(device):
+            return tensor.to(CUDA) if name.endswith("tensor") else mode.allocate(tensor)
+        is_moved = device is not None and name.endswith("_like") and not _is_called_by_torch()
+        return _tagged(tensor, None) if is_moved else tensor
+
+    for name in _FACTORIES:
+        patch(torch, name, partial(create, name, getattr(torch, name)))
+    from_dlpack = torch.from_dlpack
+    patch(torch, "from_dlpack", lambda tensor: _tagged(from_dlpack(tensor), _memory(tensor)))
+
+
+def _patch_cuda(patch, mode: _FakeGpus) -> None:
+    @contextmanager
+    def on_stream(stream):
+        gpu = mode.gpu
+        before, gpu.stream = gpu.stream, stream or gpu.stream
+        try:
+            yield
+        finally:
+            gpu.stream = before
+
+    def on_cpu(original):
+        return lambda device="cuda", *arguments, **keywords: original("cpu", *arguments, **keywords)
+
+    patch(torch.cuda, "Stream", lambda device=None, priority=0: Stream(mode.gpu))
+    patch(torch.cuda, "Event", lambda **keywords: Event(mode.gpu, **keywords))
+    patch(torch.cuda, "current_stream", lambda device=None: mode.gpu.stream)
+    patch(torch.cuda, "stream", on_stream)
+    patch(torch.cuda, "synchronize", lambda device=None: mode.gpu.synchronize())
+    patch(torch.cuda, "get_rng_state", lambda device=None: torch.get_rng_state())
+    patch(torch.cuda, "set_rng_state", lambda state, device=None: None)
+    patch(torch, "autocast", on_cpu(torch.autocast))
+    patch(torch.amp, "GradScaler", on_cpu(torch.amp.GradScaler))
+
+
+def _patch_cluster(patch, mode: _FakeGpus) -> None:
+    meet, ready_at = Exchange.meet, {}
+
+    def meet_when_computed(exchange, rank, key, kind, value, *arguments, **keywords):
+        transport, scheduler = exchange._transport, exchange.scheduler
+        own = mode.gpu.stream.idle_at if mode.gpu and is_on_gpu(value) else 0.0
+        start = ready_at[exchange, key] = max(ready_at.get((exchange, key), 0.0), own)
+
+        def collective(*arguments, **keywords):
+            scheduler.at(start, partial(transport.collective, *arguments, **keywords))
+
+        if start > scheduler.now:
+            exchange._transport = SimpleNamespace(collective=collective)
+        try:
+            return meet(exchange, rank, key, kind, value, *arguments, **keywords)
+        finally:
+            exchange._transport = transport
+
+    def thread_for(communicator, device):
+        return SimpleNamespace(submit=partial(Job, mode.gpu), shutdown=lambda: None)
+
+    patch(Exchange, "meet", meet_when_computed)
+    patch(staged_mailbox, "thread_for", thread_for)
