@@ -1,16 +1,15 @@
-"""Every algorithm runs on fake GPUs, gives the result of the CPU, and waits for the GPU no more than is recorded here."""
+"""Every algorithm runs on fake GPUs, gives the CPU's result, and waits for the GPU no more than is recorded here."""
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
 import torch
 from fake_device import CUDA, is_on_gpu, run_on_fake_gpus
+from gpu_training import new_model, train, weights_of
 from small_loop import SETTINGS, build
 from torch import nn
-from torch.nn.utils import parameters_to_vector
 from torch.utils._pytree import tree_map_only
 
 from pushreduce import DistributedOptimizer, algorithms
@@ -38,8 +37,7 @@ VARIANTS = [
     ("easgd", {"communication_period": 2, "centre_update": "synchronous"}),
 ]
 each_variant = pytest.mark.parametrize(("name", "options"), VARIANTS, ids=str)
-NUM_STEPS, NUM_START_UP_STEPS = 9, 4
-CPU = torch.device("cpu")
+NUM_START_UP_STEPS = 4
 
 
 def allowed_waits(name: str, options: dict) -> int:
@@ -51,33 +49,11 @@ def assert_waits_at_most(allowed: int, waits) -> None:
     assert [dict(each) for each in waits[NUM_START_UP_STEPS:] if each.total() > allowed] == []
 
 
-def new_model(device, **sgd):
-    torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(16, 16), nn.BatchNorm1d(16, affine=False), nn.Tanh(), nn.Linear(16, 4))
-    model.register_buffer("table", torch.ones(3))
-    model.to(device)
-    return model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, **sgd)
-
-
-def train(communicator, gpu, model, update, num_steps=NUM_STEPS) -> None:
-    generator = torch.Generator().manual_seed(communicator.rank)
-    for _ in range(num_steps):
-        inputs = torch.randn(8, 16, generator=generator).to(CUDA if gpu else CPU)
-        with gpu.step() if gpu else nullcontext():
-            (gpu.compute if gpu else communicator.clock.sleep)(0.1)
-            model.zero_grad()
-            update(model(inputs).square().mean())
-
-
-def weights_of(model) -> torch.Tensor:
-    return parameters_to_vector(model.parameters()).detach().cpu()
-
-
 def run_algorithm(name, options, communicator, gpu, *, worker="process", scales=False):
     """Trains, and continues in a new algorithm from a state on the CPU. Returns the consensus and the sample count."""
 
     def start():
-        model, optimizer = new_model(CUDA if gpu else CPU, fused=scales or None)
+        model, optimizer = new_model(gpu, fused=scales or None)
         scaler = torch.amp.GradScaler("cuda" if gpu else "cpu", init_scale=8.0) if scales else None
         settings = settings_of(name, options)
         algorithm = algorithms.build(
@@ -144,7 +120,7 @@ def test_loss_scaling(name, allowed) -> None:
 
 
 def run_optimizer(name, options, communicator, gpu, *, scales=False):
-    model, optimizer = new_model(CUDA if gpu else CPU)
+    model, optimizer = new_model(gpu)
     optimizer = DistributedOptimizer(optimizer, model, name, communicator=communicator, **options)
     scaler = torch.amp.GradScaler("cuda" if gpu else "cpu", init_scale=8.0, enabled=scales)
 

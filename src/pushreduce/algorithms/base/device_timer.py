@@ -33,8 +33,11 @@ class DeviceTimer:
         self._mark()
         self._phases.append(counter)
 
-    def exit(self) -> None:
-        """Ends the innermost phase."""
+    def exit(self, *, has_failed: bool = False) -> None:
+        """Ends the innermost phase. After an error it does not use the GPU, whose own error would hide that one."""
+        if has_failed:
+            self._phases.pop()
+            return
         self._mark()
         self._phases.pop()
         if not self._phases:

@@ -99,5 +99,5 @@ class Timed:
             seconds = getattr(self._stats, self._counter) + self._clock.now() - self._start
             setattr(self._stats, self._counter, seconds)
         else:
-            self._device_timer.exit()
+            self._device_timer.exit(has_failed=_error[0] is not None)
         self._phase.__exit__(None, None, None)

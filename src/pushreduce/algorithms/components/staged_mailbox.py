@@ -100,7 +100,8 @@ class StagedMailbox:
         """Does the same as `Wire.decode`. The result is ready for the kernels that are queued from now on."""
         payload = self._wire.view(message.payload)
         self._wire.check_canary(float(payload[-1]), message.weight, where)
-        pinned = payload.pin_memory()  # Torch reuses this memory once the copy below has ended.
+        # The slot is free again on return. Torch reuses the pinned memory once the copy to the GPU has ended.
+        pinned = torch.empty(len(payload), dtype=payload.dtype, pin_memory=True).copy_(payload)
         with torch.cuda.stream(self._incoming_stream):
             values = pinned.to(self._device, non_blocking=True)
         compute_stream = torch.cuda.current_stream(self._device)

@@ -1,0 +1,13 @@
+"""The algorithms run on every backend, so their code, comments and messages name none."""
+
+import re
+from pathlib import Path
+
+from pushreduce import algorithms
+
+
+def test_no_algorithm_file_mentions_a_backend() -> None:
+    files = sorted(Path(algorithms.__file__).parent.rglob("*.py"))
+    backend = re.compile(r"horovod|\bmpi|nccl|gloo|torch[._]distributed", re.IGNORECASE)
+    assert files
+    assert [str(each) for each in files if backend.search(each.read_text())] == []
