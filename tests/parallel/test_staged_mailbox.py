@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from pushreduce.algorithms.components.staged_mailbox import StagedMailbox
 from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.communication.interface.topology import build_topology
+from pushreduce.compression.staged_mailbox import StagedMailbox
 from pushreduce.compression.wire import Wire
 
 NUM_ROUNDS = 30

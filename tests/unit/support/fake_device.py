@@ -30,8 +30,8 @@ from fake_streams import Event, Gpu, Job, Memory, Stream, call_site
 from greenlet import getcurrent
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from pushreduce.algorithms.components import staged_mailbox
 from pushreduce.communication.simulated.exchange import Exchange
+from pushreduce.compression import staged_mailbox
 
 CUDA = torch.device("cuda", 0)
 

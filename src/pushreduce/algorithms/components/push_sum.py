@@ -19,12 +19,12 @@ from pushreduce.algorithms.base.phases import phase
 from pushreduce.algorithms.base.progress import Stats, Timed
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.round_counters import RoundCounters
-from pushreduce.algorithms.components.staged_mailbox import StagedMailbox
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.communication.interface.mailbox import Bytes, Mailbox, Message
 from pushreduce.communication.interface.topology import Topology
+from pushreduce.compression.staged_mailbox import StagedMailbox
 from pushreduce.compression.wire import Wire
 
 _SMALLEST_WEIGHT = 1e-9
