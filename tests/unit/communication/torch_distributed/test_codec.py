@@ -18,10 +18,10 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pushreduce import algorithms
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.torch_distributed.codec import decode, encode
-from pushreduce.training.settings.run import run_settings
 
 CONSTRUCTED = []
 
@@ -98,7 +98,8 @@ def test_arrays_errors_and_settings():
     np.testing.assert_array_equal(decode(encode(array)), array)
     error = decode(encode(AgreedError("a cause: a remedy")))
     assert (type(error), str(error)) == (AgreedError, "a cause: a remedy")
-    assert decode(encode(run_settings())) == run_settings()
+    settings = [spec.settings() for spec in algorithms.specs().values() if spec.settings]
+    assert decode(encode(settings)) == settings
 
 
 @pytest.mark.parametrize(
