@@ -66,11 +66,12 @@ def read_launch(environment: Mapping[str, str], *, on_terminal: bool) -> Launch:
 
     variable, num_ranks = first(_SIZE_VARIABLES)
     rank = first(_RANK_VARIABLES)[1]
-    (name, size), (_, torchrun_rank) = first((SIZE_OF_TORCHRUN,)), first(("RANK",))
+    # Lightning deletes the first variable after a DDP run, and torchrun also sets the second.
+    (_, size), (_, torchrun_rank) = first((SIZE_OF_TORCHRUN, "ROLE_WORLD_SIZE")), first(("RANK",))
     # Under `srun torchrun`, Slurm's variables describe the launchers and not the ranks that those start.
     is_nested = is_torchrun(environment) or (variable == SIZE_OF_SRUN and num_ranks == 1)
     if size is not None and torchrun_rank is not None and (variable is None or is_nested):
-        return Launch(size, first(("LOCAL_WORLD_SIZE",))[1] or size, torchrun_rank, name)
+        return Launch(size, first(("LOCAL_WORLD_SIZE",))[1] or size, torchrun_rank, SIZE_OF_TORCHRUN)
     num_ranks = num_ranks or 1
     return Launch(
         num_ranks,

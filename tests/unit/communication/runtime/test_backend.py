@@ -20,6 +20,7 @@ SRUN = "SLURM_STEP_NUM_TASKS=2 SLURM_PROCID=1"
         (SRUN, 2, "mpi", "torch"),
         (TORCHRUN, 4, "torch", "torch"),
         (f"{SRUN} {TORCHRUN}", 4, "torch", "torch"),
+        ("TORCHELASTIC_RUN_ID=none RANK=1 ROLE_WORLD_SIZE=4", 4, "torch", "torch"),
         ("RANK=1 WORLD_SIZE=2", 2, "torch", "torch"),
         ("SLURM_STEP_NUM_TASKS=1 SLURM_PROCID=0 RANK=1 WORLD_SIZE=2", 2, "torch", "torch"),
         ("TORCHELASTIC_RUN_ID=none RANK=0 WORLD_SIZE=1", 1, "torch", "torch"),
