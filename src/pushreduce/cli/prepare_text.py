@@ -64,17 +64,24 @@ def main(argv: list[str] | None = None) -> None:
         check(options)
         # This imports torch, which takes a second.
         from pushreduce.workloads.language.documents import Documents
+        from pushreduce.workloads.language.file_selection import largest_skipped
         from pushreduce.workloads.language.preparation import prepare
 
         documents = Documents(options.text, options.separator, options.column)
         notes: list[str] = []
-        record = prepare(
-            documents,
-            options.output,
-            vocabulary=options.vocabulary or options.vocabulary_size,
-            validation_share=options.validation_share,
-            report=notes.append,
-        )
+        try:
+            record = prepare(
+                documents,
+                options.output,
+                vocabulary=options.vocabulary or options.vocabulary_size,
+                validation_share=options.validation_share,
+                report=notes.append,
+            )
+        except ValueError as error:
+            # If there is too little text, the skipped files may be the real cause.
+            if example := largest_skipped(documents.skipped):
+                raise ValueError(f"{error} (not all files are read; for example, {example})") from error
+            raise
     for line in (
         *(f"skipped {path}: {reason}" for path, reason in sorted(documents.skipped.items())),
         *(f"{path}: {warning}" for path, warning in documents.warnings.items()),

@@ -21,7 +21,7 @@ from typing import Any, Literal, NoReturn, TypeVar, get_args, get_origin, get_ty
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.help_text import help_of, title_of
 from pushreduce.settings.section import BAD_INPUT, SettingsError, is_hidden, option
-from pushreduce.settings.spelling import comma_advice, meant_name, meant_value, without_none
+from pushreduce.settings.spelling import meant_name, meant_value, number_advice, without_none
 
 T = TypeVar("T")
 
@@ -47,6 +47,9 @@ class Parser(argparse.ArgumentParser):
 
     def _get_value(self, action: argparse.Action, arg_string: str) -> Any:
         """Reads the choices and numbers of options that a command adds itself like those of `add_settings`."""
+        # The action of the subcommands also gets all later words, which may be a user's own command.
+        if action.nargs == argparse.PARSER:
+            return arg_string
         if action.type in (int, float):
             try:
                 return from_word(action.type, arg_string)
@@ -216,7 +219,7 @@ def from_word(annotation: Any, word: str) -> Any:
         return inner(str(meant))  # From text, int refuses a fraction instead of cutting it off.
     except ValueError as error:
         expected = {int: "a whole number", float: "a number"}.get(inner, "a valid value")
-        raise argparse.ArgumentTypeError(f"{word!r} is not {expected}{comma_advice(word)}") from error
+        raise argparse.ArgumentTypeError(f"{word!r} is not {expected}{number_advice(word)}") from error
 
 
 def with_values(settings: T, values: Mapping[str, Any]) -> T:

@@ -21,7 +21,7 @@ from pushreduce._compat.formats.version import FORMAT_KEY, FormatError, with_for
 from pushreduce.settings import yaml_text
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import Alias, SettingsError
-from pushreduce.settings.spelling import comma_advice, meant_name, meant_value, without_none
+from pushreduce.settings.spelling import meant_name, meant_value, number_advice, without_none
 from pushreduce.settings.text_file import read_small_text
 
 T = TypeVar("T")
@@ -105,7 +105,9 @@ def _naming(source: str) -> Iterator[None]:
         yield
     except yaml.MarkedYAMLError as error:
         line = f", line {error.problem_mark.line + 1}" if error.problem_mark else ""
-        raise SettingsError(f"{source}{line}: {error.problem}") from error
+        # Some problems are only the second half of a sentence.
+        start = f"{error.context}, " if str(error.problem).startswith("but ") else ""
+        raise SettingsError(f"{source}{line}: {start}{error.problem}") from error
     except yaml.YAMLError as error:
         raise SettingsError(f"{source}: {' '.join(str(error).split())}") from error
     except MissingKeysError as error:
@@ -177,7 +179,7 @@ def _build(section: type[T], content: Any, root: type, place: str) -> T:
         try:
             given[name] = _convert(value, annotation)
         except (TypeError, OverflowError) as error:
-            advice = comma_advice(value) if without_none(annotation)[0] in (int, float) else ""
+            advice = number_advice(value) if without_none(annotation)[0] in (int, float) else ""
             raise SettingsError(
                 f"{place}{key} must be {_words(annotation)}, but is {_brief(value)}{advice}"
             ) from error

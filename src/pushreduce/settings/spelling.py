@@ -30,6 +30,8 @@ _TRUTH = {
 }
 _EXACT_INTEGERS = 2**53
 """From here on, a float may differ from the whole number that was written."""
+DOTTED_THOUSANDS = r"[-+]?[1-9][0-9]{0,2}\.000"
+"""Matches a number such as 10.000, which is ten thousand in much of Europe and ten elsewhere."""
 
 
 def without_none(annotation: Any) -> tuple[Any, bool]:
@@ -69,6 +71,8 @@ def meant_value(value: Any, annotation: Any) -> Any:
             return [meant_value(element, get_args(inner)[0]) for element in elements]
     if inner is bool and type(value) in (str, int):
         return _TRUTH.get(word or str(value), value)
+    if inner is int and re.fullmatch(DOTTED_THOUSANDS, word or ""):
+        return value
     if inner in (int, float):
         number = value if word is None else _number(word)
         if inner is int and type(number) is float and number.is_integer() and abs(number) < _EXACT_INTEGERS:
@@ -77,8 +81,10 @@ def meant_value(value: Any, annotation: Any) -> Any:
     return value
 
 
-def comma_advice(value: Any) -> str:
-    """Returns the end of a message about a number with a comma, which can mean decimals, thousands or a list."""
+def number_advice(value: Any) -> str:
+    """Returns the end of a message about a number whose comma or dot can mean decimals, thousands or a list."""
+    if isinstance(value, str) and re.fullmatch(DOTTED_THOUSANDS, _bare(value)):
+        return ": the dot is ambiguous, so write it like 10 or 10000"
     if isinstance(value, str) and re.fullmatch(r"[-+]?[0-9.]+,[0-9.,]+(e[-+]?[0-9]+)?", _bare(value).lower()):
         return ": a comma in a number is ambiguous, so write it like 0.05 or 10000"
     return ""

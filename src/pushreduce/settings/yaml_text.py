@@ -1,7 +1,8 @@
 """Parses and writes YAML text, within limits on its size and nesting.
 
 Scalars follow the core schema of YAML 1.2, which is what users expect. For example, `1e-3` is a number, while `no` and
-`2024-01-01` are strings. In addition, `None` means null, as on the command line.
+`2024-01-01` are strings. In addition, `None` means null, as on the command line, and `10.000` stays a string,
+because it is a number only if the setting is not a whole number.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from collections.abc import Hashable
 from typing import Any, NoReturn
 
 import yaml
+
+from pushreduce.settings.spelling import DOTTED_THOUSANDS
 
 MAX_BYTES = 1 << 18
 MAX_VALUES = 20_000
@@ -32,7 +35,10 @@ def parse(text: str) -> Any:
     # Text from a web page may have a no-break space after a name. After a backslash, a quoted value continues.
     text = re.sub(r"(?m)(?<!\\\n)^( *[\w-]+:)\xa0", r"\1 ", text)
     # This is safe, because _Loader is yaml's SafeLoader with a different table of scalars.
-    return yaml.load(text, Loader=_Loader)
+    try:
+        return yaml.load(text, Loader=_Loader)
+    except (TypeError, OverflowError) as error:  # For example, "C:\Ufffffff0" is an escape beyond Unicode.
+        raise yaml.YAMLError("a tag or an escape is not valid: remove it, or use single quotes") from error
 
 
 def dump(content: Any) -> str:
@@ -124,7 +130,11 @@ for _tag, _pattern, _first in (
     ("null", r"null|Null|NULL|None|~|", ["n", "N", "~", ""]),
     ("bool", r"true|True|TRUE|false|False|FALSE", list("tTfF")),
     ("int", r"[-+]?(0|[1-9][0-9]*)", list("-+0123456789")),
-    ("float", r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?", list("-+.0123456789")),
+    (
+        "float",
+        rf"(?!{DOTTED_THOUSANDS}$)[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?",
+        list("-+.0123456789"),
+    ),
     ("float", r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)", list("-+.")),
 ):
     for _class in (_Loader, _Dumper):

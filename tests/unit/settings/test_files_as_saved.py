@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from pushreduce._compat.formats.settings import migrate_settings
-from pushreduce.cli import plan
+from pushreduce.cli import emulate, plan
 from pushreduce.communication.simulated.cluster.model import load_cluster_model
 from pushreduce.settings import yaml_text
 from pushreduce.settings.file import load_values
@@ -58,6 +58,7 @@ def saved(tmp_path: Path):
         ("false", "0"),
         ("[30.0]", '["30"]'),
         ("[30.0]", "30"),
+        ("[30.0]", "[30.000]"),
         ("null", "None"),
         ("outer: none", "outer: None"),
         ("fashion-mnist", "Fashion_MNIST"),
@@ -108,6 +109,10 @@ def test_a_cluster_file_is_read_in_the_same_way(saved) -> None:
 MISTAKES = {
     "optimizer:\n  base_lr: 0,05": "base_lr must be a number, but is '0,05': a comma in a number is ambiguous",
     "seed: 1,000": "a comma in a number is ambiguous",
+    "seed: 10.000": "seed must be a whole number, but is '10.000': the dot is ambiguous",
+    "seed: 1\n---\n": "expected a single document in the stream, but found another",
+    "seed: !!set [a]": "a tag or an escape is not valid",
+    'run_dir: "\\U99999999"': "a tag or an escape is not valid",
     "seed: '1.5'": "seed must be a whole number",
     "seed: 9007199254740993.0": "seed must be a whole number",
     "seed: 1\nSeed: 2": "seed is given twice",
@@ -150,8 +155,18 @@ def test_options_are_read_in_the_same_way() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "cause"), [("--base-lr 0,05", "comma"), ("--seed 1.5", "not a whole number")]
+    ("words", "cause"),
+    [
+        ("--base-lr 0,05", "comma"),
+        ("--seed 1.5", "not a whole number"),
+        ("--seed 10.000", "dot is ambiguous"),
+    ],
 )
 def test_an_ambiguous_option_is_refused(words: str, cause: str) -> None:
     with pytest.raises(SettingsError, match=cause):
         parse(words.split())
+
+
+def test_the_words_after_a_subcommand_are_passed_on_as_written() -> None:
+    command = ["echo", "UP", "'status'", "--run-dir", "Run"]
+    assert emulate.build_parser().parse_or_raise(["run", *command]).command == command

@@ -25,7 +25,7 @@ def check_model_name(name: str) -> None:
 
     known = [*_OWN_MODELS, *models.list_models(module=models)]
     if name not in known:
-        similar = difflib.get_close_matches(name, known)
+        similar = difflib.get_close_matches(name.lower(), known)
         hint = f"did you mean {' or '.join(similar)}?" if similar else "see torchvision.models for the names"
         raise ValueError(f"unknown model {name!r}; {hint}")
 

@@ -34,7 +34,7 @@ _IMAGE_EXTENSIONS = ("jpg", "jpeg", "png", "webp")
 _RARER_IMAGE_EXTENSIONS = ("bmp", "gif", "jfif", "pgm", "ppm", "tif", "tiff")
 _METADATA = re.compile(r"(\./)?__[^/]*__($|/)")
 """Matches the members that the webdataset library reserves for metadata, such as __meta__."""
-_INDEX_VERSION = 2
+_INDEX_VERSION = 3
 """It is part of a cached index's name. Raise it when the rules for reading a shard change."""
 _NUM_THREADS = 8
 _MAX_CLASSES = 10**6  # The model has one output for every class up to the largest label.
@@ -198,9 +198,16 @@ def _samples(path: Path) -> Iterator[tuple[int, int, int]]:
 
 
 def _is_data(member: tarfile.TarInfo) -> bool:
+    return member.isfile() and not is_system_file(member.name.rpartition("/")[2])
+
+
+def _may_be_unpaired(key: str) -> bool:
+    """Returns whether a key is in a directory of metadata or of a tool, such as __meta__ or .thumbnails.
+
+    An image with a label is a sample even there, because a class may be named __background__.
+    """
     # The directories further up only say where the shard's author kept the files, which may be ~/.cache.
-    is_system = any(map(is_system_file, member.name.split("/")[-2:]))
-    return member.isfile() and not is_system and not _METADATA.match(member.name)
+    return _METADATA.match(key) is not None or any(map(is_system_file, key.split("/")[-2:-1]))
 
 
 def _pair_images_with_labels(
@@ -209,17 +216,21 @@ def _pair_images_with_labels(
     """Yields what `_samples` does. Members that are neither images nor labels, such as a README, are ignored."""
     # Unless it is told to sort them, tar separates the files of a sample.
     unpaired: dict[str, list[tarfile.TarInfo]] = {}
+    paired: set[str] = set()
     for key, adjacent in groupby(members, lambda member: _split_name(member.name)[0]):
         files = [*unpaired.pop(key, []), *adjacent]
         image, label = _find_image(files), _find_label(archive, files)
         if image is None or label is None:
             unpaired[key] = files
         else:
+            paired.add(key)
             yield image.offset_data, image.size, label
     for key, files in unpaired.items():
+        if _may_be_unpaired(key):
+            continue
         if _find_image(files) is not None:
             missing = "no .cls or .json file with a non-negative integer label"
-        elif _find_label(archive, files) is not None:
+        elif key not in paired and _find_label(archive, files) is not None:
             missing = f"no image ({', '.join(_IMAGE_EXTENSIONS)}), or several that could be meant"
         else:
             continue

@@ -40,7 +40,8 @@ def read_column(path: Path, table_format: str, column: str) -> Iterator[str | No
                 )
             yield value
     except MissingColumnError as error:
-        raise ValueError(f"{error}: {remedy}") from error
+        other = ", or rename the file to *.txt to read it as plain text" if table_format == "csv" else ""
+        raise ValueError(f"{error}: {remedy}{other}") from error
 
 
 def _csv_cells(path: Path, column: str) -> Cells:

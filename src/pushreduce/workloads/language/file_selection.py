@@ -69,6 +69,8 @@ def select_files(directory: Path, column: str) -> tuple[list[Path], dict[Path, s
     # A README.md describes a set of *.txt or *.parquet files, but it is part of a set of *.md files.
     descriptions = {path for path in files if path.parent == directory and path.stem.lower() in _DESCRIPTIONS}
     suffixes = {_suffix(path) for path in files if path not in descriptions}
+    # It must not stand in for tables or archives that cannot be read.
+    suffixes |= {_suffix(path) for path in skipped if _may_hold_data(path)}
     for path in descriptions:
         if suffixes and _suffix(path) not in suffixes:
             skipped[path] = "it describes the other files, and is read only if you name it"
@@ -76,24 +78,41 @@ def select_files(directory: Path, column: str) -> tuple[list[Path], dict[Path, s
 
 
 def no_files_error(directories: str, skipped: dict[Path, str]) -> ValueError:
-    """Returns the error for directories without any text, which explains the most promising of the skipped files."""
-    candidates = [path for path in skipped if not is_system_file(path.name)]
-    if not candidates:
+    """Returns the error for directories without any text, which explains one of the skipped files."""
+    example = largest_skipped(skipped)
+    if example is None:
         suffixes = listed((f"*{suffix}" for suffix in _FORMAT_OF_SUFFIX), "or")
         return ValueError(
             f"no {suffixes} files in {directories}: give text files or a directory that contains some"
         )
-    path = max(sorted(candidates), key=lambda path: _suffix(path) in _FORMAT_OF_SUFFIX)
-    return ValueError(
-        f"no file in {directories} can be used; for example, {path} is skipped: {skipped[path]}"
+    return ValueError(f"no file in {directories} can be used; for example, {example}")
+
+
+def largest_skipped(skipped: dict[Path, str]) -> str | None:
+    """Says why the file that most likely holds the user's text is skipped. System files do not count."""
+    candidates = sorted(path for path in skipped if not is_system_file(path.name))
+    if not candidates:
+        return None
+    path = max(
+        candidates, key=lambda path: (_may_hold_data(path), path.stat().st_size if path.is_file() else 0)
     )
+    return f"{path} is skipped: {skipped[path]}"
+
+
+def _may_hold_data(path: Path) -> bool:
+    is_table = _FORMAT_OF_SUFFIX.get(_suffix(path), "text") != "text"
+    return (is_table or _is_archive(path)) and not is_system_file(path.name)
+
+
+def _is_archive(path: Path) -> bool:
+    return path.suffix.lower() in (".zst", ".zip", ".7z", ".rar", ".tgz") or _suffix(path) == ".tar"
 
 
 def _reason_to_skip(path: Path, column: str) -> str | None:
     named = _FORMAT_OF_SUFFIX.get(_suffix(path))
     if not path.is_file():
         return "it is a broken link or not a regular file"
-    if path.suffix.lower() in (".zst", ".zip", ".7z", ".rar", ".tgz") or _suffix(path) == ".tar":
+    if _is_archive(path):
         return "unpack it first"
     if named is None:
         return "its suffix is not that of a text file, so it is read only if you name it"

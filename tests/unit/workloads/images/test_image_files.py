@@ -344,6 +344,13 @@ def test_shards_may_have_other_members_and_spellings(tmp_path: Path, monkeypatch
     }
     expected = [(b"A", 7), (b"B", 1), (b"C", 2), (b"D", 3), (b"E", 4), (b"F", 5)]
     assert samples_in(members, tmp_path / "0.tar") == expected
+    more = {
+        "__background__/g.jpg": b"G",
+        "__background__/g.cls": b"6",
+        ".thumbnails/a.png": b"",
+        "a.json": b'{"label": 7}',
+    }
+    assert samples_in(members | more, tmp_path / "3.tar") == [*expected, (b"G", 6)]
     with pytest.raises(ValueError, match="g has no image"):
         samples_in(members | {"g.cls": b"1"}, tmp_path / "1.tar")
     with pytest.raises(ValueError, match=r"g has no \.cls"):

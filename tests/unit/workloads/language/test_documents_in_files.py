@@ -181,3 +181,16 @@ def test_a_directory_without_usable_files_gives_the_reason(tmp_path: Path) -> No
     (tmp_path / "b.jsonl").write_text('{"body": "a"}')
     with pytest.raises(ValueError, match=r"b\.jsonl is skipped: .*it has 'body'.*--column"):
         Documents([tmp_path])
+
+
+@pytest.mark.parametrize(
+    ("name", "cause"), [("train.jsonl", "'body'.*--column"), ("train.jsonl.zst", "unpack it")]
+)
+def test_a_readme_does_not_stand_in_for_data_that_cannot_be_read(
+    name: str, cause: str, tmp_path: Path
+) -> None:
+    (tmp_path / "README.md").write_text("This data set has many documents.\n" * 100)
+    (tmp_path / "info.json").write_text('{"rows": 3}')
+    (tmp_path / name).write_text(JSON_LINES.replace('"text"', '"body"'))
+    with pytest.raises(ValueError, match=f"{name} is skipped: .*{cause}"):
+        Documents([tmp_path])
