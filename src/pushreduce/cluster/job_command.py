@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from pushreduce.cluster import hostfile
@@ -11,6 +12,8 @@ from pushreduce.settings.command_line import Parser
 _NUM_RANKS = ("-np", "--np", "-n", "--n", "--num-proc")
 _HOST_LIST = ("-H", "-host", "--host", "-hosts", "--hosts")
 _HOSTFILE = ("-hostfile", "--hostfile", "-machinefile", "--machinefile", "-f")
+_CHOSEN_BACKEND = re.compile(rb"^ +backend: (?!auto)(\w+)", re.MULTILINE)
+"""Finds the backend in a run's saved settings. Loading them would need the workloads that the job's program adds."""
 
 
 class JobCommand:
@@ -82,10 +85,14 @@ class JobCommand:
             _replace(launcher, _NUM_RANKS, str(self.num_ranks_on(hosts)))
         if self._is_resumed:
             return launcher + self._program
-        if not (self.run_dir / "settings.yaml").exists():  # The run may have begun on other hosts' disks.
+        settings = self.run_dir / "settings.yaml"
+        if not settings.exists():  # The run may have begun on other hosts' disks.
             return [*launcher, *self._program, "--auto-resume"]
-        # All settings are saved with the run. A trace cannot be resumed.
-        return [*launcher, self._program[0], "--run-dir", str(self.run_dir), "--resume", "--no-trace"]
+        # --resume restores all settings except the backend. A trace cannot be resumed.
+        options = ["--run-dir", str(self.run_dir), "--resume", "--no-trace"]
+        if chosen := _CHOSEN_BACKEND.search(settings.read_bytes()):
+            options += ["--backend", chosen[1].decode()]
+        return [*launcher, self._program[0], *options]
 
     def _read_host_lines(self) -> list[str]:
         if (hosts := self._value_of(_HOST_LIST)) is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import itertools
+import os
 import secrets
 import socket
 import sys
@@ -45,6 +46,8 @@ of a dead host for 90 s.
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 """The errors from file systems without locks, such as NFS 3 without its lock daemon or Lustre without `flock`."""
 _TOKEN = ".tmp-shared-"
+_VISIBLE_SECONDS = 90.0
+"""How long a rank waits for a file of another host to appear. NFS remembers for up to 60 s that a file was missing."""
 _locks: list[TextIO] = []  # The lock files stay open, because closing one releases its lock.
 
 
@@ -54,7 +57,7 @@ class RunDirectory:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.replica: Replica | None = None
-        """The access to the run's other disks. It is None for a run that has only used one disk, without torchrun."""
+        """The access to the run's other disks. It is None for a run that needs no `RunIdentity`."""
         self.settings_yaml = path / SETTINGS
         self.environment_json = path / "environment.json"
         self.log_txt = path / "log.txt"
@@ -106,7 +109,7 @@ class RunDirectory:
         except AgreedError:
             _clean_up(communicator, made)
             raise
-        identity = _identify(directory.path, communicator, disks, held)
+        identity = _identify(directory.path, settings.data.data_dir, communicator, disks, held)
         if identity is not None:
             directory.replica = Replica(directory.path, communicator, disks, identity, directory._of_rank_0())
             directory.replica.join(directory.checkpoints, is_resumed=settings.resume)
@@ -121,37 +124,53 @@ class RunDirectory:
 def _find_disks(path: Path, communicator: Communicator, made: list[Path]) -> Disks:
     """Creates the directory on every disk, and finds out which ranks see the same one.
 
-    Rank 0 writes a token file. If some ranks cannot read it, each of them writes one too.
+    One rank of each disk writes its number into a token file. Rank 0 does so first, and the ranks that cannot read that
+    file try to create it. A network file system may go on reporting a new file as missing, but it never lets a second
+    host create it.
     """
     rank = communicator.rank
-    leader: int | None = None
-    for is_first_round in (True, False):
-        writes = rank == 0 if is_first_round else leader is None
-        tokens = agree(communicator, partial(_write_token, path, rank, made) if writes else lambda: None)
-        if leader is None:
-            # Open a token by name instead of listing the directory, because a network file system may cache listings.
-            seen = (
-                each for each, name in enumerate(tokens) if name and (each == rank or _can_read(path / name))
-            )
-            leader = next(seen, None)
-        leaders, hosts = zip(*communicator.allgather((leader, socket.gethostname())), strict=True)
-        if None not in leaders:
-            break
-    return Disks(leaders, hosts)
+    token = inside(path, agree_with_root(communicator, lambda: _TOKEN + secrets.token_hex(8)))
+    agree_with_root(communicator, partial(_write_token, token, rank, made))
+    agree(communicator, lambda: _write_token(token, rank, made) if _read_token(token) is None else None)
+    writers, hosts = zip(
+        *agree(communicator, lambda: (_await_token(token), socket.gethostname())), strict=True
+    )
+    return Disks([writers.index(writer) for writer in writers], hosts)
 
 
-def _write_token(path: Path, rank: int, made: list[Path]) -> str:
-    """Writes a token file into the run directory, and returns its name."""
-    # The token contains its own name, so that no other file can be mistaken for it.
-    token = path / f"{_TOKEN}{secrets.token_hex(8)}"
+def _write_token(token: Path, rank: int, made: list[Path]) -> None:
+    """Creates the run directory and the token file, unless another rank has done so."""
     try:
-        made += [each for each in (*reversed(path.parents), path) if not each.exists()]
-        path.mkdir(parents=True, exist_ok=True)
-        made.append(token)
-        write_atomically(token, token.name.encode())
+        made += [each for each in reversed(token.parents) if not each.exists()]
+        token.parent.mkdir(parents=True, exist_ok=True)
+        with suppress(FileExistsError), token.open("xb", buffering=0) as file:
+            made.append(token)
+            file.write(f"{rank}\n".encode())
+            os.fsync(file.fileno())
     except OSError as error:
-        raise _unwritable(path, error, rank) from error
-    return token.name
+        raise _unwritable(token.parent, error, rank) from error
+
+
+def _read_token(token: Path) -> int | None:
+    """Returns the rank that has written the token file, or None if this rank cannot read all of it yet."""
+    try:
+        text = token.read_text()
+    except OSError:
+        return None
+    return int(text) if text.endswith("\n") else None
+
+
+def _await_token(token: Path) -> int:
+    """Returns the rank that has written a token file that is known to exist."""
+    deadline = time.monotonic() + _VISIBLE_SECONDS
+    while (writer := _read_token(token)) is None:
+        if time.monotonic() >= deadline:
+            raise ValueError(
+                f"{socket.gethostname()} shares {token.parent} with another host but cannot read its new files: "
+                "check their permissions, or choose a --run-dir on each host's own disk"
+            )
+        time.sleep(0.1)
+    return writer
 
 
 def _check_and_lock(
@@ -198,19 +217,20 @@ def _check_and_lock(
 
 
 def _identify(
-    path: Path, communicator: Communicator, disks: Disks, held: list[RunIdentity]
+    path: Path, data_dir: str | None, communicator: Communicator, disks: Disks, held: list[RunIdentity]
 ) -> RunIdentity | None:
     """Returns the run's identity for this start, or None if it needs none. It is collective."""
     is_leader = communicator.rank in disks.leaders
     described = agree(communicator, lambda: (torchrun_job(), read_identity(path) if is_leader else None))
     jobs = {job for job, _ in described if job is not None}
     stored = [identity for _, identity in described if identity is not None]
-    if not (disks.are_several or jobs or stored):
+    data_dirs = dict(zip(disks.host_of_rank, communicator.allgather(data_dir), strict=True))
+    if not (disks.are_several or jobs or stored or len(set(data_dirs.values())) > 1):
         return None
     # If this job was interrupted while it created the run, a host that is absent now may hold its first files.
     earlier = held or [identity for identity in stored if jobs.intersection(identity.torchrun_jobs)]
     return agree_with_root(
-        communicator, partial(next_identity, earlier, jobs, is_replicated=disks.are_several)
+        communicator, partial(next_identity, earlier, jobs, data_dirs, is_replicated=disks.are_several)
     )
 
 
@@ -253,13 +273,6 @@ def _lock(path: Path, timeout_seconds: float) -> bool:
 def _unwritable(path: Path, error: OSError, rank: int = 0) -> ValueError:
     where = f"{path} on {socket.gethostname()}" if rank else path
     return ValueError(f"run directory {where} cannot be used ({error.strerror}): choose another --run-dir")
-
-
-def _can_read(token: Path) -> bool:
-    try:
-        return token.read_bytes() == token.name.encode()
-    except OSError:
-        return False
 
 
 def _make_unused(settings: Settings, made: list[Path]) -> str:

@@ -13,6 +13,8 @@ import pytest
 from test_launch import VERSIONS, program
 
 from pushreduce.cluster.job_command import JobCommand
+from pushreduce.training.run_directory import RunDirectory
+from pushreduce.training.settings.command_line import parse
 
 ROOT = Path(__file__).parents[3]
 # The fake job records its arguments, and then runs `then`, which may save a checkpoint. $n counts the jobs.
@@ -177,6 +179,14 @@ def test_mistakes_are_one_line(started, command, wrong) -> None:  # type: ignore
     assert errors.startswith("error: ")
     assert wrong in errors
     assert errors.count("\n") == 1
+
+
+@pytest.mark.parametrize("backend", ["auto", "torch"])
+def test_a_restart_keeps_the_backend(tmp_path: Path, backend: str) -> None:
+    options = ["--run-dir", str(tmp_path), "--backend", backend]
+    RunDirectory(tmp_path).save_settings(parse(options))
+    again = JobCommand(["mpirun", "train.py", *options]).again([], tmp_path / "left")
+    assert parse(again[2:]).training.backend == backend
 
 
 def test_a_restart_keeps_the_slots_of_repeated_lines_and_ranges(tmp_path: Path) -> None:

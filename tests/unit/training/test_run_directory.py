@@ -6,6 +6,7 @@ import errno
 import os
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -105,7 +106,7 @@ def test_a_place_below_a_file_named_runs_is_refused(tmp_path: Path, monkeypatch:
     assert "cannot be used" in refusal(2, run_settings())
 
 
-@pytest.mark.parametrize("num_calls", range(3))
+@pytest.mark.parametrize("num_calls", range(2))
 def test_a_full_disk_leaves_nothing_behind(
     num_calls: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,8 +130,37 @@ def test_a_full_disk_leaves_nothing_behind(
 
     message = results_of(1, attempt)[0]
     assert tree(tmp_path) == {}
-    assert bool(message) == (num_calls < 2)
+    assert bool(message) == (num_calls < 1)
     assert not message or ("No space left" in message and not (tmp_path / "run").exists())
+
+
+def hide_new_files_from_rank_1(monkeypatch: pytest.MonkeyPatch, num_reads: int) -> None:
+    """Makes the first reads of rank 1 fail, as on a network file system that remembers missing files."""
+    hidden, read = iter(range(num_reads)), Path.read_text
+
+    def late(path: Path) -> str:
+        if threading.current_thread().name == "rank1" and next(hidden, None) is not None:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+        return read(path)
+
+    monkeypatch.setattr(Path, "read_text", late)
+
+
+def test_a_shared_disk_that_shows_files_late_is_not_taken_for_two(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hide_new_files_from_rank_1(monkeypatch, 3)
+    assert create(3, replace(run_settings(), run_dir=str(tmp_path / "run"))).replica is None
+    assert list(tree(tmp_path)) == ["run/settings.yaml"]
+
+
+def test_a_shared_disk_that_never_shows_new_files_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hide_new_files_from_rank_1(monkeypatch, 3)
+    monkeypatch.setattr(run_directory, "_VISIBLE_SECONDS", 0.0)
+    assert "cannot read its new files" in refusal(2, replace(run_settings(), run_dir=str(tmp_path / "run")))
+    assert not list(tmp_path.iterdir())
 
 
 @contextmanager

@@ -31,7 +31,13 @@ from pushreduce.training.checkpointing.draft import (
 )
 from pushreduce.training.checkpointing.verified_files import parse_sealed_json
 from pushreduce.training.replication.file_exchange import open_first
-from pushreduce.training.replication.recovery import Recovery, remove_unfinished, states_kept, store_state
+from pushreduce.training.replication.recovery import (
+    PREVIOUS,
+    Recovery,
+    remove_unfinished,
+    states_kept,
+    store_state,
+)
 from pushreduce.training.replication.replica import Replica
 
 logger = logging.getLogger(__name__)
@@ -102,13 +108,14 @@ class ReplicatedCheckpoints(Checkpoints):
             return is_done, time.monotonic() >= deadline
 
         with self._replica.urgency(seconds > 0):
-            while True:  # Short waits keep every collective within its time limit, however slow the link is.
+            while True:  # The waits are short, so that all ranks learn at once of a failure on any disk.
                 done, late = zip(*self._agree_or_discard(poll), strict=True)
                 if all(done):
                     break
                 if any(late):
                     return False
         self._draft, self._newest = None, draft.final
+        self._labels[PREVIOUS] = draft.mark
         agree(self._communicator, partial(self._remove_old_ones, draft))
         return True
 
@@ -133,6 +140,7 @@ class ReplicatedCheckpoints(Checkpoints):
             return None
         refuse_other_model(self._directory / found.part.name, found.manifest["model"], model_fingerprint)
         self._newest = recovery.distribute(found)
+        self._labels[PREVIOUS] = found.part.mark
         load = partial(self._load, self._newest, found.manifest, found.has_own_states)
         return build_on_all(self._communicator, load)
 

@@ -25,7 +25,8 @@ from pushreduce.training.replication.file_exchange import (
 from pushreduce.training.replication.run_identity import SETTINGS
 
 _FOLDERS = (".", "tensorboard", "profile")
-_IN_FOLDER = re.compile(r"(tensorboard|profile)/[^./][^/]*")
+_EVENTS = "tensorboard/events.out.tfevents."
+_IN_FOLDER = re.compile(rf"({re.escape(_EVENTS)}|profile/[^./])[^/]*")
 _OF_RANK = re.compile(r"(?:metrics|trace|trace\.final)\.rank([0-9]+)\.(?:jsonl|pt)")
 
 
@@ -123,7 +124,8 @@ class Records:
                 self._copied[name] = wanted[name]
         if SETTINGS in wanted:  # TensorBoard would show the events of a renamed file twice.
             for name in list_files(self._directory, ["tensorboard"]).keys() - wanted.keys():
-                (self._directory / name).unlink()
+                if name.startswith(_EVENTS):
+                    (self._directory / name).unlink()
 
     def _copy(self, source: int, name: str, num_bytes: int) -> None:
         """Makes the local file equal to the source's. If it is the start of that file, only the rest is sent."""

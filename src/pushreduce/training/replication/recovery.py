@@ -36,6 +36,8 @@ logger = logging.getLogger(__name__)
 
 _FOLDER = re.compile(r"(?:\.tmp-)?(([0-9]{4,})-step-[0-9]+)")
 _STATE = re.compile(r"(?:consensus|rank[0-9]+)\.pt")
+PREVIOUS = "previous"
+"""The manifest's entry for the mark of the last checkpoint that had reached all disks when this one was begun."""
 Seal = dict[str, Any]
 
 
@@ -70,6 +72,12 @@ class Found:
     """Maps each state file to the disks on which it is intact."""
     has_own_states: bool
     """Whether the job has the checkpoint's layout, and the state of every rank is intact."""
+
+    def follows(self, older: Part) -> bool:
+        """Returns whether `older` is from the same start of the run, or is the checkpoint that this one continued."""
+        return older.generation == self.part.generation or older.mark == self.manifest.get(
+            PREVIOUS, older.mark
+        )
 
 
 def read_parts(directory: Path) -> list[Part]:
@@ -130,14 +138,20 @@ class Recovery:
         self.parts = [part for parts in self._parts_of for part in parts]
 
     def find_newest(self, worker_of_rank: Sequence[int]) -> Found | None:
-        """Returns the newest checkpoint that has all that the job needs, or else the newest with a consensus model."""
+        """Returns the newest checkpoint with a consensus model, or a recent one that also has all ranks' states."""
         described = {part.mark: part for part in self.parts if part.generation is not None}
         incomplete: list[Found] = []
         for part in sorted(described.values(), key=lambda part: part.order, reverse=True):
+            if incomplete and not incomplete[-1].follows(part):
+                continue  # A returning host may hold a complete checkpoint from long ago.
             found = self._inspect(part, worker_of_rank)
             if CONSENSUS not in found.sources:
                 self._warn("no host has an intact %s of checkpoint %s: skipping it", CONSENSUS, part.name)
-            elif found.has_own_states or found.manifest["worker_of_rank"] != list(worker_of_rank):
+            elif found.manifest["worker_of_rank"] != list(worker_of_rank):
+                if not incomplete:
+                    return found
+                break  # This checkpoint offers only a consensus model too, and an older one.
+            elif found.has_own_states:
                 for each in incomplete:
                     self._warn(
                         "the state of a rank is missing from checkpoint %s: skipping it", each.part.name
@@ -148,7 +162,7 @@ class Recovery:
         if not incomplete:
             return None
         self._warn(
-            "the state of a rank is missing from every checkpoint, so only a consensus model can be used"
+            "the state of a rank is missing from every recent checkpoint, so only a consensus model can be used"
         )
         return incomplete[0]
 

@@ -1,14 +1,14 @@
 """The hidden file that tells which run a directory holds, and how recent its copy of that run is.
 
-Only runs on several disks and runs under torchrun have the file.
+A run has the file only if it has used several disks, torchrun, or different paths to its data.
 """
 
 from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Iterable, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from pushreduce.training.checkpointing.draft import MANIFEST
@@ -32,6 +32,8 @@ class RunIdentity:
     """Whether the run had a checkpoint when it was last started. If so, it must not start from the beginning."""
     torchrun_jobs: tuple[str, ...] = ()
     """The results of `launchers.torchrun_job` on all ranks that have taken part."""
+    data_dirs: dict[str, str | None] = field(default_factory=dict)
+    """The --data-dir of each host by name, if the hosts have ever differed. The settings hold only that of rank 0."""
 
     def write(self, directory: Path) -> None:
         write_sealed_json(directory / IDENTITY, asdict(self))
@@ -52,14 +54,22 @@ def read_identity(directory: Path) -> RunIdentity | None:
     return RunIdentity(**{**content, "torchrun_jobs": tuple(content["torchrun_jobs"])})
 
 
-def next_identity(held: Sequence[RunIdentity], jobs: Iterable[str], *, is_replicated: bool) -> RunIdentity:
+def next_identity(
+    held: Sequence[RunIdentity],
+    jobs: Iterable[str],
+    data_dirs: Mapping[str, str | None],
+    *,
+    is_replicated: bool,
+) -> RunIdentity:
     """Returns the identity for the next start of a run, given those on all disks. Without any, the run is new."""
+    earlier = max(held, key=lambda each: each.generation).data_dirs if held else {}
     return RunIdentity(
         run=held[0].run if held else secrets.token_hex(8),
         generation=1 + max((each.generation for each in held), default=0),
         is_replicated=is_replicated or any(each.is_replicated for each in held),
         has_checkpoints=any(each.has_checkpoints for each in held),
         torchrun_jobs=tuple(sorted({*jobs, *(job for each in held for job in each.torchrun_jobs)})),
+        data_dirs={**earlier, **data_dirs} if earlier or len(set(data_dirs.values())) > 1 else {},
     )
 
 

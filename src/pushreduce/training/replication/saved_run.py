@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import socket
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.training.replication.run_identity import IDENTITY, SETTINGS, read_identity
+from pushreduce.training.replication.run_identity import IDENTITY, SETTINGS, RunIdentity, read_identity
 from pushreduce.training.settings.command_line import Request, SavedRun, read_saved_run
 
 DEFAULT_PARENT = Path("runs")
@@ -37,7 +38,9 @@ def find_saved_run(communicator: Communicator, request: Request, torchrun_job: s
     copies = [each for each in agree(communicator, lambda: _read(run_dir)) if each is not None]
     if not copies:
         return None
-    return replace(max(copies, key=lambda copy: copy[0])[1], run_dir=run_dir)
+    identity, saved = max(copies, key=lambda copy: copy[0].generation if copy[0] else 0)
+    data_dirs, host = identity.data_dirs if identity else {}, socket.gethostname()
+    return replace(saved, run_dir=run_dir, of_host={"data_dir": data_dirs[host]} if host in data_dirs else {})
 
 
 def _started_by(torchrun_job: str | None, run_dir: str | None) -> str | None:
@@ -56,9 +59,8 @@ def _started_by(torchrun_job: str | None, run_dir: str | None) -> str | None:
     return None
 
 
-def _read(run_dir: str) -> tuple[int, SavedRun] | None:
-    """Returns the generation and the settings of this host's copy of the run."""
+def _read(run_dir: str) -> tuple[RunIdentity | None, SavedRun] | None:
+    """Returns the identity and the settings of this host's copy of the run."""
     if (saved := read_saved_run(run_dir)) is None:
         return None
-    identity = read_identity(Path(run_dir))
-    return identity.generation if identity else 0, saved
+    return read_identity(Path(run_dir)), saved

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, get_type_hints
 
@@ -88,6 +88,8 @@ class SavedRun:
     source: str
     """The path of the file, for messages."""
     text: str
+    of_host: dict[str, Any] = field(default_factory=dict)
+    """The values that this host has used in place of those in the file, by name."""
 
     def load(self) -> Settings:
         """Returns the saved settings, or raises SettingsError."""
@@ -137,7 +139,7 @@ class Request:
             if self.must_resume:
                 raise SettingsError(f"{self.run_dir} holds no run: correct --run-dir, or remove --resume")
             return self.unresumed
-        base = with_values(saved.load(), self._from_file)
+        base = with_values(saved.load(), {**saved.of_host, **self._from_file})
         given = {**self._given, "run_dir": saved.run_dir, "resume": True}
         # The ranks connect before they can see the saved settings, so a run does not keep its backend.
         given["backend"] = self.unresumed.training.backend

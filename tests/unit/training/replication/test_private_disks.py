@@ -9,6 +9,7 @@ import errno
 import json
 import os
 import shutil
+import socket
 import subprocess
 import threading
 from dataclasses import replace
@@ -34,9 +35,13 @@ FINGERPRINT = fingerprint({"weight": torch.zeros(50_000)})  # Each file takes se
 class Job:
     """One rank's part of a job, which saves recognisable checkpoints instead of training."""
 
-    def __init__(self, root, disks, communicator, *, resume, keep=3, seed=0):
+    def __init__(self, root, disks, communicator, *, resume, keep=3, seed=0, data_dirs=None):
         self.rank = communicator.rank
         settings = replace(run_settings(), run_dir=str(root / disks[self.rank]), resume=resume, seed=seed)
+        if data_dirs is not None:
+            settings = replace(
+                settings, data=replace(settings.data, dataset="cifar10", data_dir=data_dirs[self.rank])
+            )
         self.directory = RunDirectory.create(settings, communicator)
         self.replica = self.directory.replica
         if self.replica is not None and self.replica.identity.is_replicated:
@@ -211,6 +216,25 @@ def test_a_returning_host_does_not_bring_back_an_abandoned_history(tmp_path, cap
     assert resume(tmp_path, "a") == (-2, False)
 
 
+def test_a_returning_host_does_not_roll_the_run_back_to_its_old_complete_checkpoint(tmp_path):
+    start(tmp_path, "abc", 1)
+    resume(tmp_path, "bcd", 2, 3, 4, 5)
+    assert resume(tmp_path, "ace") == (5, False)
+
+
+def test_an_older_checkpoint_is_not_preferred_if_it_also_has_only_a_consensus_model(tmp_path):
+    start(tmp_path, "ab", 1)
+    resume(tmp_path, "abc", 2)
+    assert resume(tmp_path, "bde") == (2, False)
+
+
+def test_the_checkpoint_that_a_start_resumed_from_replaces_its_incomplete_first_one(tmp_path):
+    start(tmp_path, "ab", 1)
+    resume(tmp_path, "ab", 2)
+    (tmp_path / "b" / "checkpoints" / "0002-step-2" / "rank0.pt").unlink()
+    assert resume(tmp_path, "cb") == (1, True)
+
+
 def test_a_damaged_copy_is_replaced_by_an_intact_one(tmp_path, caplog):
     start(tmp_path, "ab", 1, 2)
     path = tmp_path / "b" / "checkpoints" / "0002-step-2" / "rank1.pt"
@@ -290,6 +314,16 @@ def test_files_of_other_programs_stay_where_they_are(tmp_path):
     ]
 
 
+def test_only_the_event_files_of_an_earlier_start_are_removed_from_tensorboard(tmp_path):
+    start(tmp_path, "ab", 1)
+    for name in ("a/events.out.tfevents.2", "b/events.out.tfevents.1", "b/notes.txt"):
+        disk, file = name.split("/")
+        (tmp_path / disk / "tensorboard").mkdir(exist_ok=True)
+        (tmp_path / disk / "tensorboard" / file).touch()
+    resume(tmp_path, "ab", 2)
+    assert sorted(os.listdir(tmp_path / "b" / "tensorboard")) == ["events.out.tfevents.2", "notes.txt"]
+
+
 def find(root, disks, jobs, *options):
     def body(communicator):
         request = Request(["--run-dir", str(root / disks[communicator.rank]), *options])
@@ -303,6 +337,19 @@ def test_the_settings_come_from_the_host_that_took_part_last(tmp_path):
     results_of(2, on_rank(tmp_path, "cb", lambda job: job.replica.update_records(), resume=True, seed=2))
     found = find(tmp_path, "nab", [None] * 3, "--resume")
     assert [(each.seed, Path(each.run_dir).name) for each in found] == [(2, "n"), (2, "a"), (2, "b")]
+
+
+@pytest.mark.parametrize("disks", ["aaa", "abc"])
+def test_each_host_resumes_with_its_own_data_directory(tmp_path, monkeypatch, disks):
+    monkeypatch.setattr(socket, "gethostname", lambda: threading.current_thread().name)
+    start(tmp_path, disks, 1, data_dirs=["/first", "/second", None])
+    results_of(1, on_rank(tmp_path, "a", Job.load, resume=True, data_dirs=["/moved"]))
+
+    def data_dirs(*options):
+        return [each.data.data_dir for each in find(tmp_path, disks + "n", [None] * 4, "--resume", *options)]
+
+    assert data_dirs() == ["/moved", "/second", None, "/moved"]
+    assert data_dirs("--data-dir", "/given") == ["/given"] * 4
 
 
 def test_a_restart_by_torchrun_resumes_if_any_of_its_hosts_took_part(tmp_path, monkeypatch):
