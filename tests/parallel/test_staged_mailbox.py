@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 import torch
 
 from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.communication.interface.topology import build_topology
+from pushreduce.compression import staged_mailbox
 from pushreduce.compression.staged_mailbox import StagedMailbox
 from pushreduce.compression.wire import Wire
 
@@ -45,3 +49,34 @@ def test_every_message_arrives_once(ranks, monkeypatch) -> None:
         return sorted(received)
 
     assert ranks.run(body) == [[[float(number)] for number in range(NUM_ROUNDS)]] * ranks.size
+
+
+@pytest.mark.real
+def test_a_shutdown_waits_for_the_message_that_is_being_copied(ranks, monkeypatch) -> None:
+    """A script that never calls `finish()` leaves it to the backend to free the mailbox that the thread writes to."""
+    if ranks.size == 1:
+        pytest.skip("a mailbox needs two ranks")
+    is_awaited = threading.Event()
+
+    class SlowThread(ThreadPoolExecutor):
+        def shutdown(self) -> None:
+            is_awaited.set()
+            super().shutdown()
+
+    monkeypatch.setattr(torch.cuda, "Stream", lambda device: None)
+    monkeypatch.setattr(
+        staged_mailbox, "thread_for", lambda *_: SlowThread(1, initializer=is_awaited.wait, initargs=(60,))
+    )
+    topology = build_topology("ring", ranks.size)
+
+    def body(communicator):
+        values = torch.zeros(1000)
+        plain = communicator.open_mailbox(topology, num_payload_bytes=values.nbytes, num_slot_rounds=2)
+        mailbox = StagedMailbox(plain, Wire("full", values), communicator, values.device, LateReads())
+        to = topology.out_neighbours(communicator.rank, 0)
+        mailbox.send_later(0, to, 0.5, values, mailbox.outgoing(0, to))
+        plain.free()
+        assert is_awaited.is_set()
+        mailbox.flush()
+
+    ranks.run(body)

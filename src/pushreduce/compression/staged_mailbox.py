@@ -46,6 +46,8 @@ class StagedMailbox:
         # With a single stream, an incoming message would queue behind an outgoing one that is still being computed.
         self._outgoing_stream, self._incoming_stream = torch.cuda.Stream(device), torch.cuda.Stream(device)
         self._thread = thread_for(communicator, device)
+        if self._thread is not None:  # It may be writing to the mailbox's memory.
+            mailbox.before_free = self._thread.shutdown
         self._lock = threading.RLock()
         self._sending: Future[None] | None = None
 
@@ -101,7 +103,7 @@ class StagedMailbox:
         payload = self._wire.view(message.payload)
         self._wire.check_canary(float(payload[-1]), message.weight, where)
         # The slot is free again on return. Torch reuses the pinned memory once the copy to the GPU has ended.
-        pinned = torch.empty(len(payload), dtype=payload.dtype, pin_memory=True).copy_(payload)
+        pinned = torch.empty(len(payload), dtype=payload.dtype, pin_memory=True, device="cpu").copy_(payload)
         with torch.cuda.stream(self._incoming_stream):
             values = pinned.to(self._device, non_blocking=True)
         compute_stream = torch.cuda.current_stream(self._device)
@@ -130,6 +132,4 @@ class StagedMailbox:
 
     def free(self) -> None:
         self.flush()
-        if self._thread is not None:
-            self._thread.shutdown()
         self._mailbox.free()

@@ -321,10 +321,9 @@ def _check_trainer(trainer: Trainer) -> None:
     optimizer = distributed_optimizer_in(trainer.optimizer)
     if isinstance(trainer.args, TrainingArguments):
         with_own_data.add(trainer.accelerator)
-    check_accelerator(
-        trainer.accelerator, process.size() if optimizer is None else optimizer.communicator.size
-    )
-    if trainer.args.n_gpu > 1:
+    num_ranks = process.size() if optimizer is None else optimizer.communicator.size
+    check_accelerator(trainer.accelerator, num_ranks)
+    if trainer.args.n_gpu > 1 and (num_ranks > 1 or gpus.driver_problem()):
         raise UsageError(
             gpus.driver_problem()
             or f"the trainer would use {trainer.args.n_gpu} GPUs with DataParallel, but each rank must use one: call "

@@ -1,5 +1,7 @@
 """Creates training arguments and accelerators on a host with eight mock GPUs, before and after `init()`."""
 
+from unittest import mock
+
 import pytest
 import torch
 import transformers
@@ -8,6 +10,7 @@ from accelerate.state import AcceleratorState
 
 import pushreduce
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.integrations import process
 from pushreduce.integrations.accelerate import check_accelerator
 from pushreduce.integrations.transformers import TrainingArguments, distribute
 
@@ -54,6 +57,8 @@ for kind in (TrainingArguments, transformers.TrainingArguments):
 
 # Accelerate now sees all ranks, but the early arguments still count eight GPUs.
 with pytest.raises(UsageError, match="would use 8 GPUs with DataParallel"):
+    distribute(trainer_with(early))
+with mock.patch.object(process, "size", return_value=1):  # A single rank takes no other rank's GPU.
     distribute(trainer_with(early))
 
 AcceleratorState._reset_state(reset_partial_state=True)

@@ -139,8 +139,9 @@ def run_optimizer(name, options, communicator, gpu, *, scales=False):
 
 @each_variant
 def test_the_distributed_optimizer(name, options) -> None:
+    """The GPU is the default device, as some scripts make it, so a counter that names no device would be on it."""
     results = run_on_fake_gpus(
-        SimulatedCluster(2), lambda ranks, gpu: run_optimizer(name, options, ranks, gpu)
+        SimulatedCluster(2), lambda ranks, gpu: run_optimizer(name, options, ranks, gpu), is_default=True
     )
     for weights, waits in results:
         assert_waits_at_most(allowed_waits(name, options), waits)
@@ -157,6 +158,30 @@ def test_a_grad_scaler_makes_the_distributed_optimizer_wait_once_like_a_plain_on
     assert torch.equal(
         weights, cluster.run(lambda ranks: run_optimizer(name, {}, ranks, None, scales=True))[0][0]
     )
+
+
+def test_a_buffer_that_changes_in_every_step_does_not_make_the_host_wait_for_the_update() -> None:
+    def body(communicator, gpu):
+        model, plain = new_model(gpu)
+        plain.register_step_post_hook(lambda *_: gpu.compute(0.05))
+        optimizer = DistributedOptimizer(plain, model, "allreduce", communicator=communicator)
+        queued_seconds = []
+
+        def update(loss) -> None:
+            model.table.add_(1.0 + communicator.rank)
+            loss.backward()
+            optimizer.synchronize()
+            optimizer.step()
+            queued_seconds.append(gpu.stream.idle_at - communicator.clock.now())
+
+        train(communicator, gpu, model, update)
+        optimizer.finish()
+        return model.table.tolist(), queued_seconds, gpu.waits
+
+    for table, queued_seconds, waits in run_on_fake_gpus(SimulatedCluster(2), body):
+        assert table == [10.0] * 3
+        assert_waits_at_most(0, waits)
+        assert queued_seconds[NUM_START_UP_STEPS:] == pytest.approx([0.05] * 5, abs=0.005)
 
 
 @pytest.mark.parametrize(

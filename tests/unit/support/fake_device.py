@@ -43,9 +43,13 @@ _BLOCKING = {
 _FACTORIES = "empty zeros ones full tensor as_tensor arange rand randn eye empty_like zeros_like".split()
 
 
-def run_on_fake_gpus(cluster, body, *, copy_seconds: float = 1e-3):
-    """Runs `body(communicator, gpu)` on every rank of a `SimulatedCluster`, and returns the results."""
+def run_on_fake_gpus(cluster, body, *, copy_seconds: float = 1e-3, is_default: bool = False):
+    """Runs `body(communicator, gpu)` on every rank of a `SimulatedCluster`, and returns the results.
+
+    With `is_default`, the package's code runs as it does after `torch.set_default_device("cuda")`.
+    """
     mode = _FakeGpus()
+    mode.is_default = is_default
 
     def with_gpu(communicator):
         mode.scheduler = communicator._exchange.scheduler
@@ -95,6 +99,7 @@ class _FakeGpus(TorchDispatchMode):
         self.gpus: dict[int, Gpu] = {}
         self.faults: list[str] = []
         self.scheduler = None
+        self.is_default = False
 
     @property
     def gpu(self) -> Gpu | None:
@@ -207,6 +212,12 @@ def _patch_tensors(patch, mode: _FakeGpus) -> None:
 
 def _patch_factories(patch, mode: _FakeGpus) -> None:
     def create(name, factory, *arguments, device=None, pin_memory=False, **keywords):
+        caller = sys._getframe(1).f_globals.get("__name__", "")
+        is_ours = caller.startswith("pushreduce.") and ".simulated." not in caller
+        if mode.is_default and is_ours and device is None and not name.endswith("_like"):
+            device = CUDA
+        if pin_memory and _is_cuda(device):
+            raise RuntimeError("Only dense CPU tensors can be pinned")
         tensor = factory(*arguments, device="cpu" if _is_cuda(device) else device, **keywords)
         if pin_memory:
             return _tagged(tensor, Memory(is_pinned=True))

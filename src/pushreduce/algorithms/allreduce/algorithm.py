@@ -200,7 +200,9 @@ class AllReduceSGD(Algorithm):
         with self._timed("communication_seconds"):
             divisor = self._loss_divisor if num_samples > 0 else 0
             counts = [num_samples**2, num_samples > 0, finishing, self._stop_wanted, divisor]
-            counters = torch.tensor([*counts, *self._contributions.own(num_samples)], dtype=torch.float64)
+            counters = torch.tensor(
+                [*counts, *self._contributions.own(num_samples)], dtype=torch.float64, device="cpu"
+            )
             return self.communicator.average_async(counters, self._name("tally"))
 
     def _post_gradients(self) -> None:
@@ -295,7 +297,7 @@ class AllReduceSGD(Algorithm):
         is_late = step < self._step_number  # If so, `.grad` no longer holds that step's mean.
         if self.communicator.size == 1 or (not is_late and self.updater.gradients_are_finite()):
             super()._refuse_non_finite(step)  # Only the update overflowed.
-        own = torch.zeros(self.communicator.size)
+        own = torch.zeros(self.communicator.size, device="cpu")
         own[self.communicator.rank] = not math.isfinite(self._own_sums.get(step, self._sum_of_own()))
         ranks = self.communicator.average(own, self._name("non_finite")).nonzero().flatten().tolist()
         whose = f"on rank {', '.join(map(str, ranks))}" if ranks else "as a sum over the ranks"

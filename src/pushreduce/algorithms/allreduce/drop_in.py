@@ -71,7 +71,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         self.averages_early = self._votes and not self._rounded
         self.is_averaged = False
         self._placed: list[tuple[int, int]] = []
-        self._placed_sample = torch.empty(0)
+        self._placed_sample = torch.empty(0, device="cpu")
         self._mean_is_outdated = False
         self._buffers = WatchedBuffers(self.model)
         self._votes_late = self.parameters.device.type == "cuda"
@@ -134,19 +134,24 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         if not holds_mean:
             self._post_gradients()
         votes = self._read_votes(vote)
+        self._copy_changed_buffers(votes)  # After the update, a broadcast would wait for a GPU to compute it.
         if _is_regular(votes):
             if self._votes_late:
                 self._previous_sample = HostCopy(self._sample())
             self._update(counters, votes, num_samples, has_mean=True)
         else:
             self._average_again(votes, counters, own, missing)
-        can_copy = all(each.steps and each.buffer_layout == votes[0].buffer_layout for each in votes)
-        if can_copy and any(each.changed_buffers for each in votes):
-            broadcast_tensors(self.communicator, self._buffers.tensors(), self._name("buffers"))
-            self._buffers.accept()
         if self._have_diverged:
             self._have_diverged = False
             self._take_state_of_rank_0()
+
+    def _copy_changed_buffers(self, votes: list[_Vote]) -> None:
+        can_copy = all(each.steps and each.buffer_layout == votes[0].buffer_layout for each in votes)
+        if can_copy and any(each.changed_buffers for each in votes):
+            name, device = self._name("buffers"), self.parameters.device
+            with self._timed("blocked_seconds"):
+                broadcast_tensors(self.communicator, self._buffers.tensors(), name, device)
+            self._buffers.accept()
 
     def _with_current_sample(self, own: _Vote) -> _Vote:
         is_edited = versions_of(self._gradients()) != self._placed or self._scale() is None
@@ -256,8 +261,8 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
     def _post_vote(self, own: _Vote) -> Handle:
         learning_rates = sum(float(group["lr"]) for group in self.optimizer.param_groups)
         self._own_vote = own = own._replace(learning_rates=learning_rates, stop_wanted=self._stop_wanted)
-        rows = torch.zeros(self.communicator.size, len(own), dtype=torch.float64)
-        rows[self.communicator.rank] = torch.tensor(own, dtype=torch.float64)
+        rows = torch.zeros(self.communicator.size, len(own), dtype=torch.float64, device="cpu")
+        rows[self.communicator.rank] = torch.tensor(own, dtype=torch.float64, device="cpu")
         return self.communicator.average_async(rows, self._name("vote"))
 
     def _read_votes(self, vote: Handle) -> list[_Vote]:
@@ -288,7 +293,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         gradients = self._gradients()
         chosen = gradients[:: max(1, len(gradients) // _NUM_SAMPLED_TENSORS)]
         parts = [each.as_strided((min(each.numel(), _NUM_SAMPLED_ELEMENTS),), (1,)) for each in chosen]
-        return (torch.cat(parts) if parts else torch.empty(0)).detach().double()
+        return (torch.cat(parts) if parts else torch.empty(0, device="cpu")).detach().double()
 
     def _scale(self) -> float | None:
         """Returns the factor by which the loop has scaled the mean, as unscaling and clipping do, or else None."""
@@ -324,5 +329,5 @@ def _samples_differ(votes: list[_Vote]) -> bool:
 def _with_sample(own: _Vote, sample: torch.Tensor) -> _Vote:
     """Adds a CPU sample of the mean to a vote, which must stay finite because all are read from one average."""
     sample = sample.nan_to_num(0.0, 0.0, 0.0)
-    total = float(sample @ torch.arange(len(sample), dtype=sample.dtype).cos())
+    total = float(sample @ torch.arange(len(sample), dtype=sample.dtype, device="cpu").cos())
     return own._replace(sampled_norm=float(sample.norm()), sampled_sum=total)

@@ -159,7 +159,7 @@ class GradientPayload:
                 torch.mul(dense_gradient(parameter).to(flat.payload_dtype), num_samples, out=part)
             else:
                 part.zero_()
-        own = torch.tensor(self.contributions.own(num_samples), dtype=flat.payload_dtype)
+        own = torch.tensor(self.contributions.own(num_samples), dtype=flat.payload_dtype, device="cpu")
         (payload[flat.num_elements :] if contributions is None else contributions).copy_(own)
         if not self._algorithm.updater.tolerates_non_finite:
             self._algorithm.check_finite(self._finite, [payload[: flat.num_elements]])

@@ -40,7 +40,7 @@ class ControlCounters:
         """Writes the counters into `tail` [LENGTH], whose floating-point dtype needs at least 24 bits of precision."""
         high, low = divmod(self.samples, _BASE)
         own = [high, low, self.finishing, self.stop_wanted, self.learning_rate]
-        tail.copy_(torch.tensor(own, dtype=tail.dtype))
+        tail.copy_(torch.tensor(own, dtype=tail.dtype, device="cpu"))
 
     @classmethod
     def sum_from(cls, tail: torch.Tensor, size: int) -> ControlCounters:

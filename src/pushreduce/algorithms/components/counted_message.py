@@ -28,7 +28,7 @@ class CountedMessage:
         self.counters, self.mean_counters = self._message[num_values:], self._result[num_values:]
         """This rank's counters and their mean [num_counters], which are always on the CPU and may share memory."""
         if self._is_split:
-            self.counters = self.mean_counters = torch.empty(num_counters, dtype=message.dtype)
+            self.counters = self.mean_counters = torch.empty(num_counters, dtype=message.dtype, device="cpu")
 
     def average_async(
         self, communicator: Communicator, name: str, rounded: RoundedWeights | None = None

@@ -191,7 +191,7 @@ class HostWorker(Algorithm):
         progress = self.progress
         if self._inner is not None:
             own = (progress.agreed_samples, progress.own_samples, int(progress.stop_requested))
-            self._leaders_progress.copy_(torch.tensor(own))
+            self._leaders_progress.copy_(torch.tensor(own, device="cpu"))
         with self._timed("blocked_seconds"):
             self._host.barrier()
         if self._inner is None:

@@ -233,7 +233,9 @@ class PushSum:
             self._mailbox.flush()
         self._wire.check_canary(float(self.x[-1]), self.weight, f"after the drain on rank {rank}")
         self.x[-1] = self.weight  # This keeps rounding errors from accumulating.
-        handle = self._communicator.average_async(torch.tensor([self.weight], dtype=torch.float64), name)
+        handle = self._communicator.average_async(
+            torch.tensor([self.weight], dtype=torch.float64, device="cpu"), name
+        )
         yield Wait(handle.done)
         mean = handle.wait().item()
         if abs(mean - 1.0) > 1e-9:

@@ -123,7 +123,7 @@ class RoundCounters:
         return self._handle is not None
 
     def _post(self) -> None:
-        own = torch.zeros(_ROUNDS_BEGUN + self._communicator.size, dtype=torch.float64)
+        own = torch.zeros(_ROUNDS_BEGUN + self._communicator.size, dtype=torch.float64, device="cpu")
         own[_SAMPLES] = self._own_samples_sent = self._progress.own_samples
         self._finishing_sent, self._last_report = self.finishing, (self.rounds_begun, self.stop_wanted)
         own[_FINISHING], own[_STOP_WANTED] = self.finishing, self.stop_wanted

@@ -115,7 +115,7 @@ class AsyncAlgorithm(Algorithm):
         yield from self._until_all_finish()
         yield from self._settle()
         # No rank may resume and change the vectors until all ranks have read them.
-        handle = self.communicator.average_async(torch.zeros(1), self._name("settled"))
+        handle = self.communicator.average_async(torch.zeros(1, device="cpu"), self._name("settled"))
         yield Wait(handle.done)
         handle.wait()
         counters.end_finish()

@@ -77,7 +77,7 @@ class LocalSGD(WeightAveraging):
         self._num_averaged_steps = 0
         self._num_local_steps = 0  # Counted from the last finish(), after which `_first_round` was next.
         self._first_round = 0
-        self._outer_weights = self._outer_momentum = torch.empty(0)  # y and u
+        self._outer_weights = self._outer_momentum = torch.empty(0, device="cpu")  # y and u
         if settings.outer != "none":
             self._outer_weights = self.parameters.new_payload()
             self._outer_momentum = self.parameters.new_payload().zero_()
@@ -182,7 +182,7 @@ class LocalSGD(WeightAveraging):
         with self._timed("communication_seconds"):
             # A single rank's gradient is already the exact mean.
             gradients = self._gradients.start(num_samples) if self.communicator.size > 1 else None
-            payload = torch.empty(ControlCounters.LENGTH, dtype=torch.float64)
+            payload = torch.empty(ControlCounters.LENGTH, dtype=torch.float64, device="cpu")
             own.write_to(payload)
             counters = self.communicator.average_async(payload, self._name("averaged.tally"))
         with self._timed("blocked_seconds"):

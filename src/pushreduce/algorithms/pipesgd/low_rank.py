@@ -77,7 +77,9 @@ class LowRankPayload:
             ):
                 _split(stack, *bases, *own)
             payload.mul_(num_samples)
-        own_contributions = torch.tensor(self.contributions.own(num_samples), dtype=payload.dtype)
+        own_contributions = torch.tensor(
+            self.contributions.own(num_samples), dtype=payload.dtype, device="cpu"
+        )
         (payload[sum(self._sizes) :] if contributions is None else contributions).copy_(own_contributions)
         if not self._algorithm.updater.tolerates_non_finite:
             self._algorithm.check_finite(self._finite, [payload])

@@ -127,11 +127,13 @@ class PowerSGD(GradientAveraging):
             parts = [*(self._own_gradient(each, num_samples) for each in self._uncompressed), *lefts]
             if not self.updater.tolerates_non_finite:
                 self.check_finite(self._finite_to_send, parts)
-            counters = torch.empty(ControlCounters.LENGTH, dtype=parts[0].dtype)
+            counters = torch.empty(ControlCounters.LENGTH, dtype=parts[0].dtype, device="cpu")
             ControlCounters(num_samples, int(finishing), int(self._stop_wanted), learning_rate).write_to(
                 counters
             )
-            contributions = torch.tensor(self._contributions.own(num_samples), dtype=counters.dtype)
+            contributions = torch.tensor(
+                self._contributions.own(num_samples), dtype=counters.dtype, device="cpu"
+            )
             message = [num_samples * part for part in parts]
         *means, contributions, counters = yield from self._average(
             "left", message, [contributions, counters]

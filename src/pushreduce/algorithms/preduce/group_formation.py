@@ -41,7 +41,9 @@ class FormingGroup:
         self._last_groups = slice(_MEMBERS + group_size, _MEMBERS + group_size + communicator.size)
         # The vector holds the group's number, its size and its members, and then each rank's last group. All of these
         # are exact in float64.
-        own = torch.zeros(self._last_groups.stop if communicator.rank == 0 else 0, dtype=torch.float64)
+        own = torch.zeros(
+            self._last_groups.stop if communicator.rank == 0 else 0, dtype=torch.float64, device="cpu"
+        )
         own[self._last_groups] = _NONE
         self._vectors = communicator.open_vectors(own)
 
@@ -86,7 +88,9 @@ class FormingGroup:
             if self._rank not in members:
                 return False
             members.remove(self._rank)
-            vector[_MEMBERS : _MEMBERS + num_members - 1] = torch.tensor(members, dtype=vector.dtype)
+            vector[_MEMBERS : _MEMBERS + num_members - 1] = torch.tensor(
+                members, dtype=vector.dtype, device="cpu"
+            )
             vector[_NUM_MEMBERS] = num_members - 1
             leaving.was_member = True
             return True

@@ -118,7 +118,7 @@ class FlatParameters:
     def new_host_payload(self) -> torch.Tensor:
         """Allocates an uninitialised payload [num_elements] on the CPU, pinned if the parameters are on a GPU."""
         pinned = self.device.type == "cuda"
-        return torch.empty(self.num_elements, dtype=self.payload_dtype, pin_memory=pinned)
+        return torch.empty(self.num_elements, dtype=self.payload_dtype, pin_memory=pinned, device="cpu")
 
     def fragment_ends(self, num_fragments: int) -> list[int]:
         """Returns the offsets that split the elements into nearly equal fragments, from 0 to `num_elements`.

@@ -26,7 +26,7 @@ class HostCopy:
         self._on_host = tensor
         if tensor.device.type != "cuda":
             return
-        self._on_host = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True)
+        self._on_host = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True, device="cpu")
         compute_stream = torch.cuda.current_stream(tensor.device)
         if stream is not None:
             stream.wait_stream(compute_stream)

@@ -100,6 +100,8 @@ class Mailbox(ABC):
         self._outgoing: Bytes | None = None
         self._outgoing_to: tuple[int, tuple[int, ...]] = -1, ()
         self._open = True
+        self.before_free: Callable[[], object] = lambda: None
+        """Stops another thread that uses this mailbox. A backend also frees the mailbox when it shuts down."""
 
     # -- sending ---------------------------------------------------------------------------------------------------
 
@@ -212,6 +214,7 @@ class Mailbox(ABC):
         Using the mailbox afterwards raises RuntimeError.
         """
         if self._open:
+            self.before_free()
             self._open = False
             self._free()
 
