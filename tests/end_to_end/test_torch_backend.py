@@ -87,6 +87,36 @@ train()
     assert_one_model("".join(each.output for each in ranks))
 
 
+def test_unusual_ranks_do_not_disturb_each_other(tmp_path):
+    """A forked process fails, and a tensor of several segments is contiguous on only one rank."""
+    body = """
+import multiprocessing, threading
+from pushreduce.communication.interface.averages import SEGMENT_BYTES
+from pushreduce.integrations.process import own_communicator
+
+def fail_in_a_thread():
+    thread = threading.Thread(target=lambda: 1 / 0)
+    thread.start()
+    thread.join()
+
+pushreduce.init()
+if pushreduce.rank() == 0:
+    child = multiprocessing.get_context("fork").Process(target=fail_in_a_thread)
+    child.start()
+    child.join()
+    assert child.exitcode == 1
+expected = torch.arange(SEGMENT_BYTES // 4 + 2.0).view(2, -1) % 1000
+own = expected - 1 if pushreduce.rank() == 0 else (expected + 1).t().contiguous().t()
+assert torch.equal(own_communicator().average(own, "x"), expected)
+train()
+"""
+    no_limit = {"PUSHREDUCE_TIME_LIMIT_SECONDS": "0"}
+    ranks = by_hand(tmp_path, script(tmp_path, body), lambda rank: like_torchrun(rank) | no_limit)
+    assert [each.exit_code for each in ranks] == [0, 0], ranks
+    assert "ZeroDivisionError" in ranks[0].output
+    assert_one_model("".join(each.output for each in ranks))
+
+
 def test_torchrun_restarts_a_job_whose_rank_has_died(tmp_path):
     """With a static rendezvous, the second attempt finds the first one's keys in torchrun's store."""
     body = """
@@ -131,6 +161,16 @@ pushreduce.barrier()
     finished = run_command(script(tmp_path, body), cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     assert_one_model(finished.output)
+
+
+@pytest.mark.parametrize(("size_variable", "is_fixed"), [("PMI_SIZE", True), ("SLURM_STEP_NUM_TASKS", False)])
+def test_lightning_adds_no_ranks_to_the_single_rank_of_mpirun(size_variable, is_fixed, monkeypatch):
+    """They would inherit mpirun's variables, and each train alone."""
+    pytest.importorskip("lightning")
+    from pushreduce.integrations.lightning import _has_launcher
+
+    monkeypatch.setenv(size_variable, "1")
+    assert _has_launcher() is is_fixed
 
 
 MISTAKES = {

@@ -12,6 +12,7 @@ import sys
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cached_property
 from typing import Any
 
 import torch
@@ -31,7 +32,7 @@ with explain_missing_extras():
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import gpus
-from pushreduce.communication.runtime.launch import is_torchrun, this_launch
+from pushreduce.communication.runtime.launch import SIZE_OF_SRUN, SIZE_OF_TORCHRUN, is_torchrun, this_launch
 from pushreduce.integrations import process
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
@@ -82,6 +83,12 @@ class _EndOfEpoch(Callback):
         trainer.strategy.end_epoch()
 
 
+def _has_launcher() -> bool:
+    """Returns whether a launcher has fixed the number of ranks. A single task of srun may still start more."""
+    job = this_launch()
+    return job.num_ranks > 1 or is_torchrun() or job.variable not in (None, SIZE_OF_SRUN, SIZE_OF_TORCHRUN)
+
+
 class PushReduceStrategy(ParallelStrategy):
     """A Lightning strategy that replaces `strategy="ddp"`.
 
@@ -120,8 +127,7 @@ class PushReduceStrategy(ParallelStrategy):
         super().__init__(cluster_environment=_Ranks(), checkpoint_io=checkpoint_io)
         self._is_fitting = self._has_failed = False
         self.num_nodes = 1  # The trainer sets it.
-        self._has_launcher = this_launch().num_ranks > 1 or is_torchrun()
-        if self._has_launcher:
+        if _has_launcher():
             self._connect()
         else:
             process.init_when_needed(worker)
@@ -129,12 +135,15 @@ class PushReduceStrategy(ParallelStrategy):
     def _connect(self) -> None:
         process.init(worker=self._worker)
         rank_zero_only.rank = process.rank()  # Loggers read the rank from here.
-        self._rendezvous = Rendezvous(process.own_communicator())
+
+    @cached_property
+    def _rendezvous(self) -> Rendezvous:
+        return Rendezvous(process.own_communicator())
 
     def _configure_launcher(self) -> None:
         """Starts the other ranks of this host if no launcher has. The constructor of the trainer calls this."""
         num_devices = len(self.parallel_devices or [None])
-        if not self._has_launcher and num_devices * self.num_nodes > 1:
+        if not _has_launcher() and num_devices * self.num_nodes > 1:
             if process.is_initialised() or not hasattr(sys.modules["__main__"], "__file__"):
                 warnings.warn(
                     f"the Trainer has {num_devices * self.num_nodes} devices, but only one process will train, because "
@@ -158,9 +167,8 @@ class PushReduceStrategy(ParallelStrategy):
     def root_device(self) -> torch.device:
         if not isinstance(self.accelerator, CUDAAccelerator):
             return torch.device("cpu")
-        if (
-            gpu := gpus.gpu_of(process.local_rank())
-        ) is None:  # Lightning also counts GPUs that cannot be used.
+        gpu = gpus.gpu_of(process.local_rank())
+        if gpu is None:  # Lightning also counts GPUs that cannot be used.
             raise UsageError(f'{gpus.driver_problem()}, or use Trainer(accelerator="cpu")')
         return gpu
 

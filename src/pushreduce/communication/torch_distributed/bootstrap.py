@@ -21,6 +21,7 @@ import torch.distributed as dist
 
 from pushreduce.communication.runtime.launch import BRIDGE, Launch, StartupError
 from pushreduce.communication.torch_distributed.codec import decode, encode
+from pushreduce.communication.torch_distributed.communicator import TIME_LIMIT_VARIABLE
 
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 LOOPBACK = "127.0.0.1"
@@ -105,7 +106,7 @@ def exchange_greetings(
     missing = ", ".join(str(rank) for rank in ranks if not store.check([keys[rank]]))
     raise StartupError(
         f"not all {job.num_ranks} ranks have started within {timeout_seconds:g} s (missing: {missing or 'unknown'}): "
-        "look for an error on their hosts"
+        f"look for an error on their hosts, or raise {TIME_LIMIT_VARIABLE} if they work that long before connecting"
     )
 
 

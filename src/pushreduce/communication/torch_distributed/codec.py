@@ -12,6 +12,7 @@ import sys
 from argparse import Namespace
 from collections import Counter, OrderedDict
 from collections.abc import Callable
+from functools import cached_property
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -60,7 +61,8 @@ def _to_torch_dtype(name: str) -> torch.dtype:
 
 
 def _of_array(array: Any) -> list[Any]:
-    if array.dtype.kind in "OV":  # The bytes of such an array may be pointers.
+    # The bytes of an array of objects or records may be pointers, and those of a masked array lack its mask.
+    if array.dtype.kind in "OV" or isinstance(array, np.ma.MaskedArray):
         raise _refused(array)
     return [array.dtype.str, list(array.shape), array.tobytes()]
 
@@ -143,7 +145,14 @@ def _of_record(value: Any) -> Any:
         return str(value)
     if isinstance(value, tuple):
         return list(value)
-    return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    names = [field.name for field in dataclasses.fields(value)]
+    # Methods such as __post_init__ may have set further attributes, and the receiver does not run them.
+    others = {
+        name: attribute
+        for name, attribute in getattr(value, "__dict__", {}).items()
+        if not name.startswith("__") and not isinstance(getattr(type(value), name, None), cached_property)
+    }
+    return others | {name: getattr(value, name) for name in names if hasattr(value, name)}
 
 
 def _to_record(kind: Any, contents: Any) -> Any:
@@ -155,14 +164,17 @@ def _to_record(kind: Any, contents: Any) -> Any:
         return tuple.__new__(kind, contents)
     record = object.__new__(kind)
     for field in dataclasses.fields(kind):
-        object.__setattr__(record, field.name, contents[field.name])
+        if field.name in contents:
+            object.__setattr__(record, field.name, contents.pop(field.name))
+    if contents:
+        vars(record).update(contents)
     return record
 
 
 def _refused(value: Any) -> UsageError:
     return UsageError(
         f"the torch backend cannot send an object of type {type(value).__qualname__}, because it does not unpickle: "
-        "send plain data (numbers, text, containers, tensors or a dataclass), such as the object's state_dict()"
+        "send plain data (numbers, text, containers, tensors or a module-level dataclass), such as its state_dict()"
     )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import time
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
@@ -54,8 +53,8 @@ class TorchDistributed(Communicator):
         self.rank, self.size = ranks.rank, ranks.size
         self.local_rank, self.local_size = local
         self.clock: Clock = WallClock()
-        # Control counters on the CPU must not queue behind tensors that a GPU has yet to compute.
-        self._schedulers = {on_gpu: Scheduler(ranks) for on_gpu in (False, True) if ranks.size > 1}
+        if ranks.size > 1:
+            self._scheduler = Scheduler(ranks)
         self._outstanding: set[str] = set()
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
@@ -134,7 +133,7 @@ class TorchDistributed(Communicator):
                 f"'{operation.name}' is already in flight: wait for it before you start it again"
             )
         self._outstanding.add(operation.name)
-        self._schedulers[operation.source.device.type == "cuda"].post(operation)
+        self._scheduler.post(operation)
         return _Handle(self, operation, result)
 
 
@@ -151,8 +150,8 @@ class _Handle:
         operation = self._operation
         if operation is None or operation.is_done or operation.failure is not None:
             return True
-        waited = time.perf_counter() - operation.posted_at - (waiting.stalled_seconds - self._stalled_before)
-        if not operation.is_scheduled and 0 < self._limit_seconds < waited:
+        waited = self._communicator._scheduler.seconds_unanswered(operation)
+        if 0 < self._limit_seconds < waited - (waiting.stalled_seconds - self._stalled_before):
             rank = self._communicator.rank
             operation.failure = waiting.waited_too_long(rank, self._limit_seconds, TIME_LIMIT_VARIABLE)
         return operation.failure is not None

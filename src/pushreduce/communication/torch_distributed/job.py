@@ -13,7 +13,14 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from pushreduce.communication.runtime import heartbeat, shutdown
-from pushreduce.communication.runtime.launch import Launch, StartupError, is_torchrun, one_line, this_launch
+from pushreduce.communication.runtime.launch import (
+    SIZE_OF_TORCHRUN,
+    Launch,
+    StartupError,
+    is_torchrun,
+    one_line,
+    this_launch,
+)
 from pushreduce.communication.runtime.startup_checks import (
     check_consistency,
     raise_first_problem,
@@ -25,8 +32,8 @@ if TYPE_CHECKING:
     from pushreduce.communication.torch_distributed.ranks import Ranks
 
 _SECONDS_TO_START = 120
-"""The least time that ranks get to start. It is all that they get under torchrun, which starts them together and can
-try again with fewer hosts.
+"""The least time that ranks get to start. By default, it is all that they get from a torchrun that restarts them,
+because it can try again with fewer hosts.
 """
 
 _world: Ranks | None = None
@@ -75,6 +82,7 @@ def _start(job: Launch) -> Ranks:
     world = Ranks(topics, "world", range(job.num_ranks))
     _aborts = world.Dup()
     _aborts.listen(_follow_abort)
+    os.register_at_fork(after_in_child=_leave_job)
     shutdown.register_exit_handler()
     world.barrier()
     _world = world
@@ -84,16 +92,33 @@ def _start(job: Launch) -> Ranks:
     return world
 
 
+def _leave_job() -> None:
+    """Keeps a forked process, such as a data loader's worker, off the rank's connections. An abort ends only it."""
+    global _aborts
+    _aborts = None
+
+
+def seconds_to_start() -> float:
+    """Returns how long a rank waits for the others to start."""
+    from pushreduce.communication.torch_distributed.communicator import (
+        TIME_LIMIT_VARIABLE,
+        time_limit_seconds,
+    )
+    from pushreduce.communication.torch_distributed.groups import FOREVER
+
+    if os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0" and TIME_LIMIT_VARIABLE not in os.environ:
+        return _SECONDS_TO_START
+    return max(time_limit_seconds() or FOREVER.total_seconds(), _SECONDS_TO_START)
+
+
 def _meet(job: Launch) -> tuple[Any, list[str]]:
     """Returns the connected `Topics` of this rank, and the address of every rank."""
     from pushreduce.communication.torch_distributed import bootstrap
-    from pushreduce.communication.torch_distributed.communicator import time_limit_seconds
-    from pushreduce.communication.torch_distributed.groups import FOREVER, Groups
+    from pushreduce.communication.torch_distributed.groups import Groups
     from pushreduce.communication.torch_distributed.ranks import Topics
     from pushreduce.communication.torch_distributed.store import open_store
 
-    seconds = max(time_limit_seconds() or FOREVER.total_seconds(), _SECONDS_TO_START)
-    seconds = _SECONDS_TO_START if is_torchrun() else seconds
+    seconds = seconds_to_start()
     store, store_host = open_store(job, seconds)
     try:
         own = bootstrap.own_greeting(store_host)
@@ -126,8 +151,8 @@ def rank() -> int:
 
 
 def _shares_terminal_with(other: int) -> bool:
-    """Returns whether the output of rank `other` appears where this rank's does. Each torchrun shows only its own."""
-    return not is_torchrun() or _machines[other] == _machines[rank()]
+    """Returns whether the output of rank `other` appears where this rank's does. Only mpirun and srun collect it."""
+    return this_launch().variable != SIZE_OF_TORCHRUN or _machines[other] == _machines[rank()]
 
 
 def _is_first_on_terminal() -> bool:
@@ -138,9 +163,8 @@ def report_together(message: str, exit_code: int) -> None:
     if _world is None:
         job = this_launch()
         if os.environ.get("LOCAL_RANK", "0") != "0":
-            time.sleep(
-                shutdown.SECONDS_FOR_RANK_0
-            )  # The launcher ends this rank if the first has the same problem.
+            # The launcher ends this rank if the first has the same problem.
+            time.sleep(shutdown.SECONDS_FOR_RANK_0)
         shutdown.say(message + (f" (on {socket.gethostname()})" if job.num_ranks > 1 else ""))
         shutdown.notify_launcher(exit_code)
         return

@@ -57,9 +57,8 @@ def ending_job_on_failure(peer: str) -> Iterator[None]:
 
 
 def _end_job(peer: str, error: RuntimeError) -> NoReturn:
-    time.sleep(
-        _SECONDS_FOR_REPORT
-    )  # The peer or the watchdog usually knows the cause, and ends the job first.
+    # The peer or the watchdog usually knows the cause, and ends the job first.
+    time.sleep(_SECONDS_FOR_REPORT)
     shutdown.abort(
         f"error: the connection to {peer} has failed ({one_line(error)}): look for the first error in the other "
         "ranks' output",
@@ -112,7 +111,7 @@ class Links:
     def __init__(self, group: Any, deliver: Callable[[int, bytes], object]) -> None:
         self._group, self._deliver = group, deliver
         self._peers = [peer for peer in range(group.size()) if peer != group.rank()]
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # A signal handler may abort the job in the middle of `send`.
         self._is_open = True
         self._sends = Waiters(1)
         # gloo keeps only weak references to posted buffers, so the frames live as long as this object.
@@ -166,9 +165,10 @@ class Links:
                 message = frame[_LENGTH.size :][:length].tobytes()
             else:
                 message = complete(*post(_empty(length), _BODY_TAG)).tobytes()
+            # Post first. Once its last message is delivered, the peer may exit, and posting would then fail.
+            frames.append(post(buffer, _FRAME_TAG))
             self._deliver(peer, message)
             notify()
-            frames.append(post(buffer, _FRAME_TAG))
 
     def _close(self) -> None:
         """Ends the threads, because one that is inside gloo when the interpreter exits would crash the process."""

@@ -50,9 +50,7 @@ class PointToPointMailbox(Mailbox):
         self._granted = np.zeros((ranks.size, num_slot_rounds), np.int64)
         self._lock = threading.Lock()
         self._offered: dict[tuple[int, int, int], Any] = {}  # gloo's posted receives, by sender and slot
-        self._skipped: list[
-            tuple[int, int, tuple[int, int]]
-        ] = []  # empty messages that wait for their grants
+        self._skipped: list[tuple[int, int, tuple[int, int]]] = []  # empty messages without a grant
         self._num_buffers = 0
         self._free_buffers: deque[Bytes] = deque()
         self._receives = links.Waiters(self._arrived.size)
@@ -135,9 +133,8 @@ class PointToPointMailbox(Mailbox):
     def _handle_message(self, source: int, message: list[Any]) -> None:
         match message:
             case ["sent", round_number, s, p]:
-                self._offer(
-                    source, s, p
-                )  # The first use of a slot needs no grant, so it has not been offered.
+                # The first use of a slot needs no grant, so it has not been offered.
+                self._offer(source, s, p)
                 with self._lock:
                     work = self._offered.pop((source, s, p))
                 self._receives.add(

@@ -31,16 +31,20 @@ class Operation:
     """The tensor for the result. That of a rounded average is padded to [size, part]."""
     posted_at: float = field(default_factory=time.perf_counter)
     is_scheduled: bool = False
-    """Whether all ranks have posted the operation."""
+    """Whether the operation has its place in the order, for which all ranks must have posted it."""
     is_done: bool = False
     failure: Exception | None = None
     computed: torch.cuda.Event | None = None
     """On a GPU, marks the end of the work that was queued before the operation."""
 
     def __post_init__(self) -> None:
-        if self.source.device.type == "cuda":
+        if self.is_on_gpu:
             self.computed = torch.cuda.Event()
             self.computed.record(torch.cuda.current_stream(self.source.device))
+
+    @property
+    def is_on_gpu(self) -> bool:
+        return self.source.device.type == "cuda"
 
 
 class Runner:
@@ -68,11 +72,7 @@ class Runner:
             elif first.kind == "rounded average":
                 _pipeline(self._rounded_segments(group, first.source, first.target))
             elif len(operations) == 1 and first.source.is_contiguous() and first.target.is_contiguous():
-                length = SEGMENT_BYTES // dtype_of_sum(first.source.dtype).itemsize
-                pairs = zip(
-                    first.source.view(-1).split(length), first.target.view(-1).split(length), strict=True
-                )
-                _pipeline(self._average(group, *pair) for pair in pairs)
+                self._average_in_segments(group, first.source.view(-1), first.target.view(-1))
             else:
                 self._average_fused(group, operations)
 
@@ -100,6 +100,11 @@ class Runner:
             finished.record(self._stream)
         finished.synchronize()
 
+    def _average_in_segments(self, group: Any, source: torch.Tensor, target: torch.Tensor) -> None:
+        length = SEGMENT_BYTES // dtype_of_sum(source.dtype).itemsize
+        pairs = zip(source.split(length), target.split(length), strict=True)
+        _pipeline(self._average(group, *pair) for pair in pairs)
+
     def _average(self, group: Any, source: torch.Tensor, target: torch.Tensor) -> Iterator[Any]:
         wire = dtype_of_sum(source.dtype)
         if wire != source.dtype:
@@ -122,7 +127,8 @@ class Runner:
             part.view(each.source.shape) for part, each in zip(fused.split(sizes), operations, strict=True)
         ]
         torch._foreach_copy_(parts, [operation.source for operation in operations])
-        _pipeline([self._average(group, fused, fused)])
+        # A tensor that is contiguous on another rank takes the direct path there, with the same segments.
+        self._average_in_segments(group, fused, fused)
         torch._foreach_copy_([operation.target for operation in operations], parts)
 
     def _broadcast(self, group: Any, tensor: torch.Tensor) -> Iterator[Any]:

@@ -3,12 +3,17 @@
 Every rank tells rank 0 when it posts an operation. Once all have, rank 0 gives the operation a place in the order, and
 each rank runs it in a background thread. Small averages that become ready while others are being sent are fused, as in
 Horovod. No collective call ever waits for a slow rank, so none blocks the others or keeps a GPU busy.
+
+CPU and GPU tensors have separate queues, because control counters must not wait behind tensors that a GPU has yet to
+compute. The dictionaries here that have a bool as their key hold the CPU's entry at False and the GPU's at True.
 """
 
 from __future__ import annotations
 
+import math
 import queue
 import threading
+import time
 from typing import Any
 
 from pushreduce.communication.interface.averages import SEGMENT_BYTES
@@ -23,17 +28,26 @@ _BATCHES_AHEAD = 2
 
 
 class Scheduler:
-    """One rank's queue of operations. The constructor is collective, and `shutdown.shut_down` ends it."""
+    """One rank's queues of operations. The constructor is collective, and `shutdown.shut_down` ends it."""
 
     def __init__(self, ranks: Ranks) -> None:
         self._ranks = ranks.Dup()
         self._posted: dict[str, Operation] = {}
-        self._batches: queue.SimpleQueue[list[Operation] | None] = queue.SimpleQueue()
+        self._batches: dict[bool, queue.SimpleQueue[list[Operation] | None]] = {
+            on_gpu: queue.SimpleQueue() for on_gpu in (False, True)
+        }
+        self._idle_since = dict.fromkeys(self._batches, -math.inf)
         self._order = _Order(self._ranks) if ranks.rank == 0 else None
         self._ranks.listen(self._handle_message)
-        self._runner = Runner(ranks.new_gloo_group(), ranks.nccl_group_maker())
-        self._thread = threading.Thread(target=self._run, name="averages", daemon=True)
-        self._thread.start()
+        self._runners = {
+            on_gpu: Runner(ranks.new_gloo_group(), ranks.nccl_group_maker()) for on_gpu in self._batches
+        }
+        self._threads = [
+            threading.Thread(target=self._run, args=(on_gpu,), name="averages", daemon=True)
+            for on_gpu in self._batches
+        ]
+        for thread in self._threads:
+            thread.start()
         shutdown.before_shut_down(self._close)
 
     def post(self, operation: Operation) -> None:
@@ -41,40 +55,55 @@ class Scheduler:
         source = operation.source
         sent = operation.target.dtype if operation.kind == "rounded average" else source.dtype
         form = f"{operation.kind} of {str(sent).removeprefix('torch.')}"
+        form += " on a GPU" if operation.is_on_gpu else ""
         self._posted[operation.name] = operation
-        self._ranks.isend(["posted", operation.name, form, source.numel(), source.nbytes], 0)
+        self._ranks.isend(
+            ["posted", operation.name, form, source.numel(), source.nbytes, operation.is_on_gpu], 0
+        )
+
+    def seconds_unanswered(self, operation: Operation) -> float:
+        """Returns how long `operation` has waited for other ranks to post it, rather than for earlier transfers."""
+        if operation.is_scheduled:
+            return 0.0
+        since = max(operation.posted_at, self._idle_since[operation.is_on_gpu])
+        return max(0.0, time.perf_counter() - since)
 
     def _handle_message(self, source: int, message: list[Any]) -> None:
         match message:
-            case ["posted", name, form, num_elements, num_bytes]:
+            case ["posted", name, form, num_elements, num_bytes, on_gpu]:
                 assert self._order is not None
-                self._order.add(source, name, form, num_elements, num_bytes)
-            case ["run", names]:
+                self._order.add(source, name, form, num_elements, num_bytes, on_gpu)
+            case ["run", names, on_gpu]:
                 batch = [self._posted.pop(name) for name in names]
                 for operation in batch:
                     operation.is_scheduled = True
-                self._batches.put(batch)
+                self._batches[on_gpu].put(batch)
             case ["refuse", name, reason]:
                 self._posted.pop(name).failure = CoordinationError(reason)
             case ["close"]:
-                self._batches.put(None)
+                for batches in self._batches.values():
+                    batches.put(None)
 
-    def _run(self) -> None:
-        while (batch := self._batches.get()) is not None:
-            self._runner.run(batch)
+    def _run(self, on_gpu: bool) -> None:
+        while (batch := self._batches[on_gpu].get()) is not None:
+            self._idle_since[on_gpu] = math.inf
+            self._runners[on_gpu].run(batch)
+            self._idle_since[on_gpu] = time.perf_counter()
             _mark_done(batch)
             del batch  # It would keep the tensors alive until the next one arrives.
             links.notify()
             if self._order is not None:
-                self._order.batch_done()
+                self._order.batch_done(on_gpu)
 
     def _close(self) -> None:
         """Completes the operations that have a place in the order, and drops the others."""
         if self._order is not None:
             self._order.close()
-        self._thread.join()
+        for thread in self._threads:
+            thread.join()
         self._ranks.barrier()
-        self._runner.close()
+        for runner in self._runners.values():
+            runner.close()
 
 
 def _mark_done(batch: list[Operation]) -> None:
@@ -89,11 +118,11 @@ class _Order:
         self._ranks = ranks
         self._lock = threading.Lock()
         self._partly_posted: dict[str, dict[int, tuple[str, int]]] = {}
-        self._ready: list[tuple[str, str, int]] = []  # the name, form and bytes of each operation
-        self._num_batches = 0
+        self._ready: dict[bool, list[tuple[str, str, int]]] = {False: [], True: []}  # name, form and bytes
+        self._num_batches = {False: 0, True: 0}
         self._is_closed = False
 
-    def add(self, rank: int, name: str, form: str, num_elements: int, num_bytes: int) -> None:
+    def add(self, rank: int, name: str, form: str, num_elements: int, num_bytes: int, on_gpu: bool) -> None:
         """Records that `rank` has posted an operation."""
         with self._lock:
             by_rank = self._partly_posted.setdefault(name, {})
@@ -105,17 +134,17 @@ class _Order:
                 found = "; ".join(
                     "rank {}: {}, {} elements".format(each, *by_rank[each]) for each in (0, other)
                 )
-                remedy = "use the same model and dtype on all ranks"
+                remedy = "use the same model, dtype and kind of device on all ranks"
                 self._tell_all(["refuse", name, f"the ranks differ in '{name}' ({found}): {remedy}"])
                 return
-            self._ready.append((name, form, num_bytes))
-            self._schedule()
+            self._ready[on_gpu].append((name, form, num_bytes))
+            self._schedule(on_gpu)
 
-    def batch_done(self) -> None:
+    def batch_done(self, on_gpu: bool) -> None:
         """Records that rank 0 has completed a batch."""
         with self._lock:
-            self._num_batches -= 1
-            self._schedule()
+            self._num_batches[on_gpu] -= 1
+            self._schedule(on_gpu)
 
     def close(self) -> None:
         """Ends the order on all ranks."""
@@ -123,18 +152,18 @@ class _Order:
             self._is_closed = True
             self._tell_all(["close"])
 
-    def _schedule(self) -> None:
-        while self._ready and self._num_batches < _BATCHES_AHEAD and not self._is_closed:
-            (name, form, num_bytes), *later = self._ready
-            names, self._ready = [name], []
+    def _schedule(self, on_gpu: bool) -> None:
+        while self._ready[on_gpu] and self._num_batches[on_gpu] < _BATCHES_AHEAD and not self._is_closed:
+            (name, form, num_bytes), *later = self._ready[on_gpu]
+            names, self._ready[on_gpu] = [name], []
             for each in later:
                 if form.startswith("average") and each[1] == form and num_bytes + each[2] <= SEGMENT_BYTES:
                     names.append(each[0])
                     num_bytes += each[2]
                 else:
-                    self._ready.append(each)
-            self._num_batches += 1
-            self._tell_all(["run", names])
+                    self._ready[on_gpu].append(each)
+            self._num_batches[on_gpu] += 1
+            self._tell_all(["run", names, on_gpu])
 
     def _tell_all(self, message: list[Any]) -> None:
         for to in reversed(range(self._ranks.size)):

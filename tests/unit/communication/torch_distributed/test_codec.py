@@ -7,7 +7,8 @@ import pickle
 import sys
 from argparse import Namespace
 from collections import Counter, OrderedDict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,6 +34,19 @@ class Record:
 
     def __post_init__(self):
         CONSTRUCTED.append(self.name)
+
+
+@dataclass
+class Derived:
+    size: int
+    later: int = field(init=False)
+
+    def __post_init__(self):
+        self.double = 2 * self.size
+
+    @cached_property
+    def layer(self):
+        return torch.nn.Linear(self.size, 1)
 
 
 class Pair(NamedTuple):
@@ -104,12 +118,18 @@ def test_arrays_errors_and_settings():
 
 @pytest.mark.parametrize(
     "value",
-    [Arbitrary(), print, Record, np.array([None]), torch.nn.Linear(1, 1)],
+    [Arbitrary(), print, Record, np.array([None]), np.ma.array([1], mask=[True]), torch.nn.Linear(1, 1)],
     ids=lambda value: type(value).__name__,
 )
 def test_other_objects_are_refused_by_their_type(value):
     with pytest.raises(UsageError, match=f"cannot send an object of type {type(value).__qualname__}, "):
         encode([value])
+
+
+def test_a_dataclass_keeps_the_attributes_that_are_not_fields_except_its_caches():
+    sent = Derived(3)
+    assert sent.layer.in_features == 3
+    assert vars(decode(encode(sent))) == {"size": 3, "double": 6}
 
 
 def test_receiving_calls_no_constructor():
