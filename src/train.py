@@ -5,7 +5,7 @@ mpirun -np 4 python src/train.py --algorithm sgp     the same with SGP and with 
 python src/train.py --help                           lists all options
 """
 
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 
 if __name__ == "__main__":
     # If an import fails on one rank, the other ranks must not be left waiting for it.

@@ -22,7 +22,7 @@ from experiments.benchmark import pairs, workbench
 from experiments.benchmark.piece import parse_arguments
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 
 NUM_IMAGES = 4096
 

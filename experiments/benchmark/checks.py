@@ -20,7 +20,7 @@ from torch import nn
 
 from experiments.benchmark import pairs, workbench
 from experiments.benchmark.piece import parse_arguments
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.workloads.language.model import GPT, SIZES
 

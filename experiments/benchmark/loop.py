@@ -12,7 +12,7 @@ import numpy as np
 
 from experiments.benchmark import pairs, workbench
 from experiments.benchmark.piece import parse_arguments
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 
 
 def main() -> None:

@@ -23,7 +23,7 @@ from experiments.benchmark import workbench
 from experiments.benchmark.piece import parse_arguments
 from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.training.evaluate import evaluate
 from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.command_line import parse

@@ -14,7 +14,7 @@ import time
 
 from experiments.benchmark import pairs, workbench
 from experiments.benchmark.piece import parse_arguments
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.training.reporting.metrics import read_records
 
 

@@ -23,7 +23,7 @@ from experiments.benchmark.piece import parse_arguments
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.mpi.rma.push_sum_window import PushSumWindow
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 
 PUTS_PER_BLOCK = {1_000_000: 20, 100_000_000: 1}
 NUM_SLOTS = 2  # Both use as many slots, because the number affects the CPU caches.

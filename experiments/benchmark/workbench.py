@@ -15,7 +15,7 @@ from torch.nn import functional
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.mpi import connection
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.training.loop import TrainingLoop
 from pushreduce.training.model import initial_model
 from pushreduce.training.reporting.view import RunView

@@ -22,8 +22,8 @@ from experiments.benchmark import pairs
 from experiments.harness.table_files import write_rows
 from pushreduce.communication.interface.communicator import Communicator, HostSplit
 from pushreduce.communication.mpi import connection
-from pushreduce.communication.runtime import shutdown
 from pushreduce.communication.runtime.environment import describe_environment
+from pushreduce.communication.runtime.health import shutdown
 
 NUM_PAIRS, AVERAGES_PER_BLOCK, NUM_WARM_UPS = 40, 10, 5
 IN_HOST_ELEMENTS, BETWEEN_ELEMENTS = 1_000_000 // 4, 10_000_000 // 4

@@ -37,7 +37,7 @@ from experiments.speed.pieces import (
 from experiments.speed.systems import SYSTEMS
 from experiments.speed.worker import Worker, updates_of_all
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.training.settings.emulation import EmulationSettings
 
 

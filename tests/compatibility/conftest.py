@@ -30,7 +30,7 @@ def runs_of(tmp_path: Path) -> Callable[[str], Path]:
 def simulate(monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
     """Returns a function that runs `scripts/simulate` in this process, without a figure, and returns its exit code."""
     from pushreduce.cli.simulate import main
-    from pushreduce.communication.runtime import stop_signals
+    from pushreduce.communication.runtime.health import stop_signals
     from pushreduce.training import console
 
     monkeypatch.setattr(stop_signals, "install_signal_flag", lambda *_: lambda: None)

@@ -218,7 +218,7 @@ def test_full_disk_leaves_the_earlier_checkpoint(finished_run, num_ranks, tmp_pa
 
 CRASHING = """
 import torch
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.mpi import connection
 process = connection.start()
 shutdown.install_exception_hook()

@@ -15,7 +15,7 @@ pytest.importorskip("horovod.torch")
 OWN_LOOP = """
 import sys, time
 from pathlib import Path
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime import connection
 communicator = connection.connect()
 import torch
@@ -102,7 +102,7 @@ SCRIPT = """
 import time
 import torch
 import pushreduce
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 
 shutdown._EXIT_PATIENCE_SECONDS = 0.5
 pushreduce.init()

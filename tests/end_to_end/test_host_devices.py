@@ -11,8 +11,8 @@ from pushreduce.algorithms.lasgd.algorithm import LASGD
 from pushreduce.algorithms.components.host_worker import HostWorker
 from pushreduce.algorithms.components import host_worker
 from pushreduce.algorithms.components.host_exchange import DeviceExchange
-from pushreduce.communication.runtime import host_devices
-from pushreduce.communication.runtime.shutdown import shut_down
+from pushreduce.communication.runtime.devices import host_devices
+from pushreduce.communication.runtime.health.shutdown import shut_down
 from pushreduce.communication.mpi.connection import connect
 
 host_worker.exchange_for = lambda parameters: DeviceExchange

@@ -9,7 +9,7 @@ pytest.importorskip("horovod.torch")
 
 PROGRAM = """
 import sys
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.mpi import connection
 from pushreduce.communication.interface.topology import build_topology
 communicator = connection.connect()

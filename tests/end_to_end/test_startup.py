@@ -19,7 +19,7 @@ pytestmark = pytest.mark.skipif(shutil.which("mpirun") is None, reason="needs th
 
 PREAMBLE = """
 import os, signal, sys, threading, time
-from pushreduce.communication.runtime import shutdown, stop_signals
+from pushreduce.communication.runtime.health import shutdown, stop_signals
 from pushreduce.communication.mpi.startup import mpi_start
 from pushreduce.communication.mpi import connection
 def say(text): os.write(1, (text + "\\n").encode())

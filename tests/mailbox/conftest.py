@@ -17,7 +17,7 @@ import pytest
 from pushreduce.communication.interface.topology import Topology, build_topology
 from pushreduce.communication.mpi.rma.mailbox_check import LimitedWait
 from pushreduce.communication.mpi.startup import mpi_settings, mpi_start
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import this_launch
 
 HANGS_AFTER_SECONDS = 60.0

@@ -9,7 +9,7 @@ SILENCE_SECONDS, OUTAGE_SECONDS = 6, 1.5
 WAITS = f"""
 import time
 from pathlib import Path
-from pushreduce.communication.runtime import heartbeat
+from pushreduce.communication.runtime.health import heartbeat
 from pushreduce.communication.mpi.startup import mpi_start
 heartbeat.SILENCE_SECONDS = {SILENCE_SECONDS}
 world = mpi_start.start_mpi().COMM_WORLD

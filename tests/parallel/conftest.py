@@ -48,7 +48,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_unconfigure(config: pytest.Config) -> None:
     if hasattr(config, "communicator"):
-        from pushreduce.communication.runtime import shutdown
+        from pushreduce.communication.runtime.health import shutdown
 
         shutdown.shut_down()
 

@@ -60,14 +60,16 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "communication.runtime.launch": "read_launch",
     },
     "communication.real.ending": {
-        "communication.runtime.shutdown": "meet_at_end=install_exit_barrier "
+        "communication.runtime.health.shutdown": "meet_at_end=install_exit_barrier "
         "end_before_horovod=register_exit_handler "
         "seconds_to_come=exit_patience_seconds has_lost_a_rank=has_exiting_rank"
         " call_lost_ranks=report_blocked call_off=report_unblocked"
     },
-    "communication.real.heartbeat": {"communication.runtime.heartbeat": "say_farewell=announce_exit"},
+    "communication.real.heartbeat": {"communication.runtime.health.heartbeat": "say_farewell=announce_exit"},
     "communication.real.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
-    "communication.real.last_meeting": {"communication.runtime.exit_barrier": "LastMeeting=ExitBarrier"},
+    "communication.real.last_meeting": {
+        "communication.runtime.health.exit_barrier": "LastMeeting=ExitBarrier"
+    },
     "communication.real.mpi_settings": {"communication.runtime.launch": "SIZE_OF_GLOO read_launch"},
     "communication.real.mpi_start": {
         "communication.runtime.launch": "read_launch=this_launch",
@@ -82,7 +84,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "communication.simulated_exchange": {"communication.simulated.exchange": "Meeting=CollectiveOperation"},
     "communication.startup": {
-        "communication.runtime.shutdown": "BAD_INPUT abort before_shut_down exit_with_bad_input "
+        "communication.runtime.health.shutdown": "BAD_INPUT abort before_shut_down exit_with_bad_input "
         "has_lost_a_rank=has_exiting_rank install_exception_hook "
         "seconds_to_come=exit_patience_seconds shut_down",
         "communication.mpi.startup.mpi_start": "StartupError mpi_library num_cores rank_without_horovod settings_made",

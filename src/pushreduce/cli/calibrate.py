@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from pushreduce import workloads
 from pushreduce.communication.mpi import connection
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.settings.command_line import Parser
 from pushreduce.settings.section import SettingsError
 from pushreduce.training.settings.run import Settings, check, run_settings

@@ -71,7 +71,7 @@ def _dispatch() -> object:
         remedy = f"did you mean {similar[0]}?" if similar else "see `pushreduce --help`"
         fail(f"unknown command {name!r}: {remedy}")
     if name == "train":
-        from pushreduce.communication.runtime import shutdown
+        from pushreduce.communication.runtime.health import shutdown
 
         # If an import fails on one rank, the other ranks must not be left waiting for it.
         shutdown.install_exception_hook()

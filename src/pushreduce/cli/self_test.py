@@ -13,7 +13,8 @@ import os
 from collections.abc import Sequence
 
 from pushreduce.cli.entry import fail
-from pushreduce.communication.runtime import connection, shutdown
+from pushreduce.communication.runtime import connection
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import this_launch
 from pushreduce.settings.command_line import Parser
 from pushreduce.settings.section import SettingsError

@@ -11,7 +11,8 @@ import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from pushreduce.communication.runtime import connection, consistency, shutdown
+from pushreduce.communication.runtime import connection, consistency
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.settings.section import SettingsError, documented_option, leaves
 from pushreduce.training.settings.command_line import Request, build_parser
 from pushreduce.training.settings.run import Settings, run_settings

@@ -24,7 +24,7 @@ with explain_missing_extras():
     from accelerate.state import DistributedType, PartialState
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.runtime import gpus
+from pushreduce.communication.runtime.devices import gpus
 from pushreduce.integrations import trainers
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.worker.parameters import parameters_of

@@ -31,7 +31,7 @@ with explain_missing_extras():
     from lightning.pytorch.trainer.states import TrainerFn
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.runtime import gpus
+from pushreduce.communication.runtime.devices import gpus
 from pushreduce.communication.runtime.launch import SIZE_OF_SRUN, SIZE_OF_TORCHRUN, is_torchrun, this_launch
 from pushreduce.integrations import process
 from pushreduce.integrations.optimizer import DistributedOptimizer

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
 import torch
 
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.runtime import connection, shutdown
+from pushreduce.communication.runtime import connection
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.integrations import trainers
 from pushreduce.integrations.collectives import tensors
 from pushreduce.integrations.collectives.coordinator import coordinator_of
@@ -139,7 +140,7 @@ def mean(value: N, *, communicator: Communicator | None = None) -> N:
     _drain_others(coordinator.communicator)
     if not isinstance(value, torch.Tensor):
         return tensors.reduce(
-            coordinator, "mean()", torch.tensor(float(value), dtype=torch.float64), "mean"
+            coordinator, "mean()", torch.tensor(float(value), dtype=torch.float64, device="cpu"), "mean"
         ).item()
     return tensors.reduce(
         coordinator, "mean()", value if value.is_floating_point() else value.double(), "mean"

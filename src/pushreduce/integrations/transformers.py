@@ -30,7 +30,7 @@ with explain_missing_extras():
 
 from pushreduce import algorithms
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.runtime import gpus
+from pushreduce.communication.runtime.devices import gpus
 from pushreduce.integrations import process
 from pushreduce.integrations.accelerate import (
     check_accelerator,

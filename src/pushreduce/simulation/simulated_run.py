@@ -15,8 +15,8 @@ from typing import NoReturn
 import torch
 
 from pushreduce.communication.interface.agreement import AgreedError
-from pushreduce.communication.runtime import stop_signals
 from pushreduce.communication.runtime.environment import describe_process
+from pushreduce.communication.runtime.health import stop_signals
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCommunicator

@@ -6,7 +6,8 @@ import torch
 
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.runtime import gpus, shutdown
+from pushreduce.communication.runtime.devices import gpus
+from pushreduce.communication.runtime.health import shutdown
 
 
 def choose_device(wanted: str, communicator: Communicator) -> torch.device:

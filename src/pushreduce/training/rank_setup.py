@@ -17,8 +17,8 @@ import torch
 from pushreduce import workloads
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.runtime import stop_signals
 from pushreduce.communication.runtime.environment import describe_environment
+from pushreduce.communication.runtime.health import stop_signals
 from pushreduce.training import console
 from pushreduce.training.device import choose_device
 from pushreduce.training.evaluate import score_together

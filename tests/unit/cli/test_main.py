@@ -11,7 +11,7 @@ import pytest
 from pushreduce import recipes
 from pushreduce.cli import main
 from pushreduce.cli import train as train_command
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.settings.command_line import Parser, program_command
 from pushreduce.settings.section import SettingsError
 from pushreduce.training.settings.command_line import parse

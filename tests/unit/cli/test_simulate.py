@@ -12,7 +12,7 @@ from simulate_script import run_script
 from small_loop import train
 
 from pushreduce.cli import simulate
-from pushreduce.communication.runtime import stop_signals
+from pushreduce.communication.runtime.health import stop_signals
 from pushreduce.communication.simulated.cluster.model import ClusterModel, save_cluster_model
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.simulation import simulated_run

@@ -108,7 +108,8 @@ def main() -> None:
     from pushreduce.communication.interface.topology import build_topology
     from pushreduce.communication.mpi.collectives.plain_mpi import PlainMPI
     from pushreduce.communication.mpi.self_test import check_averages
-    from pushreduce.communication.runtime import gpus, shutdown
+    from pushreduce.communication.runtime.devices import gpus
+    from pushreduce.communication.runtime.health import shutdown
 
     def tell(part: str, result: Any) -> None:
         if communicator.rank == 0:

@@ -9,7 +9,7 @@ import mpi4py
 import numpy as np
 
 from pushreduce.communication.interface.byte_channel import ByteChannel
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402

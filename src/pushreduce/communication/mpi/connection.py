@@ -1,8 +1,8 @@
 """Starts MPI and then Horovod, in the same order on all ranks, and checks that they work together.
 
 `runtime/connection.py` calls this module if the job uses this backend. `startup/mpi_start.py` initialises MPI,
-`horovod_mpi.py` does the communication during a run, and `runtime/shutdown.py` ends the process. mpi4py and Horovod are
-only imported inside functions, so importing this module starts nothing.
+`horovod_mpi.py` does the communication during a run, and `runtime/health/shutdown.py` ends the process. mpi4py and
+Horovod are only imported inside functions, so importing this module starts nothing.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from pushreduce.communication.mpi.startup.mpi_start import (
     start_mpi,
     unlink_shared_memory,
 )
-from pushreduce.communication.runtime import backend, heartbeat, host_facts, shutdown
+from pushreduce.communication.runtime import backend, host_facts
+from pushreduce.communication.runtime.health import heartbeat, shutdown
 from pushreduce.communication.runtime.launch import (
     DEFAULT_GROUP,
     SIZE_OF_GLOO,

@@ -1,7 +1,8 @@
-"""The `Communicator` for real clusters. Horovod carries averages and broadcasts, and mpi4py carries small objects.
+"""The `Communicator` of the MPI backend. Horovod carries averages and broadcasts, and mpi4py carries small objects.
 
-Every outstanding Horovod operation has a name. `connection.py` starts both libraries, and `runtime/shutdown.py` stops
-them. Horovod's `synchronize` blocks inside C++, where Python's signal handlers cannot run, so every wait here polls.
+Every outstanding Horovod operation has a name. `connection.py` starts both libraries, and `runtime/health/shutdown.py`
+stops them. Horovod's `synchronize` blocks inside C++, where Python's signal handlers cannot run, so every wait here
+polls.
 """
 
 from __future__ import annotations
@@ -41,8 +42,9 @@ from pushreduce.communication.mpi.collectives.transfers import Transfers, raise_
 from pushreduce.communication.mpi.collectives.two_stage_averages import TwoStageAverages
 from pushreduce.communication.mpi.rma import one_sided
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
-from pushreduce.communication.runtime import shutdown, waiting
-from pushreduce.communication.runtime.host_memory import HostMemory
+from pushreduce.communication.runtime import waiting
+from pushreduce.communication.runtime.devices.host_memory import HostMemory
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.waiting import SingleRankHandle, WallClock
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.

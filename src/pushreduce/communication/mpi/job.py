@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES
 from pushreduce.communication.mpi import connection
 from pushreduce.communication.mpi.startup import mpi_start
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import this_launch
 
 if TYPE_CHECKING:

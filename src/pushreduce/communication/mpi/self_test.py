@@ -15,7 +15,7 @@ import numpy as np
 
 from pushreduce.communication.mpi import connection
 from pushreduce.communication.mpi.startup.mpi_settings import mpi_libraries
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 
 if TYPE_CHECKING:
     from pushreduce.communication.interface.communicator import Communicator
@@ -41,7 +41,7 @@ def check_averages(communicator: Communicator) -> str:
     import horovod.torch as hvd
     import torch
 
-    from pushreduce.communication.runtime import gpus
+    from pushreduce.communication.runtime.devices import gpus
 
     def check(device: torch.device) -> None:
         own = torch.full((_NUM_ELEMENTS,), float(communicator.rank), device=device)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from pushreduce.communication.runtime import backend as backends
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import StartupError
 
 if TYPE_CHECKING:  # This import needs torch, and reporting bad settings should not have to load torch.

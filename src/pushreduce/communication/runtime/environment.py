@@ -45,7 +45,7 @@ def describe_process(num_ranks: int) -> dict[str, Any]:
     """Returns the part of `environment.json` that does not depend on the backend."""
     import torch
 
-    from pushreduce.communication.runtime.gpus import num_usable_gpus
+    from pushreduce.communication.runtime.devices.gpus import num_usable_gpus
 
     host = emulated_host.this_host()
     return {

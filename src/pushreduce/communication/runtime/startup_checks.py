@@ -10,7 +10,8 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from pushreduce.communication.runtime import consistency, shutdown
+from pushreduce.communication.runtime import consistency
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import StartupError, num_cores
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from pushreduce.communication.interface.side_channel import SideChannel
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 
 
 class StatusChannel(SideChannel):

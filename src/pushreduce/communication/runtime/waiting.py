@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 
 if TYPE_CHECKING:
     import torch

@@ -49,7 +49,7 @@ def _of_tensor(tensor: torch.Tensor) -> list[Any]:
 def _to_tensor(parts: list[Any]) -> torch.Tensor:
     dtype, shape, data = parts
     if not data:
-        return torch.empty(shape, dtype=dtype)
+        return torch.empty(shape, dtype=dtype, device="cpu")
     return torch.frombuffer(bytearray(data), dtype=dtype).view(shape).clone()
 
 

@@ -16,8 +16,9 @@ from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.rounding import split_rounded
 from pushreduce.communication.interface.side_channel import SideChannel
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.runtime import shutdown, waiting
-from pushreduce.communication.runtime.host_memory import HostMemory
+from pushreduce.communication.runtime import waiting
+from pushreduce.communication.runtime.devices.host_memory import HostMemory
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.waiting import SingleRankHandle, WallClock
 from pushreduce.communication.torch_distributed import codec, links
 from pushreduce.communication.torch_distributed.channels import TorchByteChannel, TorchSideChannel

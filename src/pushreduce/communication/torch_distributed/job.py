@@ -12,7 +12,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from pushreduce.communication.runtime import heartbeat, shutdown
+from pushreduce.communication.runtime.health import heartbeat, shutdown
 from pushreduce.communication.runtime.launch import (
     SIZE_OF_TORCHRUN,
     Launch,

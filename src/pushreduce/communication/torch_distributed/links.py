@@ -19,7 +19,8 @@ from typing import Any, NoReturn
 
 import torch
 
-from pushreduce.communication.runtime import shutdown, waiting
+from pushreduce.communication.runtime import waiting
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import one_line
 from pushreduce.communication.torch_distributed.groups import FOREVER
 

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from pushreduce.communication.interface.mailbox import Bytes, Mailbox
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed import links
 from pushreduce.communication.torch_distributed.ranks import Ranks
 

@@ -18,7 +18,7 @@ from typing import Any
 
 from pushreduce.communication.interface.averages import SEGMENT_BYTES
 from pushreduce.communication.interface.errors import CoordinationError
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed import links
 from pushreduce.communication.torch_distributed.operations import Operation, Runner
 from pushreduce.communication.torch_distributed.ranks import Ranks

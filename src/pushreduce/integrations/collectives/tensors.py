@@ -78,7 +78,7 @@ def _pack(tensor: torch.Tensor) -> tuple[torch.dtype, tuple[int, ...], bytes]:
 def _unpack(packed: tuple[torch.dtype, tuple[int, ...], bytes]) -> torch.Tensor:
     dtype, shape, data = packed
     if not data:
-        return torch.empty(shape, dtype=dtype)
+        return torch.empty(shape, dtype=dtype, device="cpu")
     return torch.frombuffer(bytearray(data), dtype=dtype).view(shape).clone()
 
 

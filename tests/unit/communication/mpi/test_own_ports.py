@@ -8,7 +8,7 @@ import psutil
 import torch
 from tensorboard import program
 
-from pushreduce.communication.runtime import host_devices
+from pushreduce.communication.runtime.devices import host_devices
 
 
 def listening_addresses(port: int) -> set[str]:

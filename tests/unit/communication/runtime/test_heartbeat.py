@@ -16,8 +16,8 @@ from ipaddress import IPv4Interface
 
 import pytest
 
-from pushreduce.communication.runtime import heartbeat, watchdog
-from pushreduce.communication.runtime.watchdog import LOST, OVER, Watchdog, Watched
+from pushreduce.communication.runtime.health import heartbeat, watchdog
+from pushreduce.communication.runtime.health.watchdog import LOST, OVER, Watchdog, Watched
 
 PYTHON = [sys.executable, "-I", "-S"]
 

@@ -14,7 +14,7 @@ def test_the_end_of_the_launcher_is_a_signal() -> None:
     """A stand-in for the launcher starts a rank, and exits once that rank is ready."""
     program = """
 import os, time
-from pushreduce.communication.runtime.stop_signals import install_signal_flag
+from pushreduce.communication.runtime.health.stop_signals import install_signal_flag
 ready, tell = os.pipe()
 if os.fork():
     os.read(ready, 1)

@@ -14,7 +14,7 @@ import torch
 from horovod.common.exceptions import HorovodInternalError
 from horovod.torch.mpi_ops import _basics
 
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 
 _PROBE_SECONDS = 1.0
 """The time between probes, and before the first one of a wait. Most waits are shorter and never pay for a probe."""
@@ -65,7 +65,7 @@ class _Watch:
         _basics.MPI_LIB_CTYPES.horovod_process_set_size(_NO_RANK)
         try:
             hvd.broadcast_async_(
-                torch.empty(1), _NO_RANK, name="probe"
+                torch.empty(1, device="cpu"), _NO_RANK, name="probe"
             )  # Horovod refuses it and sends nothing.
         except ValueError:  # It has objected to the root, which it checks only while the thread runs.
             self._num_unanswered = 0

@@ -12,7 +12,7 @@ import torch
 
 from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.runtime.host_memory import HostMemory
+from pushreduce.communication.runtime.devices.host_memory import HostMemory
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402

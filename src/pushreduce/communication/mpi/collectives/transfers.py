@@ -19,8 +19,8 @@ import torch
 from horovod.common.exceptions import HorovodInternalError
 
 from pushreduce.communication.mpi.helper_thread import HelperThread
-from pushreduce.communication.runtime import shutdown
-from pushreduce.communication.runtime.side_stream import SideStream
+from pushreduce.communication.runtime.devices.side_stream import SideStream
+from pushreduce.communication.runtime.health import shutdown
 
 Steps = Iterator[Callable[[], bool]]
 Operation = Callable[[torch.Tensor, torch.Tensor], int]

@@ -28,9 +28,9 @@ from pushreduce.communication.mpi.rma.vector_check import find_problem as find_p
 from pushreduce.communication.mpi.rma.vector_windows import VectorWindows
 from pushreduce.communication.mpi.rma.windows import OutOfWindowMemoryError
 from pushreduce.communication.mpi.startup import mpi_start
-from pushreduce.communication.runtime import shutdown
 from pushreduce.communication.runtime.emulated_host import this_host
 from pushreduce.communication.runtime.environment import transport_settings
+from pushreduce.communication.runtime.health import shutdown
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402

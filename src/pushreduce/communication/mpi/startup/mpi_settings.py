@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
+from pushreduce.communication.runtime.devices.nccl_settings import nccl_variables
 from pushreduce.communication.runtime.launch import BRIDGE, Launch
-from pushreduce.communication.runtime.nccl_settings import nccl_variables
 
 CYCLE_MILLISECONDS = 1.0
 """The cycle time of Horovod's background thread. This is Horovod's default."""

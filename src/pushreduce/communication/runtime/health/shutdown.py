@@ -18,8 +18,9 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from pushreduce.communication.interface.errors import TimeLimitError, UsageError
-from pushreduce.communication.runtime import backend, emulated_host, heartbeat
-from pushreduce.communication.runtime.exit_barrier import ExitBarrier
+from pushreduce.communication.runtime import backend, emulated_host
+from pushreduce.communication.runtime.health import heartbeat
+from pushreduce.communication.runtime.health.exit_barrier import ExitBarrier
 from pushreduce.settings.section import BAD_INPUT
 
 SECONDS_TO_FORWARD = 0.5

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import NoReturn
 
-from pushreduce.communication.runtime import backend, shutdown
+from pushreduce.communication.runtime import backend
+from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import this_launch
 
 

@@ -25,9 +25,10 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from pushreduce.communication.runtime import emulated_host, watchdog
+from pushreduce.communication.runtime import emulated_host
+from pushreduce.communication.runtime.health import watchdog
+from pushreduce.communication.runtime.health.watchdog import Watched
 from pushreduce.communication.runtime.launch import BRIDGE
-from pushreduce.communication.runtime.watchdog import Watched
 
 SILENCE_SECONDS = 20.0
 """A host counts as lost if it has not answered for this long. Shorter outages are tolerated."""

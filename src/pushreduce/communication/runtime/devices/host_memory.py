@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from pushreduce.communication.interface.communicator import DeviceGroup, HostGroup
-from pushreduce.communication.runtime.host_devices import HostDevices
+from pushreduce.communication.runtime.devices.host_devices import HostDevices
 
 _DIRECTORY = "/dev/shm"
 
@@ -47,7 +47,7 @@ class HostMemory(HostGroup):
 
     def shared(self, num_elements: int, dtype: torch.dtype) -> torch.Tensor:
         if self.size == 1:
-            return torch.empty(num_elements, dtype=dtype)
+            return torch.empty(num_elements, dtype=dtype, device="cpu")
         path, problem = _new_file(num_elements * dtype.itemsize) if self.rank == 0 else ("", "")
         path, problem = self._allgather((path, problem))[0]
         memory = None

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from pushreduce.communication.interface.communicator import DeviceGroup, HostGroup
-from pushreduce.communication.runtime import shutdown
+from pushreduce.communication.runtime.health import shutdown
 
 _LOOPBACK = "127.0.0.1"
 _SELF_TEST_TIMEOUT = timedelta(minutes=1)

@@ -1,0 +1,1 @@
+"""The GPUs and the shared memory of a host."""
