@@ -81,6 +81,21 @@ store = "file://" + os.path.abspath("store")
 torch.distributed.init_process_group("gloo", store, rank=int(os.environ["NUMBER"]), world_size=2)
 pushreduce.init()
 train()
+
+# With unequal numbers of steps, a call on torch's own group must first release the rank that is still stepping.
+model = torch.nn.Linear(1, 1)
+optimizer = pushreduce.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+for _ in range(3 + 5 * pushreduce.rank()):
+    model(torch.ones(1)).sum().backward()
+    optimizer.step()
+torch.distributed.all_reduce(total := torch.ones(1))
+torch.distributed.all_gather_object(ranks := [None, None], pushreduce.rank())
+assert (total.item(), ranks, torch.distributed.get_backend()) == (2, [0, 1], "gloo")
+if pushreduce.rank() == 0:
+    torch.distributed.send(total, 1)
+else:
+    torch.distributed.recv(total, 0)
+optimizer.finish()
 """
     ranks = by_hand(tmp_path, script(tmp_path, body), lambda rank: {"NUMBER": str(rank)})
     assert [each.exit_code for each in ranks] == [0, 0], ranks
@@ -214,8 +229,12 @@ def test_a_killed_rank_is_named_and_ends_the_other(tmp_path):
             like_torchrun(0) | {"TORCHELASTIC_USE_AGENT_STORE": "True", "PET_NNODES": "2:4"},
             "start torchrun with TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1",
         ),
+        (
+            {"ACCELERATE_USE_CPU": "True", "KMP_BLOCKTIME": "1", "MASTER_ADDR": "127.0.0.1"},
+            "`accelerate launch --cpu` starts one process that would train alone",
+        ),
     ],
-    ids=["no address", "the wrong backend", "an elastic job that would hang"],
+    ids=["no address", "the wrong backend", "an elastic job that would hang", "accelerate on CPUs"],
 )
 def test_a_job_that_cannot_start_says_why(variables, message, tmp_path):
     (finished,) = by_hand(tmp_path, script(tmp_path, "pushreduce.init()\n"), lambda _: variables, num_ranks=1)

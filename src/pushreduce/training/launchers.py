@@ -44,9 +44,13 @@ def start_command(size: int, local_size: int) -> str:
     """
     program, is_one_host = program_command(), local_size == size
     if _TORCHRUN_VARIABLE in os.environ:
-        hosts = f"--nnodes {-(-size // local_size)} --rdzv-backend c10d --rdzv-endpoint HOST"
         target = program.removeprefix("python ") if program.startswith("python ") else f"-m {program}"
-        return f"torchrun {'--standalone' if is_one_host else hosts} --nproc-per-node {local_size} {target}"
+        options = (
+            f"--standalone --nproc-per-node {local_size}"
+            if is_one_host
+            else "[each host's options as before]"
+        )
+        return f"torchrun {options} {target}"
     for depth, (_, words) in enumerate(_ancestors()):
         line = " ".join(words)
         if depth == 0 and size > 1 and line.startswith("slurmstepd"):

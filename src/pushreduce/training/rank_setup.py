@@ -18,7 +18,8 @@ from pushreduce import workloads
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.environment import describe_environment
-from pushreduce.communication.runtime.health import stop_signals
+from pushreduce.communication.runtime.health import shutdown, stop_signals
+from pushreduce.communication.runtime.launch import is_torchrun
 from pushreduce.training import console
 from pushreduce.training.device import choose_device
 from pushreduce.training.evaluate import score_together
@@ -154,6 +155,10 @@ def run_rank(
             _copy_records(loop)
     if ended:
         return 0
+    if is_torchrun() and communicator.local_rank == 0 < communicator.rank:  # Each host has its own terminal.
+        shutdown.say(
+            "the run was stopped and has saved a checkpoint. Rank 0's output shows how to resume it."
+        )
     # All ranks return the same code, because launchers differ in how they combine different ones.
     return 128 + next(filter(None, communicator.allgather(stop_signal())), signal.SIGTERM)
 

@@ -13,9 +13,8 @@ from pushreduce.communication.mpi.collectives import two_stage_averages
 from pushreduce.communication.mpi.self_test import check_averages
 
 process = connection.start(quiet=True)
-horovod_mpi = import_module(
-    "pushreduce.communication.mpi.horovod_mpi"
-)  # It loads MPI, which must start first.
+# It loads MPI, which must start first.
+horovod_mpi = import_module("pushreduce.communication.mpi.horovod_mpi")
 rank, size = process.rank, process.size
 lazy_gpu.install(uuid=rank)
 horovod_mpi.SEGMENT_BYTES = two_stage_averages.SEGMENT_BYTES = 512

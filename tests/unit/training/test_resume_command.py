@@ -76,8 +76,7 @@ def test_torchrun_is_named_with_its_own_syntax(monkeypatch, argv0, target):
     monkeypatch.setattr(sys, "argv", [argv0])
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
     assert launchers.start_command(2, 2) == f"torchrun --standalone --nproc-per-node 2 {target}"
-    hosts = "--nnodes 3 --rdzv-backend c10d --rdzv-endpoint HOST"
-    assert launchers.start_command(6, 2) == f"torchrun {hosts} --nproc-per-node 2 {target}"
+    assert launchers.start_command(6, 2) == f"torchrun [each host's options as before] {target}"
 
 
 def test_a_torchrun_job_is_its_agent_and_its_options(monkeypatch):

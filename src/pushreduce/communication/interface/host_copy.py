@@ -33,9 +33,8 @@ class HostCopy:
             tensor.record_stream(stream)  # Keeps the compute stream from reusing the memory too early.
         with torch.cuda.stream(stream):
             self._on_host.copy_(tensor, non_blocking=True)
-        self._arrived = torch.cuda.Event(
-            blocking=True
-        )  # A thread that waits for it sleeps instead of spinning.
+        # A thread that waits for it sleeps instead of spinning.
+        self._arrived = torch.cuda.Event(blocking=True)
         self._arrived.record(compute_stream if stream is None else stream)
 
     @property

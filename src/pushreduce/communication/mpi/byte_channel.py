@@ -50,9 +50,8 @@ class MPIByteChannel(ByteChannel):
             self._receiving.setdefault(status.source, deque()).append((announced.Irecv(buffer), buffer))
         arrived = []
         for source, queue in self._receiving.items():
-            while (
-                queue and queue[0][0].Test()
-            ):  # A short message may complete before a long one that preceded it.
+            # A short message may complete before a long one that preceded it.
+            while queue and queue[0][0].Test():
                 arrived.append((source, bytes(queue.popleft()[1])))
         self._num_received += len(arrived)
         return arrived

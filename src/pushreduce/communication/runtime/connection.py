@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from pushreduce.communication.runtime import backend as backends
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.communication.runtime.launch import StartupError
+from pushreduce.communication.runtime.launch import StartupError, find_launcher_problem, this_launch
 
 if TYPE_CHECKING:  # This import needs torch, and reporting bad settings should not have to load torch.
     from pushreduce.communication.interface.communicator import Communicator
@@ -32,7 +33,7 @@ def connect(
         settings: the program's settings by option name. They must be the same on all ranks.
         backend: "mpi" (Horovod and MPI), "torch" (torch.distributed) or "auto".
     """
-    problem = backends.use(backend) or problem
+    problem = backends.use(backend) or problem or find_launcher_problem(this_launch(), os.environ)
     shutdown.install_exception_hook()
     try:
         return backends.current().connect(problem, worker, settings or {})

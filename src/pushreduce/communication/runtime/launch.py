@@ -93,6 +93,18 @@ def this_launch() -> Launch:
     return launch
 
 
+def find_launcher_problem(job: Launch, environment: Mapping[str, str]) -> str:
+    """Returns an error message if a launcher was asked for several ranks but has started this one alone, or ""."""
+    # Accelerate sets the first two variables for --cpu, and the third only for several processes or machines.
+    is_accelerate = (environment.get("ACCELERATE_USE_CPU"), environment.get("KMP_BLOCKTIME")) == ("True", "1")
+    if job.variable is None and is_accelerate and "MASTER_ADDR" in environment:
+        return (
+            "`accelerate launch --cpu` starts one process that would train alone: start the script with torchrun, or "
+            "unset MASTER_ADDR if one process is intended"
+        )
+    return ""
+
+
 def is_torchrun(environment: Mapping[str, str] = os.environ) -> bool:
     """Returns whether torchrun itself has started this process."""
     return "TORCHELASTIC_RUN_ID" in environment

@@ -22,6 +22,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import backend
 from pushreduce.integrations.collectives import tensors
 from pushreduce.integrations.collectives.coordinator import Coordinator
+from pushreduce.integrations.collectives.own_group import coordinate_calls
 from pushreduce.integrations.patching import replace_everywhere
 
 BACKEND = "pushreduce"
@@ -134,7 +135,8 @@ def start(coordinator: Coordinator) -> None:
     own. Any other call is taken to be left over from a DDP script, and does nothing. A `MASTER_PORT` that the torch
     backend has used does not count, because the launcher has set it.
     """
-    launchers_port = os.environ.get("MASTER_PORT") if backend.name() == "torch" else None
+    is_torch_backend = backend.name() == "torch"
+    launchers_port = os.environ.get("MASTER_PORT") if is_torch_backend else None
     ranks = coordinator.communicator
     variables = {
         "RANK": ranks.rank,
@@ -148,6 +150,10 @@ def start(coordinator: Coordinator) -> None:
         BACKEND, lambda *_: ProcessGroupOverMPI(coordinator), devices=["cpu", "cuda"]
     )
     original = dist.init_process_group
+
+    @functools.cache
+    def coordinate_torchs_own() -> None:
+        coordinate_calls(coordinator, lambda group: isinstance(group, ProcessGroupOverMPI))
 
     def start_ours() -> None:
         if not dist.is_initialized():
@@ -163,8 +169,12 @@ def start(coordinator: Coordinator) -> None:
         if isinstance(dist.group.WORLD, ProcessGroupOverMPI):
             dist.destroy_process_group()
         original(*arguments, **keywords)
+        if is_torch_backend:
+            coordinate_torchs_own()
 
     replace_everywhere(original, init_process_group)
+    if is_torch_backend and dist.is_initialized():
+        coordinate_torchs_own()
     start_ours()
 
 

@@ -111,9 +111,8 @@ def _with_rounded_messages(check: Check, wire_dtype: str, recording: Recording) 
         # In float32, a value near the middle between two 16-bit numbers may be rounded the other way.
         tolerance = _TOLERANCES[check.dtype] if check.dtype == "float64" else coarse
         return _difference(check, check.settings, recording), tolerance
-    except (
-        ValueError
-    ):  # Not every oracle models rounding. If the events are wrong, it raises the error again.
+    # Not every oracle models rounding. If the events are wrong, it raises the error again.
+    except ValueError:
         return _difference(check, replace(check.settings, wire_dtype="full"), recording), coarse
 
 

@@ -64,9 +64,8 @@ class _Watch:
         # holding Python's, so that the waiting thread can still count the missing answers.
         _basics.MPI_LIB_CTYPES.horovod_process_set_size(_NO_RANK)
         try:
-            hvd.broadcast_async_(
-                torch.empty(1, device="cpu"), _NO_RANK, name="probe"
-            )  # Horovod refuses it and sends nothing.
+            # Horovod refuses it and sends nothing.
+            hvd.broadcast_async_(torch.empty(1, device="cpu"), _NO_RANK, name="probe")
         except ValueError:  # It has objected to the root, which it checks only while the thread runs.
             self._num_unanswered = 0
         except HorovodInternalError:  # It has answered that it is shut down.

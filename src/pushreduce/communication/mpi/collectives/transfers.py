@@ -45,9 +45,8 @@ class Transfer:
             while not self.is_done and self._is_ready():
                 has_advanced = True
                 try:
-                    with (
-                        torch.inference_mode()
-                    ):  # Only this mode may write to tensors that were created in it.
+                    # Only this mode may write to tensors that were created in it.
+                    with torch.inference_mode():
                         self._is_ready = next(self._steps)
                 except StopIteration:
                     self.is_done = True
@@ -110,9 +109,8 @@ class Transfers:
             del source  # Its memory had to stay allocated until now.
             yield from _completion(operation(sent, received))
             with arrivals.at_once():
-                result.data.copy_(
-                    received, non_blocking=True
-                )  # Like Horovod's writes, this bypasses autograd.
+                # Like Horovod's writes, this bypasses autograd.
+                result.data.copy_(received, non_blocking=True)
             yield arrivals.mark()
 
         return steps(source)
