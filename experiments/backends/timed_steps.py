@@ -26,7 +26,7 @@ ALGORITHMS = {
     "sgp": ("sgp", {}),
     "sgp --staleness 1": ("sgp", {"staleness": 1}),
 }
-NUM_LAYERS, NUM_WARM_UP_STEPS, NUM_STEPS = 16, 3, 10
+NUM_LAYERS, NUM_WARM_UP_STEPS, NUM_STEPS = 16, 3, 8
 
 
 def seconds_per_step(communicator: Communicator, label: str, megabytes: float, step_seconds: float) -> float:

@@ -135,11 +135,11 @@ def test_the_clock_and_wait_until(ranks):
 def test_a_rounded_average_loses_nothing(ranks, dtype, num_elements, monkeypatch):
     """The mean and the ranks' residuals add up to the original values, and all ranks get the same mean."""
     if ranks.real:
-        if backend.name() == "mpi":
-            from pushreduce.communication.mpi.collectives import two_stage_averages as module
-        else:
-            from pushreduce.communication.torch_distributed import operations as module
-        monkeypatch.setattr(module, "SEGMENT_BYTES", 512)
+        sizes = {
+            "mpi": "pushreduce.communication.mpi.collectives.two_stage_averages.SEGMENT_BYTES",
+            "torch": "pushreduce.communication.torch_distributed.direct_average.CHUNK_BYTES",
+        }
+        monkeypatch.setattr(sizes[backend.name()], 512)
 
     def body(communicator):
         generator = torch.Generator().manual_seed(communicator.rank)
@@ -156,6 +156,21 @@ def test_a_rounded_average_loses_nothing(ranks, dtype, num_elements, monkeypatch
 
     results = ranks.run(body)
     assert all(mean == results[0] for mean in results)
+
+
+@pytest.mark.real
+def test_the_torch_backends_averages_for_many_ranks_equal_those_for_few(ranks, monkeypatch):
+    if backend.name() != "torch":
+        pytest.skip("only the torch backend has two ways to average")
+
+    def body(communicator):
+        residual = vector(communicator.rank, 5001) / 3
+        rounded = communicator.average_rounded_async(residual, "x", torch.bfloat16).wait()
+        return communicator.average(vector(communicator.rank, 5001), "x"), rounded.clone(), residual
+
+    for_few = ranks.run(body)
+    monkeypatch.setattr("pushreduce.communication.torch_distributed.direct_average.MAX_RANKS", 0)
+    torch.testing.assert_close(ranks.run(body), for_few, rtol=0, atol=0)
 
 
 def test_averages_of_both_kinds_match_by_name(ranks):

@@ -201,4 +201,4 @@ def stop() -> None:
 
 
 def describe() -> dict[str, Any]:
-    return {"all_reduce": "gloo on CPUs, NCCL on GPUs", "settings_made": dict(_settings_made)}
+    return {"all_reduce": "over gloo on CPUs, and NCCL on GPUs", "settings_made": dict(_settings_made)}

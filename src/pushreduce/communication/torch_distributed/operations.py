@@ -14,6 +14,7 @@ import torch
 from pushreduce.communication.interface.averages import SEGMENT_BYTES
 from pushreduce.communication.interface.communicator import dtype_of_sum
 from pushreduce.communication.interface.rounding import part_of, rounded_mean, split_rounded
+from pushreduce.communication.torch_distributed import direct_average
 from pushreduce.communication.torch_distributed.links import ending_job_on_failure
 
 _SEGMENTS_IN_FLIGHT = 2
@@ -70,7 +71,7 @@ class Runner:
             if first.kind == "broadcast":
                 _pipeline([self._broadcast(group, first.target)])
             elif first.kind == "rounded average":
-                _pipeline(self._rounded_segments(group, first.source, first.target))
+                self._average_rounded(group, first.source, first.target)
             elif len(operations) == 1 and first.source.is_contiguous() and first.target.is_contiguous():
                 self._average_in_segments(group, first.source.view(-1), first.target.view(-1))
             else:
@@ -101,9 +102,21 @@ class Runner:
         finished.synchronize()
 
     def _average_in_segments(self, group: Any, source: torch.Tensor, target: torch.Tensor) -> None:
-        length = SEGMENT_BYTES // dtype_of_sum(source.dtype).itemsize
+        stages = direct_average.stages if self._is_direct(source) else self._average
+        num_bytes, depth = self._segments_of(source)
+        length = num_bytes // dtype_of_sum(source.dtype).itemsize
         pairs = zip(source.split(length), target.split(length), strict=True)
-        _pipeline(self._average(group, *pair) for pair in pairs)
+        _pipeline((stages(group, *pair) for pair in pairs), depth)
+
+    def _is_direct(self, tensor: torch.Tensor) -> bool:
+        """Returns whether `tensor` is averaged with point-to-point messages instead of the group's collectives."""
+        return tensor.device.type == "cpu" and self._size <= direct_average.MAX_RANKS
+
+    def _segments_of(self, tensor: torch.Tensor) -> tuple[int, int]:
+        """Returns the bytes in a segment of `tensor`, and the number of segments that may be in flight."""
+        if self._is_direct(tensor):
+            return direct_average.CHUNK_BYTES, direct_average.CHUNKS_IN_FLIGHT
+        return SEGMENT_BYTES, _SEGMENTS_IN_FLIGHT
 
     def _average(self, group: Any, source: torch.Tensor, target: torch.Tensor) -> Iterator[Any]:
         wire = dtype_of_sum(source.dtype)
@@ -137,27 +150,34 @@ class Runner:
         if dense is not tensor and self._rank > 0:
             tensor.copy_(dense)
 
-    def _rounded_segments(
-        self, group: Any, buffer: torch.Tensor, means: torch.Tensor
-    ) -> Iterator[Iterator[Any]]:
-        """Yields the stages of `Communicator.average_rounded_async` for each slice of the parts."""
+    def _average_rounded(self, group: Any, buffer: torch.Tensor, means: torch.Tensor) -> None:
+        """Implements `Communicator.average_rounded_async`, for one slice of all parts after another."""
         parts = split_rounded(buffer, means.dtype, self._size)
         residual = part_of(buffer, self._rank, self._size)
 
-        def stages(columns: slice) -> Iterator[Any]:
+        def by_collectives(columns: slice) -> Iterator[Any]:
             sent = parts[:, columns].contiguous()
             received = torch.empty_like(sent)
             yield lambda: group.alltoall_base(_as_bytes(received), _as_bytes(sent), [], [])
             mean = rounded_mean(received.unbind(), residual[columns])
             yield lambda: group.allgather([_as_bytes(row) for row in means[:, columns]], _as_bytes(mean))
 
-        length = max(1, SEGMENT_BYTES // (self._size * means.element_size()))
-        for start in range(0, parts.shape[1], length):
-            yield stages(slice(start, start + length))
+        def directly(columns: slice) -> Iterator[Any]:
+            def reduce(received: Sequence[torch.Tensor]) -> None:
+                means[self._rank, columns] = rounded_mean(received, residual[columns])
+
+            return direct_average.exchange(
+                group, parts[:, columns].unbind(), reduce, means[:, columns].unbind()
+            )
+
+        stages = directly if self._is_direct(buffer) else by_collectives
+        num_bytes, depth = self._segments_of(buffer)
+        length = max(1, num_bytes // (self._size * means.element_size()))
+        _pipeline((stages(slice(start, start + length)) for start in range(0, parts.shape[1], length)), depth)
 
 
-def _pipeline(segments: Iterable[Iterator[Any]]) -> None:
-    """Runs generators in turn, in an order that does not depend on timing.
+def _pipeline(segments: Iterable[Iterator[Any]], depth: int = _SEGMENTS_IN_FLIGHT) -> None:
+    """Runs up to `depth` generators in turn, in an order that does not depend on timing.
 
     A generator yields a function that starts a collective call, and it continues once that call is complete.
     """
@@ -176,7 +196,7 @@ def _pipeline(segments: Iterable[Iterator[Any]]) -> None:
 
     for segment in segments:
         advance(segment)
-        while len(in_flight) >= _SEGMENTS_IN_FLIGHT:
+        while len(in_flight) >= depth:
             complete_oldest()
     while in_flight:
         complete_oldest()

@@ -1,0 +1,95 @@
+"""Averages CPU tensors with point-to-point messages: a reduce-scatter, and then an all-gather of the means.
+
+gloo sends a message only after the receiver has said that it is ready. Its own all-reduce says so one step at a time,
+and on a saturated link each of those notices waits behind the data. Here a rank posts all receives of a chunk at its
+start, and several chunks are in flight, so the link stays busy. The sums are in rank order, whatever the chunks are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import torch
+
+from pushreduce.communication.interface.communicator import dtype_of_sum
+from pushreduce.communication.interface.rounding import part_of
+from pushreduce.communication.torch_distributed.groups import FOREVER
+
+MAX_RANKS = 16
+"""With more ranks, a message to each of them costs more than gloo's ring."""
+CHUNK_BYTES, CHUNKS_IN_FLIGHT = 2 << 20, 8
+_SMALL_BYTES = 4096
+"""Up to this size, every rank receives and sums the whole tensor, which saves the second stage."""
+_PARTS, _MEANS = 0, 1  # the tags of the two stages
+
+
+class _Transfers:
+    """Sends and receives that are waited for together."""
+
+    def __init__(self, works: list[Any]) -> None:
+        self._works = works
+
+    def wait(self) -> None:
+        for work in self._works:
+            work.wait(FOREVER)
+
+
+Stages = Iterator[Callable[[], _Transfers]]
+"""Each stage is a function that starts transfers, and the generator is resumed once those are complete. All ranks must
+start the stages of their chunks in the same order.
+"""
+
+
+def stages(group: Any, source: torch.Tensor, target: torch.Tensor) -> Stages:
+    """Yields the stages that average one chunk [num_elements] into `target`, which may be `source` itself."""
+    rank, size = group.rank(), group.size()
+    values = source.to(dtype_of_sum(source.dtype))
+    result = target if target.dtype == values.dtype else values
+    is_small = values.nbytes <= _SMALL_BYTES
+    parts = [values if is_small else part_of(values, peer, size) for peer in range(size)]
+    means = [result if is_small else part_of(result, peer, size) for peer in range(size)]
+
+    def reduce(received: Sequence[torch.Tensor]) -> None:
+        total = torch.add(received[0], received[1], out=received[0 if rank > 0 else 1])
+        for each in received[2:]:
+            total.add_(each)
+        torch.div(total, size, out=means[rank])  # Dividing last keeps sums of whole numbers exact.
+
+    yield from exchange(group, parts, reduce, None if is_small else means)
+    if result is not target:
+        target.copy_(result)
+
+
+def exchange(
+    group: Any,
+    parts: Sequence[torch.Tensor],
+    reduce: Callable[[Sequence[torch.Tensor]], object],
+    means: Sequence[torch.Tensor] | None,
+) -> Stages:
+    """Yields the stages of a reduce-scatter and an all-gather.
+
+    Args:
+        parts: the tensor that this rank sends to each rank.
+        reduce: takes this rank's part from all ranks, and writes their mean to this rank's entry of `means`.
+        means: the tensor that receives each rank's mean, or None to leave out the all-gather. It may be the same as the
+            part for that rank, because the mean cannot arrive before that part has been sent.
+    """
+    rank, size = group.rank(), group.size()
+    peers = [(rank + distance) % size for distance in range(1, size)]
+    received = [parts[rank] if peer == rank else torch.empty_like(parts[rank]) for peer in range(size)]
+    gathering: list[Any] = []
+
+    def start(call: Callable[..., Any], tensors: Sequence[torch.Tensor], tag: int) -> list[Any]:
+        return [call([tensors[peer]], peer, tag) for peer in peers if tensors[peer].numel() > 0]
+
+    def scatter() -> _Transfers:
+        works = start(group.recv, received, _PARTS)
+        if means is not None:
+            gathering.extend(start(group.recv, means, _MEANS))
+        return _Transfers(works + start(group.send, parts, _PARTS))
+
+    yield scatter
+    reduce(received)
+    if means is not None:
+        yield lambda: _Transfers(gathering + start(group.send, [means[rank]] * size, _MEANS))
