@@ -164,8 +164,8 @@ def test_the_rounding_error_of_a_dependent_column_is_not_applied(ranks, settings
         algorithm: Any = build(communicator, settings, {"lr": 1.0})
         average = algorithm._average
 
-        def average_differently(what, parts):
-            means = yield from average(what, parts)
+        def average_differently(what, *message):
+            means = yield from average(what, *message)
             if what == "left" and communicator.rank == 0:
                 means[1] *= 1 + 1e-7 * torch.randn(means[1].shape, generator=torch.Generator().manual_seed(1))
             return means

@@ -135,9 +135,8 @@ class PowerSGD(GradientAveraging):
                 self._contributions.own(num_samples), dtype=counters.dtype, device="cpu"
             )
             message = [num_samples * part for part in parts]
-        *means, contributions, counters = yield from self._average(
-            "left", message, [contributions, counters]
-        )  # (4)
+        on_cpu = [contributions, counters]
+        *means, contributions, counters = yield from self._average("left", message, on_cpu)  # (4)
         totals = ControlCounters.sum_from(counters, self.communicator.size)
         if totals.samples > 0:
             torch._foreach_div_(means, contributions[-1])
