@@ -44,14 +44,23 @@ def is_cut(cluster, host: str) -> bool:
     )
 
 
-def num_datagrams(cluster, host: str) -> int:
-    """Returns the number of UDP datagrams that have reached the host on a port without a listener."""
+def counter(cluster, host: str, protocol: str, name: str) -> int:
+    """Returns one of the host's network statistics."""
     names, values = (
         line.split()
         for line in Path(f"/proc/{cluster.holder(host)}/net/snmp").read_text().splitlines()
-        if line.startswith("Udp:")
+        if line.startswith(f"{protocol}:")
     )
-    return int(values[names.index("NoPorts")])
+    return int(values[names.index(name)])
+
+
+def num_datagrams(cluster, host: str) -> int:
+    """Returns the number of UDP datagrams that have reached the host on a port without a listener."""
+    return counter(cluster, host, "Udp", "NoPorts")
+
+
+def num_retransmissions(cluster) -> int:
+    return sum(counter(cluster, host, "Tcp", "RetransSegs") for host in ("node0", "node1"))
 
 
 def steps(run: Path, rank: int) -> list[dict]:
@@ -73,9 +82,12 @@ def test_training_survives_a_slower_network_and_an_outage(own, tmp_path):
     launch = ["horovodrun", "-np", "4", "--hostfile", f"{own.directory}/hostfile"]
     run, log = own.disk(0) / "run", own.disk(0) / "run" / "log.txt"
     process = own.start("run", "--", *launch, *warm_training(*training.split()), cwd=tmp_path)
-    wait_until(lambda: process.poll() is not None or (log.exists() and "watch it" in log.read_text()))
+    copy = own.disk(1) / "run" / "log.txt"  # The ranks copy the log just before their first step.
+    wait_until(lambda: process.poll() is not None or (copy.exists() and "watch it" in copy.read_text()))
+    before = num_retransmissions(own)
     cut = own.call("change", "--outage-seconds", f"{OUTAGE_SECONDS / STRETCH:g}", "--host", "0")
     assert cut.returncode == 0, cut.stderr
+    assert num_retransmissions(own) > before, "the outage has hit the job's traffic"
     slower = own.call("change", "--rate", "20mbit", "--host", "1")
     assert slower.returncode == 0, slower.stderr
     assert process.poll() is None, "it trains while its network changes"
@@ -98,8 +110,6 @@ def test_training_survives_a_slower_network_and_an_outage(own, tmp_path):
     for rank, factor in enumerate([1.0, 1.0, SLOWNESS, SLOWNESS]):
         shortest = min(record["compute_seconds"] for record in steps(run, rank))
         assert shortest >= 0.99 * STEP_SECONDS * STRETCH * factor
-    longest = max(record["blocked_seconds"] for rank in range(4) for record in steps(run, rank))
-    assert longest > OUTAGE_SECONDS / 2, "the outage was felt"
 
     assert_oracle_agrees(run)
 
