@@ -75,6 +75,7 @@ def main() -> None:
                     | {f"{backend}_seconds": seconds[backend][algorithm] for backend in sorted(order)}
                     for algorithm in seconds["mpi"]
                 ]
+                print(f"{name}, round {number + 1}: {json.dumps(seconds)}", flush=True)
         finally:
             cluster.remove()
     write_rows(HERE / "speed.csv", rows, num_digits=4)

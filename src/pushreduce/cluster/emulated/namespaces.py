@@ -59,7 +59,8 @@ def build(cluster: Cluster, start_ssh: Callable[[Cluster], None]) -> None:
         _write_attributes(cluster)
         _make_disks(cluster)
         for command in plan.build_commands(cluster):
-            call(command)
+            with _signals_deferred():
+                call(command)
         if cluster.has_fair_links:
             for command in fair_links.commands(cluster):
                 call(command)
@@ -69,6 +70,16 @@ def build(cluster: Cluster, start_ssh: Callable[[Cluster], None]) -> None:
     except BaseException:
         remove(cluster.name)
         raise
+
+
+@contextmanager
+def _signals_deferred() -> Iterator[None]:
+    """Holds back stop signals. A command that one of them interrupts may create a namespace after the clean-up."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def _write_attributes(cluster: Cluster) -> None:
