@@ -68,8 +68,10 @@ def main() -> None:
     count(worker, "average_gradients", checks=1, compute=-1)
     count(worker.algorithm, "average_gradients", checks=-1)
     count(worker.drift, "before_update", checks=1)
-    for method in ("_post_vote", "_sample", "_scale", "_gradients", "_missing", "_buffers"):
+    for method in ("_post_vote", "_sample", "_scale", "_gradients", "_missing"):
         count(worker.early_average, method, checks=1)
+    for method in ("have_changed", "layout"):
+        count(getattr(worker.early_average, "_buffers", None), method, checks=1)
     (thread,) = (each for each in threading.enumerate() if each.name == "side channel")
     thread_clock = time.pthread_getcpuclockid(thread.ident or 0)
     percentages, compute_ms = [], []

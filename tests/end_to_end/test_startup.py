@@ -376,7 +376,7 @@ ctypes.CDLL(copy)
 
 DIFFERENT = {
     "a version": (
-        "host_facts._PACKAGES = ('numpy',); host_facts.version = lambda _: '1.0'",
+        "host_facts.version = lambda name, real=host_facts.version: '1.0' if name == 'numpy' else real(name)",
         "numpy is 1.0 on rank 1",
     ),
     "a file": (
