@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from experiments.harness.checkout import ROOT, activated_environment
 
@@ -16,21 +17,37 @@ SCRIPT = ROOT / "scripts" / "emulated_cluster"
 TIMEOUT_SECONDS = 120.0
 STATE = Path("/run/pushreduce-cluster")
 NETWORK_NAMESPACES = Path("/run/netns")
+HEADER_BYTES = 66
+"""The size of the Ethernet, IP and TCP headers of a packet, with time stamps."""
 
 
 @contextmanager
 def hosts(
-    name: str, num_hosts: int, link_mbit: float, stretch: float, *, has_fair_links: bool = False
+    name: str,
+    num_hosts: int,
+    link_mbit: float,
+    stretch: float,
+    *,
+    has_fair_links: bool = False,
+    delay_ms: float = 0.0,
+    jitter_ms: float = 0.0,
 ) -> Iterator[Path]:
-    """Creates a cluster, yields its hostfile, and removes the cluster afterwards."""
+    """Creates a cluster, yields its hostfile, and removes the cluster afterwards.
+
+    Args:
+        delay_ms: the round-trip time between any two hosts.
+        jitter_ms: the most by which a round trip is shorter or longer.
+    """
     words = ["--name", name, "--hosts", str(num_hosts), "--rate", f"{link_mbit:g}mbit"]
     words += ["--stretch", f"{stretch:g}", *(["--fair-links"] if has_fair_links else [])]
+    words += ["--delay", f"{delay_ms:g}", "--jitter", f"{jitter_ms:g}"]
     try:
         done = subprocess.run(
             [str(SCRIPT), "up", *words], capture_output=True, text=True, env=activated_environment()
         )
         if done.returncode:
             raise ValueError(done.stderr.strip().removeprefix("error: "))
+        sys.stderr.write(done.stderr)  # Warnings.
     except BaseException as error:
         # After a ValueError, a cluster of that name may belong to another user, so leave it alone.
         if not isinstance(error, ValueError):
@@ -51,6 +68,33 @@ def on_all_hosts(name: str, hostfile: Path, program: Sequence[str]) -> list[str]
     """Returns the command that runs Python with the arguments `program` on all ranks of a cluster."""
     launch = [sys.executable, str(ROOT / "scripts" / "launch"), "--hostfile", str(hostfile)]
     return [str(SCRIPT), "run", "--name", name, "--", *launch, sys.executable, *program]
+
+
+class Sent(NamedTuple):
+    """What a host's link has sent, counted in Ethernet frames with their headers."""
+
+    num_bytes: int
+    num_packets: int
+
+    @property
+    def payload_bytes(self) -> int:
+        """The bytes without the headers, if all packets are TCP's."""
+        return self.num_bytes - HEADER_BYTES * self.num_packets
+
+
+def sent_by(name: str, host: int) -> Sent:
+    """Returns what a host has sent since its link got a rate limit. It also works from inside the cluster.
+
+    It asks the shaper, because the interface counts up to 64 kB of TCP data as one packet with one header.
+    """
+    command = ["tc", "-s", "-j", "-n", f"pushreduce-{name}-node{host}", "qdisc", "show", "dev", "eth0"]
+    queues = json.loads(subprocess.check_output(command, timeout=TIMEOUT_SECONDS))
+    for queue in queues:
+        if queue["kind"] == "tbf":
+            return Sent(queue["bytes"], queue["packets"])
+    raise ValueError(
+        f"host {host} of cluster {name} has an unlimited link, which counts nothing: give it a rate"
+    )
 
 
 class Emulated:

@@ -31,7 +31,7 @@ import signal
 import sys
 
 from pushreduce.cli.entry import fail
-from pushreduce.cluster.emulated import host_failures, links, namespaces, plan, running, secure_shell
+from pushreduce.cluster.emulated import delay, host_failures, links, namespaces, plan, running, secure_shell
 from pushreduce.cluster.emulated.description import describe
 from pushreduce.cluster.emulated.namespaces import SystemRefusalError
 from pushreduce.cluster.emulated.plan import Cluster, UserError
@@ -77,6 +77,15 @@ def build_parser() -> Parser:
         "--rate",
         default="100mbit",
         help='The bandwidth of each link in each direction, or "unlimited". (default: %(default)s)',
+    )
+    up_parser.add_argument(
+        "--delay", default="0", metavar="MS", help="The round-trip time between any two hosts. (default: 0)"
+    )
+    up_parser.add_argument(
+        "--jitter",
+        default="0",
+        metavar="MS",
+        help="The most by which a round trip is shorter or longer, at random. (default: 0)",
     )
     up_parser.add_argument(
         "--ranks-per-host",
@@ -181,6 +190,8 @@ def up(arguments: argparse.Namespace) -> int:
     """Builds a cluster."""
     ssh = secure_shell.choose(arguments.ssh)
     slow_hosts = plan.parse_slow_hosts(arguments.slow_host)
+    delay_ms = delay.parse_milliseconds("--delay", arguments.delay)
+    jitter_ms = delay.parse_milliseconds("--jitter", arguments.jitter)
     with namespaces.lock():
         plan.check_name(arguments.name)
         if namespaces.is_whole(arguments.name):
@@ -199,7 +210,11 @@ def up(arguments: argparse.Namespace) -> int:
             arguments.stretch,
             arguments.fair_links,
             arguments.private_disks,
+            delay_ms,
+            jitter_ms,
+            namespaces.choose_delay() if delay_ms else None,
         )
+        delay.check(cluster)
         if namespaces.remove(arguments.name):
             print(f"removed what was left of an earlier cluster {arguments.name}", file=sys.stderr)
         namespaces.build(cluster, secure_shell.start)

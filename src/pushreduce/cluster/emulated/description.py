@@ -16,6 +16,9 @@ def describe(cluster: Cluster) -> str:
         f"cluster {cluster.name}: hosts {first} ({cluster.address(first)}) to {last} ({cluster.address(last)}), "
         f"{slots} each, links {cluster.rate} each way, ssh by {way}"
     ]
+    if cluster.delay_by is not None:
+        jitter = f", give or take up to {cluster.jitter_ms:g} ms" if cluster.jitter_ms else ""
+        lines.append(f"  round trip between hosts: {cluster.delay_ms:g} ms{jitter}, by {cluster.delay_by}")
     built = cluster.rate if cluster.rate == "unlimited" else plan.rate_of(plan.bits_per_second(cluster.rate))
     if changed := [f"{host} {link.rate}" for host, link in present.items() if link.rate != built]:
         lines.append(f"  changed links: {', '.join(changed)}")

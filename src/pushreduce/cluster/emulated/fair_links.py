@@ -27,7 +27,9 @@ _MIN_SOCKET_BYTES = 16384
 
 def commands(cluster: Cluster) -> list[list[str]]:
     """Returns the commands to run after `plan.build_commands`. A later change of rate keeps queues and socket sizes."""
-    socket_bytes = max(_MIN_SOCKET_BYTES, round(plan.bits_per_second(cluster.rate) / 8 * _SOCKET_SECONDS))
+    # A socket also keeps what is in flight, and a program may refill it only once a third of it is free.
+    seconds = _SOCKET_SECONDS + 2 * (cluster.delay_ms + cluster.jitter_ms) / 1000
+    socket_bytes = max(_MIN_SOCKET_BYTES, round(plan.bits_per_second(cluster.rate) / 8 * seconds))
     limit_sockets = f"echo 4096 {_MIN_SOCKET_BYTES} {socket_bytes} > /proc/sys/net/ipv4/tcp_wmem"
     found = []
     for host in cluster.hosts:

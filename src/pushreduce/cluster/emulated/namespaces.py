@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from pushreduce.cluster.emulated import fair_links, plan
+from pushreduce.cluster.emulated import delay, fair_links, plan
 from pushreduce.cluster.emulated.plan import Cluster, UserError
 
 GRACE_SECONDS = 3.0
@@ -64,6 +64,8 @@ def build(cluster: Cluster, start_ssh: Callable[[Cluster], None]) -> None:
         if cluster.has_fair_links:
             for command in fair_links.commands(cluster):
                 call(command)
+        if cluster.delay_by is not None:
+            _start_delay_lines(cluster)
         _start_holders(cluster)
         start_ssh(cluster)
         (cluster.directory / "ready").touch()
@@ -105,6 +107,33 @@ def _make_disks(cluster: Cluster) -> None:
             cluster.disk(host).mkdir(exist_ok=True)
     except OSError as error:
         raise UserError(f"--private-disks {parent}: {error.strerror}: choose another directory") from error
+
+
+def choose_delay() -> str:
+    """Returns `netem` if the kernel has it, and otherwise `wirefilter`.
+
+    Raises:
+        UserError: if there is neither.
+    """
+    with suppress(SystemRefusalError):
+        call(["unshare", "--net", "tc", "qdisc", "add", "dev", "lo", "root", "netem"])
+        return "netem"
+    if shutil.which("wirefilter") is None:
+        raise UserError(
+            "--delay needs netem, which this kernel lacks, or wirefilter: install the package vde-wirefilter "
+            "(vde2 on older systems), or the kernel module sch_netem"
+        )
+    return "wirefilter"
+
+
+def _start_delay_lines(cluster: Cluster) -> None:
+    for host in cluster.hosts:
+        for command in delay.splice_commands(cluster, host):
+            call(command)
+        if cluster.delay_by == "wirefilter":
+            path, text = delay.plug_file(cluster, host)
+            path.write_text(text)
+            call(delay.wirefilter_command(cluster, host))
 
 
 def _start_holders(cluster: Cluster) -> None:

@@ -69,6 +69,12 @@ class Cluster:
     """See `fair_links.py`."""
     private_disks: str | None = None
     """The absolute path at which each host sees a directory of its own, or None if the hosts share all files."""
+    delay_ms: float = 0.0
+    """The round-trip time between any two hosts, as it would be if time were not stretched."""
+    jitter_ms: float = 0.0
+    """The most by which a round trip is shorter or longer than `delay_ms`."""
+    delay_by: str | None = None
+    """`netem` or `wirefilter`, or None if there is no delay. See `delay.py`."""
 
     def __post_init__(self) -> None:
         check_name(self.name)
@@ -247,6 +253,12 @@ def rate_commands(cluster: Cluster, host: str, rate: str, shaped: bool) -> list[
     ]
 
 
+def cable_ends(cluster: Cluster, host: str) -> tuple[str, str]:
+    """Returns the devices between which a delay line goes: the peer of the host's interface, and that of its port."""
+    number = cluster.hosts.index(host)
+    return f"outer{number}", f"inner{number}"
+
+
 def build_commands(cluster: Cluster) -> list[list[str]]:
     """Returns the commands that build the network. The host shapes its uplink, and its port shapes the downlink."""
     switch = cluster.switch
@@ -257,7 +269,11 @@ def build_commands(cluster: Cluster) -> list[list[str]]:
     ]
     for host in cluster.hosts:
         namespace = cluster.namespace(host)
-        veth = ["type", "veth", "peer", "name", host, "netns", switch]
+        peer = host
+        if cluster.delay_by is not None:
+            peer, inner = cable_ends(cluster, host)
+            commands.append(["ip", "-n", switch, "link", "add", host, "type", "veth", "peer", "name", inner])
+        veth = ["type", "veth", "peer", "name", peer, "netns", switch]
         commands += [
             ["ip", "netns", "add", namespace],
             ["ip", "link", "add", INTERFACE, "netns", namespace, *veth],
