@@ -28,6 +28,13 @@ _NETEM_PACKETS = 10_000_000
 """netem's limit includes the packets in flight. The links' own queues are the only place where packets are dropped."""
 _TAP_PACKETS = 30_000
 """The packets that may wait for wirefilter to get a CPU."""
+_KEEP_ORDER = """
+file=/sys/class/net/$1/queues/rx-0/rps_cpus
+[ ! -e "$file" ] || sed -n 's/^Cpus_allowed:.//p' /proc/self/status >"$file"
+"""
+"""Makes one CPU receive all packets of a connection. A queue sends from any CPU, and the CPUs overtake each other."""
+REAL_TIME = ["chrt", "--fifo", "1"]
+"""The prefix that lets a command run ahead of all ordinary processes. Otherwise busy hosts would lengthen the delay."""
 
 
 def parse_milliseconds(option: str, text: str) -> float:
@@ -65,7 +72,9 @@ def check(cluster: Cluster) -> None:
 def splice_commands(cluster: Cluster, host: str) -> list[list[str]]:
     """Returns the commands that join the two halves of a host's cable, after `plan.build_commands`."""
     outer, inner = plan.cable_ends(cluster, host)
+    after_queues = [(cluster.switch, outer), (cluster.namespace(host), plan.INTERFACE)]
     if cluster.delay_by == "netem":
+        after_queues.append((cluster.switch, host))
         delay, jitter = (round(1000 * each) for each in _one_way_ms(cluster))
         # With a rate, however high, netem keeps packets in order in spite of jitter.
         netem = f"netem limit {_NETEM_PACKETS} delay {delay}us {jitter}us rate 1000gbit"
@@ -86,7 +95,10 @@ def splice_commands(cluster: Cluster, host: str) -> list[list[str]]:
             f"tc qdisc add dev {source} ingress",
             f"tc filter add dev {source} ingress u32 match u32 0 0 action mirred egress redirect dev {target}",
         ]
-    return [[program, "-n", cluster.switch, *words] for program, *words in map(str.split, lines)]
+    commands = [[program, "-n", cluster.switch, *words] for program, *words in map(str.split, lines)]
+    for namespace, device in after_queues:
+        commands.append(["ip", "netns", "exec", namespace, "sh", "-ec", _KEEP_ORDER, "sh", device])
+    return commands
 
 
 def taps(cluster: Cluster, host: str) -> tuple[str, str]:

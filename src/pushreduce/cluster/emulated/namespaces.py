@@ -126,14 +126,23 @@ def choose_delay() -> str:
     return "wirefilter"
 
 
+def permits_real_time() -> bool:
+    """Returns whether a process can get a real-time priority. Many containers refuse that."""
+    with suppress(SystemRefusalError, FileNotFoundError):
+        call([*delay.REAL_TIME, "true"])
+        return True
+    return False
+
+
 def _start_delay_lines(cluster: Cluster) -> None:
+    priority = delay.REAL_TIME if permits_real_time() else []
     for host in cluster.hosts:
         for command in delay.splice_commands(cluster, host):
             call(command)
         if cluster.delay_by == "wirefilter":
             path, text = delay.plug_file(cluster, host)
             path.write_text(text)
-            call(delay.wirefilter_command(cluster, host))
+            call([*priority, *delay.wirefilter_command(cluster, host)])
 
 
 def _start_holders(cluster: Cluster) -> None:
