@@ -9,7 +9,7 @@ from pathlib import Path
 
 from experiments.harness.checkout import ROOT, TRAIN
 from experiments.harness.checkout import activated_environment as environment
-from experiments.harness.emulated_cluster import TIMEOUT_SECONDS, Emulated, processes_in
+from experiments.harness.emulated_cluster import SCRIPT, TIMEOUT_SECONDS, Emulated, processes_in
 from experiments.harness.jobs import python
 
 __all__ = [
@@ -20,6 +20,7 @@ __all__ = [
     "environment",
     "processes_in",
     "python",
+    "status",
     "wait_until",
     "warm_training",
 ]
@@ -35,6 +36,13 @@ def assert_oracle_agrees(run_dir: Path) -> None:
     command = python(str(ROOT / "scripts" / "replay"), str(run_dir))
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def status(cluster: Emulated) -> str:
+    """Returns the part of the output of `status` that describes this cluster."""
+    done = subprocess.run([SCRIPT, "status"], capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+    assert done.returncode == 0, done.stderr
+    return next(part for part in done.stdout.split("\ncluster ") if cluster.name in part)
 
 
 def wait_until(condition: Callable[[], bool], timeout_seconds: float = TIMEOUT_SECONDS) -> None:

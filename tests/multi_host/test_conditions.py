@@ -12,7 +12,7 @@ import subprocess
 from collections import Counter
 from pathlib import Path
 
-from emulated import ROOT, assert_oracle_agrees, wait_until, warm_training
+from emulated import assert_oracle_agrees, status, wait_until, warm_training
 from test_launchers import mpirun_hosts
 
 from pushreduce.cluster.emulated import plan
@@ -25,14 +25,6 @@ SENDS = "import socket, sys, time; s = socket.socket(socket.AF_INET, socket.SOCK
 SENDS_SOME = SENDS + "for _ in range(int(sys.argv[2])): s.sendto(b'x', (sys.argv[1], 9))"
 SENDS += "while True: s.sendto(b'x', (sys.argv[1], 9)); time.sleep(0.01)"
 NUM_DATAGRAMS = 2000
-
-
-def status(cluster) -> str:
-    """Returns the part of the output of `status` that describes this cluster."""
-    command = [str(ROOT / "scripts" / "emulated_cluster"), "status"]
-    done = subprocess.run(command, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    return next(part for part in done.stdout.split("\ncluster ") if cluster.name in part)
 
 
 def is_cut(cluster, host: str) -> bool:

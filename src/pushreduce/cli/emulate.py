@@ -1,6 +1,7 @@
 """Emulates a cluster of several hosts on this machine, for trying out a slow network. It needs root.
 
     pushreduce emulate up --hosts 8 --rate 100mbit     builds a cluster and prints the path of its hostfile
+    pushreduce emulate up --delay 50 --jitter 10       builds one whose round trips take 40 to 60 ms
     pushreduce emulate run -- COMMAND                  runs a command, such as horovodrun, in the first host
     pushreduce emulate change --rate 10mbit --host 3   changes a link, even while a command runs
     pushreduce emulate change --outage-seconds 5       drops all packets for that time
@@ -16,8 +17,8 @@ both directions. The hosts share this machine's CPUs, its memory and all files o
 other networks. ssh between hosts uses sshd if openssh-server is installed, and a stand-in otherwise. Several clusters
 (--name) can exist at once.
 
-With --stretch K, link rates are divided by K, and steps emulated with `--emulated-step-seconds` take K times as long.
-Give rates and seconds to this command as if time were not stretched.
+With --stretch K, link rates are divided by K, and round trips and steps emulated with `--emulated-step-seconds` take K
+times as long. Give rates and durations to this command as if time were not stretched.
 
 The exit code is 2 after a mistake that you can correct, 1 if the system refuses, and otherwise that of the command.
 """
@@ -219,7 +220,22 @@ def up(arguments: argparse.Namespace) -> int:
             print(f"removed what was left of an earlier cluster {arguments.name}", file=sys.stderr)
         namespaces.build(cluster, secure_shell.start)
         print(describe(cluster))
+        _warn_of_load(cluster)
+    if cluster.delay_by == "wirefilter" and not namespaces.permits_real_time():
+        print(
+            "warning: wirefilter is refused a real-time priority, so round trips grow while the CPUs are busy: "
+            "run this where `chrt --fifo 1 true` succeeds",
+            file=sys.stderr,
+        )
     return 0
+
+
+def _warn_of_load(cluster: Cluster) -> None:
+    if cluster.delay_by is None:
+        return
+    rates = [link.rate for link in links.present(cluster).values()]
+    if warning := delay.load_warning(cluster, rates, len(os.sched_getaffinity(0))):
+        print(f"warning: {warning}", file=sys.stderr)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -232,6 +248,7 @@ def run(arguments: argparse.Namespace) -> int:
         raise UserError(
             f"--host {arguments.host}: cluster {cluster.name} has hosts 0 to {cluster.num_hosts - 1}"
         )
+    namespaces.check_delay_lines(cluster)
     return running.run(cluster, cluster.hosts[arguments.host], command)
 
 
@@ -241,7 +258,7 @@ def change(arguments: argparse.Namespace) -> int:
         "all links" if arguments.host is None else f"host {', '.join(map(str, sorted(set(arguments.host))))}"
     )
     if arguments.rate is not None:
-        links.change_rate(arguments.name, arguments.host, arguments.rate)
+        _warn_of_load(links.change_rate(arguments.name, arguments.host, arguments.rate))
         print(f"{where}: {arguments.rate} each way from now on")
         return 0
     if arguments.loss_percent is not None:

@@ -14,14 +14,19 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 from pushreduce.cluster.emulated import plan
 from pushreduce.cluster.emulated.plan import Cluster, UserError
 
 _MILLISECONDS = re.compile(r"(?P<number>[0-9]+(?:\.[0-9]+)?)(?:ms)?")
-_MAX_ROUND_TRIP_MS = 2000.0
-"""The limit for the stretched delay. ARP gives up after three seconds."""
+_MAX_ROUND_TRIP_MS = 1000.0
+"""The limit for the stretched delay. An ssh login takes about 14 round trips, and `up` waits 20 s for it."""
+_MAX_WIREFILTER_BITS_PER_SECOND = 250e6
+"""The highest rate that wirefilter reliably kept up with, in both directions at once, on a virtual machine."""
+_BITS_PER_CPU_SECOND = 400e6
+"""The TCP traffic with which wirefilter and the kernel's work on its small packets filled one CPU of that machine."""
 _MIN_WIREFILTER_MS = 2.0
 """wirefilter counts whole milliseconds in each direction."""
 _NETEM_PACKETS = 10_000_000
@@ -50,7 +55,7 @@ def parse_milliseconds(option: str, text: str) -> float:
 
 
 def check(cluster: Cluster) -> None:
-    """Refuses a delay or jitter that the cluster cannot have."""
+    """Refuses a delay, jitter or rate that the cluster cannot have."""
     if cluster.jitter_ms > cluster.delay_ms:
         raise UserError(
             f"--jitter {cluster.jitter_ms:g} exceeds --delay {cluster.delay_ms:g}: give at most that"
@@ -67,6 +72,30 @@ def check(cluster: Cluster) -> None:
                     f"{option} {value:g} is too short for wirefilter, and this kernel has no netem: "
                     f"give at least {_MIN_WIREFILTER_MS / cluster.time_stretch:g}, or a larger --stretch"
                 )
+    check_rate(cluster, cluster.rate)
+
+
+def check_rate(cluster: Cluster, rate: str) -> None:
+    """Refuses a rate that the cluster's delay lines would not keep up with."""
+    highest = _MAX_WIREFILTER_BITS_PER_SECOND * cluster.time_stretch
+    if cluster.delay_by == "wirefilter" and (rate == "unlimited" or plan.bits_per_second(rate) > highest):
+        raise UserError(
+            f"--rate {rate} is too fast for wirefilter, which delays packets on a kernel without netem: "
+            f"give at most {plan.rate_of(highest)}, or build the cluster with a larger --stretch"
+        )
+
+
+def load_warning(cluster: Cluster, rates: Iterable[str], num_cpus: int) -> str | None:
+    """Returns a warning if wirefilter would take more than half of the CPUs to fill links of these rates."""
+    if cluster.delay_by != "wirefilter":
+        return None
+    needed = sum(map(plan.bits_per_second, rates)) / cluster.time_stretch / _BITS_PER_CPU_SECOND
+    if needed <= num_cpus / 2:
+        return None
+    return (
+        f"when all links are busy, wirefilter needs about {needed:.1f} of this machine's {num_cpus} CPUs, so links "
+        "and hosts may be slower than requested: use fewer hosts, a lower --rate or a larger --stretch"
+    )
 
 
 def splice_commands(cluster: Cluster, host: str) -> list[list[str]]:

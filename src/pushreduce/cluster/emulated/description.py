@@ -35,8 +35,9 @@ def describe(cluster: Cluster) -> str:
     if cluster.has_fair_links:
         lines.append("  links are shared evenly, and buffers are small")
     if cluster.time_stretch != 1:
+        delays = ", and round trips multiplied by it" if cluster.delay_by is not None else ""
         lines.append(
-            f"  time is stretched by {cluster.time_stretch:g}: link rates are divided by that factor"
+            f"  time is stretched by {cluster.time_stretch:g}: link rates are divided by that factor{delays}"
         )
     lines += [
         f"  horovodrun, Open MPI: {cluster.directory / 'hostfile'}",

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from pushreduce.cluster.emulated import namespaces, packet_loss, plan
+from pushreduce.cluster.emulated import delay, namespaces, packet_loss, plan
 from pushreduce.cluster.emulated.namespaces import SystemRefusalError
 from pushreduce.cluster.emulated.plan import Cluster, UserError
 
@@ -58,6 +58,7 @@ def change_rate(name: str, numbers: Sequence[int] | None, rate: str) -> Cluster:
     with namespaces.lock():
         cluster = namespaces.find(name)
         cluster.check_rate(rate)
+        delay.check_rate(cluster, rate)
         links = present(cluster)
         for host in chosen_hosts(cluster, numbers):
             for command in plan.rate_commands(cluster, host, rate, shaped=links[host].rate != "unlimited"):

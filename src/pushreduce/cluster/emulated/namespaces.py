@@ -7,6 +7,7 @@ their names derive from the cluster's name, so they can be found even if the bui
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import re
 import shutil
@@ -145,6 +146,19 @@ def _start_delay_lines(cluster: Cluster) -> None:
             call([*priority, *delay.wirefilter_command(cluster, host)])
 
 
+def check_delay_lines(cluster: Cluster) -> None:
+    """Refuses a cluster in which a wirefilter has exited, because its host can no longer send."""
+    if cluster.delay_by != "wirefilter":
+        return
+    devices = json.loads(call(["ip", "-j", "-n", cluster.switch, "link", "show"]))
+    connected = {device["ifname"] for device in devices if "LOWER_UP" in device["flags"]}
+    for host in cluster.hosts:
+        if not connected.issuperset(delay.taps(cluster, host)):
+            raise UserError(
+                f"the wirefilter of {host} has exited: run `down` and `up` with --name {cluster.name}"
+            )
+
+
 def _start_holders(cluster: Cluster) -> None:
     holders = {}
     (cluster.directory / "holders").mkdir()
@@ -198,12 +212,13 @@ def find(name: str) -> Cluster:
 
 
 def is_whole(name: str) -> bool:
-    """Returns whether the cluster was completed and all its hosts still exist."""
+    """Returns whether the cluster was completed and all its hosts and delay lines still exist."""
     try:
         cluster = find(name)
         for host in cluster.hosts:
             holder_pid(cluster, host)
-    except UserError:
+        check_delay_lines(cluster)
+    except (UserError, SystemRefusalError):
         return False
     return True
 
