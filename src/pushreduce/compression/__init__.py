@@ -1,1 +1,5 @@
-"""Compressed message formats with error feedback: 16-bit values and low-rank factors."""
+"""Compressed averages with error feedback.
+
+`setting.py` reads the setting `compression`, and `compressors.py` turns it into a `Compressor`, which averages a piece
+of the model. `error_feedback.py` keeps what compression leaves out.
+"""

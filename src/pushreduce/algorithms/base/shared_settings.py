@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, field
+from typing import ClassVar, Literal
 
-from pushreduce.settings.section import SharedName, SharedSection
+from pushreduce.compression.setting import Compression, compression_named
+from pushreduce.settings.section import SettingsError, SharedName, SharedSection
 
 STALENESS = SharedName(
     "staleness",
@@ -23,14 +24,51 @@ RESIDUAL = SharedName("residual", "The treatment of the part of a gradient that 
 
 @dataclass(frozen=True)
 class WireSettings(SharedSection):
-    """The format of messages, for algorithms that can send them in half precision."""
+    """The format of messages, for algorithms that can compress them."""
 
     wire_dtype: Literal["full", "bfloat16", "float16"] = "full"
-    """The precision of messages. The rounding error is added to a later message (error feedback), so it is not lost."""
+    """The precision of messages. It is another way to give the 16-bit values of --compression."""
+    compression: str | None = field(default=None, kw_only=True)
+    """The format of messages: none, bfloat16, float16, 8bit, 4bit, 2bit, 1bit (these four also like 2bit:hadamard, with
+    a random rotation), topk:0.03 (the fraction kept) or lowrank:4. What a message leaves out is added to a later one
+    (error feedback), so it is not lost. SGP takes only the 16-bit formats. By default, messages are not compressed.
+    """
 
     SECTION = "wire"
+    FORMER_DEFAULTS: ClassVar[dict[str, object]] = {
+        "compression": "none"
+    }  # Every algorithm accepts this value.
+
+    @property
+    def chosen_compression(self) -> Compression:
+        """The compression that `compression` or one of the narrower settings selects.
+
+        Raises:
+            SettingsError: if `compression` is malformed, or if two settings select different ones.
+        """
+        chosen = {option: compression_named(name) for option, name in self._compressions_given().items()}
+        if len(set(chosen.values())) > 1:
+            first, *_, last = chosen
+            raise SettingsError(
+                f"{first} and {last} choose different formats for the same messages: keep only one of them"
+            )
+        return next(iter(chosen.values()), Compression())
+
+    def _compressions_given(self) -> dict[str, str]:
+        """Returns the value of `compression` that each given option stands for."""
+        given = {} if self.compression is None else {f"--compression {self.compression}": self.compression}
+        if self.wire_dtype != "full":
+            given[f"--wire-dtype {self.wire_dtype}"] = self.wire_dtype
+        return given
+
+    @property
+    def is_compressed(self) -> bool:
+        return not self.chosen_compression.is_none
 
     @property
     def wire_share(self) -> float:
-        """The size of an element of a message, relative to a float32."""
-        return 1.0 if self.wire_dtype == "full" else 0.5
+        """The size of an element of a message, relative to a float32. For low rank, see `Compression.share_of`."""
+        return self.chosen_compression.bits_per_value / 32
+
+    def check(self) -> None:
+        _ = self.chosen_compression

@@ -18,13 +18,13 @@ SPEC = AlgorithmSpec(
     ),
     payload_description="the weights, by an all-reduce that runs in the background",
     traffic_model_sizes=2.0,
-    payload_model_sizes=lambda settings, shapes: settings.wire_share,
-    # A 16-bit wire format needs one model size for the last mean and another for the message in flight.
+    payload_model_sizes=lambda settings, shapes: settings.chosen_compression.share_of(shapes),
+    # Compression needs one model size for the last mean and another for the residual.
     memory_model_sizes=lambda settings: (
         2.0
         + (settings.elastic_beta < 1.0)
         + (settings.gradient_point not in (None, 1.0))
-        + 2.0 * (settings.wire_dtype != "full")
+        + 2.0 * settings.is_compressed
     ),
     exact="averaging conserves the mean of all workers' weights",
     straggler="the others wait only for its delay beyond `--tau-max` steps, and never with `--tau-max 0`",

@@ -68,13 +68,14 @@ class LASGDSettings(WireSettings):
             )
 
     def check(self) -> None:
+        super().check()
         if self.gradient_point not in (None, 1.0) and self.is_elastic:
             raise SettingsError(
                 f"--gradient-point {self.gradient_point} is measured from the mean, but the elastic form moves only "
                 "part of the way to the mean: leave --elastic-alpha and --elastic-beta at 1"
             )
-        if self.wire_dtype != "full" and self.is_elastic:
+        if self.is_compressed and self.is_elastic:
             raise SettingsError(
-                f"--wire-dtype {self.wire_dtype} rounds the distance to the last mean, but the elastic form does not "
-                "return to that mean: leave --elastic-alpha and --elastic-beta at 1"
+                f"{next(iter(self._compressions_given()))} compresses the distance to the last mean, but the elastic "
+                "form does not return to that mean: leave --elastic-alpha and --elastic-beta at 1"
             )

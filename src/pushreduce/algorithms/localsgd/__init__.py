@@ -7,11 +7,9 @@ from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 def _memory_model_sizes(settings: LocalSGDSettings) -> float:
     """Returns the memory of the message, a delayed mean, and an outer optimizer's weights and momentum.
 
-    A 16-bit wire format also stores the mean, the previous mean and the message in flight.
+    Compression also stores the previous mean and the residual.
     """
-    is_rounded = settings.wire_dtype != "full"
-    has_separate_mean = settings.delay_steps > 0 or is_rounded
-    return 1.0 + has_separate_mean + 2.0 * is_rounded + 2.0 * (settings.outer != "none")
+    return 1.0 + (settings.delay_steps > 0) + 2.0 * settings.is_compressed + 2.0 * (settings.outer != "none")
 
 
 SPEC = AlgorithmSpec(
@@ -25,7 +23,9 @@ SPEC = AlgorithmSpec(
     shows=(Quantity("drift", "drift before the last average", "gauge", "L2 to the mean"),),
     payload_description="the weights, by an all-reduce every `--local-steps` steps",
     traffic_model_sizes=0.25,
-    payload_model_sizes=lambda settings, shapes: settings.wire_share / settings.num_fragments,
+    payload_model_sizes=lambda settings, shapes: (
+        settings.chosen_compression.share_of(shapes) / settings.num_fragments
+    ),
     memory_model_sizes=_memory_model_sizes,
     exact="all workers hold the mean after every block of local steps",
     straggler="all workers wait for it every `--local-steps` steps, or `--staleness` steps after that",

@@ -42,6 +42,7 @@ class LocalSGDSettings(WireSettings):
     ONLY_WITH = (OnlyWith(("outer_lr", "outer_momentum"), "outer", ("slowmo", "nesterov")),)
 
     def check(self) -> None:
+        super().check()
         if self.delay_steps > self.local_steps:
             raise SettingsError(
                 f"--staleness is {self.delay_steps}, but an average must finish before the next average of the same "

@@ -1,21 +1,16 @@
 """Pipe-SGD: mean gradients are applied with a delay, so that their all-reduce overlaps whole steps."""
 
-from collections.abc import Sequence
-from math import prod
-
-from pushreduce.algorithms.base.spec import AlgorithmSpec, num_factor_elements
+from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 
 
-def _payload_model_sizes(settings: PipeSGDSettings, shapes: Sequence[Sequence[int]]) -> float:
-    if settings.sent_rank is None:
-        return 1.0
-    return sum(num_factor_elements(settings.sent_rank, shape) for shape in shapes) / sum(map(prod, shapes))
-
-
 def _memory_model_sizes(settings: PipeSGDSettings) -> float:
-    """Returns the memory of the pipeline, or of the residuals and decompressed gradients, plus a copy for damping."""
-    return (2.0 if settings.sent_rank else settings.pipeline_steps + 1.0) + (settings.damped_rank > 0)
+    """Returns the memory of the pipeline and its residuals, plus a copy for damping.
+
+    Low-rank compression needs only one residual and the decompressed gradients.
+    """
+    pipeline = (settings.pipeline_steps + 1.0) * (1 + settings.is_compressed)
+    return (2.0 if settings.chosen_compression.rank else pipeline) + (settings.damped_rank > 0)
 
 
 SPEC = AlgorithmSpec(
@@ -30,7 +25,7 @@ SPEC = AlgorithmSpec(
     payload_description="the gradients, or their low-rank factors with `--compression-rank`, by an "
     "all-reduce that overlaps the next step",
     traffic_model_sizes=2.0,
-    payload_model_sizes=_payload_model_sizes,
+    payload_model_sizes=lambda settings, shapes: settings.chosen_compression.share_of(shapes),
     memory_model_sizes=_memory_model_sizes,
     exact="workers with the same hardware stay identical and apply every mean gradient exactly once",
     straggler="all workers wait for it, `--staleness` steps later",

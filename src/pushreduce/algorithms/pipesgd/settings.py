@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar
+from dataclasses import dataclass, field
+from typing import ClassVar, Literal
 
-from pushreduce.algorithms.base.shared_settings import COMPRESSION_RANK, STALENESS
-from pushreduce.settings.section import Alias, Section, SettingsError
+from pushreduce.algorithms.base.shared_settings import COMPRESSION_RANK, STALENESS, WireSettings
+from pushreduce.settings.section import Alias, SettingsError
 
 
 @dataclass(frozen=True)
-class PipeSGDSettings(Section):
+class PipeSGDSettings(WireSettings):
     """Pipe-SGD (`--algorithm pipesgd`)."""
 
     pipeline_steps: int = 1
@@ -23,8 +23,10 @@ class PipeSGDSettings(Section):
     """The fraction of an update that remains in the damped directions."""
     sent_rank: int | None = None
     """Gradients are compressed with error feedback. This suits networks on which an all-reduce takes longer than a
-    step. By default they are not compressed.
+    step. By default they are not compressed. It is another way to give --compression lowrank:RANK.
     """
+    # It is keyword-only here, so that `pipeline_steps` remains the first positional argument.
+    wire_dtype: Literal["full", "bfloat16", "float16"] = field(default="full", kw_only=True)
 
     ALIASES = (Alias(STALENESS, "pipeline_steps"), Alias(COMPRESSION_RANK, "sent_rank"))
     INTERVALS: ClassVar[dict[str, str]] = {
@@ -34,7 +36,14 @@ class PipeSGDSettings(Section):
         "sent_rank": "[1, inf)",
     }
 
+    def _compressions_given(self) -> dict[str, str]:
+        given = super()._compressions_given()
+        if self.sent_rank is not None:
+            given[f"--compression-rank {self.sent_rank}"] = f"lowrank:{self.sent_rank}"
+        return given
+
     def check(self) -> None:
+        super().check()
         if self.damped_rank == 0 and self.damped_share != PipeSGDSettings.damped_share:
             raise SettingsError(
                 f"--damped-share has no effect with --damped-rank 0: leave it at {PipeSGDSettings.damped_share}"

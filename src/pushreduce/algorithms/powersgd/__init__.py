@@ -3,8 +3,9 @@
 from collections.abc import Sequence
 from math import prod
 
-from pushreduce.algorithms.base.spec import AlgorithmSpec, Quantity, num_factor_elements
+from pushreduce.algorithms.base.spec import AlgorithmSpec, Quantity
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
+from pushreduce.compression.setting import num_factor_elements
 
 
 def _payload_model_sizes(settings: PowerSGDSettings, shapes: Sequence[Sequence[int]]) -> float:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from pushreduce.algorithms.base.shared_settings import ALLREDUCE_WARMUP_STEPS, STALENESS, WireSettings
+from pushreduce.compression.setting import SIXTEEN_BITS
 from pushreduce.settings.section import Alias, OnlyWith, SettingsError
 
 
@@ -45,6 +46,12 @@ class SGPSettings(WireSettings):
     }
     ONLY_WITH = (OnlyWith(("num_peers", "two_peer_rounds"), "graph", ("exponential",)),)
 
+    def __post_init__(self) -> None:
+        """Sets `wire_dtype` from `compression`, because PushSum's messages are described by their dtype alone."""
+        if self.compression is not None and self.is_compressed:
+            self._refuse_coarse_formats()
+            object.__setattr__(self, "wire_dtype", self.chosen_compression.name)
+
     @property
     def num_slot_rounds(self) -> int:
         """The number of rounds that the mailbox holds, which is just enough for workers in the same round.
@@ -55,7 +62,15 @@ class SGPSettings(WireSettings):
         """
         return 2 if self.tau > 0 else 1
 
+    def _refuse_coarse_formats(self) -> None:
+        if self.chosen_compression.name not in SIXTEEN_BITS:
+            raise SettingsError(
+                f"--compression {self.compression} suits gradients and differences, but SGP sends shares of the "
+                "weights themselves: give bfloat16 or float16, or choose lasgd or localsgd"
+            )
+
     def check(self) -> None:
+        super().check()
         if self.num_peers == 2 and self.two_peer_rounds > 0:
             raise SettingsError("--two-peer-rounds has no effect with --num-peers 2: remove one of them")
         if self.biased and self.tau == 0 and self.slot_patience_seconds is None:

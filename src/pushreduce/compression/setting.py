@@ -1,0 +1,71 @@
+"""The values of the setting `compression` and the sizes of their messages. It imports no torch or NumPy."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import prod
+
+from pushreduce.settings.section import SettingsError
+
+SIXTEEN_BITS = ("bfloat16", "float16")
+_FORMS = (
+    "none, bfloat16, float16, 8bit, 4bit, 2bit, 1bit (these four also like 2bit:hadamard), topk:FRACTION with a "
+    "fraction between 0 and 1, such as topk:0.03, or lowrank:RANK with a rank of 1 or more, such as lowrank:4"
+)
+_SCALE_BITS_PER_VALUE = 0.125
+_BITS_PER_KEPT_VALUE = 32
+
+
+@dataclass(frozen=True)
+class Compression:
+    """One value of the setting. `compression_named` creates it."""
+
+    name: str = "none"
+    """The standard spelling."""
+    bits_per_value: float = 32.0
+    """The size of a value in a long message, including scales and indices. For low rank, see `share_of`."""
+    rank: int | None = None
+    """The rank of low-rank compression."""
+
+    @property
+    def is_none(self) -> bool:
+        return self.name == "none"
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether every worker sends its message to all others. Otherwise the traffic is that of an all-reduce."""
+        return self.name.startswith("topk")
+
+    def share_of(self, shapes: Sequence[Sequence[int]]) -> float:
+        """Returns the size of one message for parameters of these shapes, relative to float32."""
+        if self.rank is None:
+            return self.bits_per_value / 32
+        return sum(num_factor_elements(self.rank, shape) for shape in shapes) / sum(map(prod, shapes))
+
+
+def compression_named(text: str) -> Compression:
+    """Returns the compression that `text` names. Case does not matter, and "2 bit" and "2-bit" mean "2bit".
+
+    Raises:
+        SettingsError: if it names none. The message lists the valid forms.
+    """
+    word = re.sub(r"\s*:\s*", ":", str(text).strip().lower())
+    if word in ("none", "full", "float32"):
+        return Compression()
+    if word in SIXTEEN_BITS:
+        return Compression(word, 16.0)
+    if match := re.fullmatch(r"([8421])[-_ ]?bits?(:hadamard)?", word):
+        return Compression(f"{match[1]}bit{match[2] or ''}", int(match[1]) + _SCALE_BITS_PER_VALUE)
+    if (match := re.fullmatch(r"low[-_ ]?rank:([0-9]{1,9})", word)) and (rank := int(match[1])) > 0:
+        return Compression(f"lowrank:{rank}", rank=rank)
+    match = re.fullmatch(r"top[-_ ]?k:([0-9]*\.?[0-9]+(e-[0-9]+)?)", word)
+    if match and 0.0 < (fraction := float(match[1])) < 1.0:
+        return Compression(f"topk:{fraction}", fraction * _BITS_PER_KEPT_VALUE)
+    raise SettingsError(f"--compression is {text!r}: give {_FORMS}")
+
+
+def num_factor_elements(rank: int, shape: Sequence[int]) -> int:
+    """Returns the number of elements in a parameter's two low-rank factors, capped at the parameter's own size."""
+    return min(prod(shape), rank * (prod(shape[:1]) + prod(shape[1:])))
