@@ -41,12 +41,12 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.parts.weight_averaging": {"_compat.adapters.base_classes": "WeightAveraging"},
     "algorithms.pipesgd": {"algorithms.pipesgd": "ROOM=SPEC"},
     "algorithms.pipesgd.factors": {
-        "algorithms.pipesgd.low_rank": "FactorPayload=LowRankPayload KeptGradients=ErrorFeedback"
+        "algorithms.pipesgd.payloads": "FactorPayload=LowRankPayload KeptGradients=LowRankSlots"
     },
     "algorithms.pipesgd.stacks": {"compression.stacks": "where_they_fit=restore_factors"},
     "algorithms.powersgd": {"algorithms.powersgd": "ROOM=SPEC"},
     "algorithms.preduce": {"algorithms.preduce": "ROOM=SPEC"},
-    "algorithms.room": {"algorithms.base.spec": "AlgorithmRoom=AlgorithmSpec"},
+    "algorithms.room": {"algorithms.base.spec": "AlgorithmRoom=AlgorithmSpec", "compression.setting": "num_factor_elements"},
     "algorithms.round_tally": {"algorithms.components.round_counters": "RoundTally=RoundCounters"},
     "algorithms.several": {"algorithms.base.group": "Company=AlgorithmGroup company_of=group_of"},
     "algorithms.sgp": {"algorithms.sgp.algorithm": "SGP", "algorithms.sgp": "ROOM=SPEC"},

@@ -37,6 +37,12 @@ class ErrorFeedback:
                 [self._shaped[index] for index in values], list(values.values()), alpha=weight
             )
 
+    def flush_into(self, values: Tensors) -> None:
+        """Moves the residuals into values that are about to be sent uncompressed."""
+        for index, residual in self._shaped.items():
+            values[index].add_(residual)
+        self.reset()
+
     def reset(self) -> None:
         """Sets all residuals to zero."""
         for residual in self.residuals.values():

@@ -46,7 +46,8 @@ class Projection:
                 by_shape.setdefault((parameter.shape[0], parameter.shape[1:].numel()), []).append(index)
             else:
                 self._uncompressed.append(index)
-        self._indices = list(by_shape.values())
+        self.indices = list(by_shape.values())
+        """The parameters in each stack."""
         self.stacks = [
             parameters[indices[0]].new_zeros(len(indices), *shape, dtype=dtype)
             for shape, indices in by_shape.items()
@@ -54,7 +55,7 @@ class Projection:
         """The residuals [matrices, rows, columns]."""
         memory: dict[int, torch.Tensor] = {}
         self.first_bases: list[torch.Tensor] = []
-        for indices, stack in zip(self._indices, self.stacks, strict=True):
+        for indices, stack in zip(self.indices, self.stacks, strict=True):
             memory |= zip(indices, stack, strict=True)
             right = torch.stack([first_right(index, stack.shape[2], rank, seed) for index in indices])
             self.first_bases += [stack.new_zeros(*stack.shape[:2], rank)]
@@ -75,7 +76,7 @@ class Projection:
                 part.zero_()
         self.feedback.add({i: value for i, value in values.items() if i not in uncompressed})  # (1)
         for indices, m, (p, q), (a, b) in zip(
-            self._indices, self.stacks, _pairs(bases), _pairs(factors), strict=True
+            self.indices, self.stacks, _pairs(bases), _pairs(factors), strict=True
         ):
             a.copy_(times(m, q))  # (2)
             b.copy_(times(m.mT, p))
@@ -89,7 +90,7 @@ class Projection:
         """Yields each parameter's index and result, a matrix if it was compressed. `mean` is the mean message."""
         uncompressed, factors = self._parts(mean)
         yield from uncompressed.items()
-        for indices, (p, q), (a, b) in zip(self._indices, _pairs(bases), _pairs(factors), strict=True):
+        for indices, (p, q), (a, b) in zip(self.indices, _pairs(bases), _pairs(factors), strict=True):
             yield from zip(indices, torch.bmm(*_as_two_factors(p, q, a, b)), strict=True)  # (4)
 
     def read_into(self, mean: torch.Tensor, bases: Sequence[torch.Tensor], out: Tensors) -> None:
@@ -97,7 +98,7 @@ class Projection:
         uncompressed, factors = self._parts(mean)
         for index, part in uncompressed.items():
             out[index].copy_(part)
-        for indices, (p, q), (a, b) in zip(self._indices, _pairs(bases), _pairs(factors), strict=True):
+        for indices, (p, q), (a, b) in zip(self.indices, _pairs(bases), _pairs(factors), strict=True):
             for index, left, right in zip(indices, *_as_two_factors(p, q, a, b), strict=True):
                 if out[index].is_contiguous():
                     torch.mm(left, right, out=out[index].view(len(left), -1))

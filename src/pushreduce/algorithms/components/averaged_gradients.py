@@ -20,6 +20,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.counted_message import CountedMessage
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Handle
+from pushreduce.compression.error_feedback import views_of
 
 
 def dense_gradient(parameter: nn.Parameter) -> torch.Tensor:
@@ -34,6 +35,13 @@ def dense_gradient(parameter: nn.Parameter) -> torch.Tensor:
         )
         parameter.grad = gradient = gradient.to_dense()
     return gradient
+
+
+def own_gradients(parameters: Sequence[nn.Parameter], num_samples: int) -> dict[int, torch.Tensor]:
+    """Returns the dense gradients that exist, by index. With 0 samples, none count."""
+    if num_samples == 0:
+        return {}
+    return {index: dense_gradient(each) for index, each in enumerate(parameters) if each.grad is not None}
 
 
 class Contributions:
@@ -180,12 +188,9 @@ class GradientPayload:
         ]
         self.contributions.place(means, reduced, num_samples)
 
-    def _parts(self, payload: torch.Tensor) -> Iterator[torch.Tensor]:
-        """Yields a view of `payload` for each gradient, in its parameter's memory format (such as channels_last)."""
-        offset = payload.storage_offset()
-        for parameter in self._parameters.parameters:
-            yield payload.as_strided(parameter.size(), parameter.stride(), offset)
-            offset += parameter.numel()
+    def _parts(self, payload: torch.Tensor) -> list[torch.Tensor]:
+        """Returns a view of `payload` for each gradient, in its parameter's memory format (such as channels_last)."""
+        return views_of(payload, self._parameters.parameters)
 
 
 class AveragedGradients:

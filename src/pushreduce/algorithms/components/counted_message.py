@@ -9,7 +9,8 @@ from __future__ import annotations
 import torch
 
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.half_precision import CombinedHandle, RoundedWeights
+from pushreduce.compression.combined_handle import CombinedHandle
+from pushreduce.compression.differences import CompressedWeights
 
 
 class CountedMessage:
@@ -31,7 +32,7 @@ class CountedMessage:
             self.counters = self.mean_counters = torch.empty(num_counters, dtype=message.dtype, device="cpu")
 
     def average_async(
-        self, communicator: Communicator, name: str, rounded: RoundedWeights | None = None
+        self, communicator: Communicator, name: str, rounded: CompressedWeights | None = None
     ) -> Handle:
         """Starts averaging the values and the counters. If `rounded` is given, it sends the values."""
         sender = rounded or communicator

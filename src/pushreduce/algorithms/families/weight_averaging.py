@@ -24,7 +24,9 @@ from pushreduce.algorithms.components.control_counters import ControlCounters, c
 from pushreduce.algorithms.components.counted_message import CountedMessage
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.half_precision import RoundedWeights
+from pushreduce.compression.compressors import Compressor, load_states, states_of
+from pushreduce.compression.differences import CompressedWeights
+from pushreduce.compression.setting import Compression, compression_named
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -35,7 +37,8 @@ class Fragment:
 
     def __init__(self, first: int, message: torch.Tensor, result: torch.Tensor) -> None:
         self.first, self.num_elements = first, message.numel() - ControlCounters.LENGTH
-        self.rounded: RoundedWeights | None = None
+        self.rounded: CompressedWeights | None = None
+        """Sends the fragment if it is compressed."""
         self.message, self.result = message, result
         """The message and its mean, which may share memory. Each holds the weights followed by the control counters."""
         self.counted = CountedMessage(message, ControlCounters.LENGTH, result)
@@ -65,20 +68,24 @@ class WeightAveraging(Algorithm):
     """One worker of a weight-averaging algorithm.
 
     Round t averages fragment t mod `num_fragments`. `_send` starts a round and `_synchronise` completes it, and several
-    rounds may be in flight. It needs extra memory for one payload, two with `keeps_sent`, or four with a 16-bit
-    `wire_dtype`. The two methods record these events, where the fragment is the elements a to b - 1 of the weights:
+    rounds may be in flight. It needs extra memory for one payload, one more with `keeps_sent`, and two more with
+    compression. The two methods record these events, where the fragment is the elements a to b - 1 of the weights:
 
         {"event": "post", "round": t, "first": a, "end": b, "learning_rate": eta, "rounded": r}    eta = 0 in `finish()`
         {"event": "apply", "round": t}
+
+    With compression, r says whether the round is compressed, and a fragment's first "post" has "parameters", a list of
+    [index, *shape] for the parameters in the fragment.
 
     Args:
         num_fragments: see `FlatParameters.fragment_ends`.
         rounds_per_step: the largest number of rounds per step. It converts the learning-rate check's patience to
             rounds.
         keeps_sent: whether the sent weights remain available beside the mean. Otherwise the mean overwrites them.
-        wire_dtype: "full", or a 16-bit format (see `compression/half_precision.py`), which implies `keeps_sent`.
-            Messages are not rounded while ranks finish, so that all end at the exact mean. Nor are the first ones
-            afterwards.
+        compression: see `compression/differences.py`. Messages are not compressed while ranks finish, so that all end
+            at the exact mean and no residual remains. Nor are the first ones afterwards.
+        wire_dtype: another way to give a 16-bit `compression`, which implies `keeps_sent`.
+        seed: the seed of the compression's random starting values.
         alone_is_mean: whether `_apply_mean` has no effect with a single worker. If so, a single worker neither copies
             its weights nor calls that method.
 
@@ -97,15 +104,18 @@ class WeightAveraging(Algorithm):
         num_fragments: int = 1,
         rounds_per_step: float = 1.0,
         keeps_sent: bool = True,
+        compression: Compression | None = None,
         wire_dtype: str = "full",
+        seed: int = 0,
         alone_is_mean: bool = True,
         **shared: Unpack[Shared],
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
         check_num_ranks(type(self).__name__, communicator.size)
         self._is_own_mean = communicator.size == 1 and alone_is_mean  # If so, only counters are sent.
-        self._is_rounded = wire_dtype != "full" and communicator.size > 1
-        self._keeps_sent = keeps_sent or self._is_rounded
+        compression = compression or compression_named(wire_dtype)
+        self._is_rounded = not compression.is_none and communicator.size > 1
+        self._keeps_sent = keeps_sent or (self._is_rounded and wire_dtype != "full")
         ends = self.parameters.fragment_ends(num_fragments)
         num_extra = num_fragments * ControlCounters.LENGTH
         lengths = [end - first + ControlCounters.LENGTH for first, end in pairwise(ends)]
@@ -119,11 +129,25 @@ class WeightAveraging(Algorithm):
         if self._is_rounded:
             common = self.parameters.new_payload().split([each.num_elements for each in self._fragments])
             for fragment, its_common in zip(self._fragments, common, strict=True):
-                fragment.rounded = RoundedWeights(communicator, wire_dtype, its_common, self._late_reads)
+                layout = self._layout_of(fragment)
+                fragment.rounded = CompressedWeights(
+                    communicator, compression, layout, its_common, seed=seed, late_reads=self._late_reads
+                )
         self._in_flight: deque[_InFlight] = deque()
         self._round = 0  # The first round that has not been applied.
         self._mean_learning_rate = 0.0  # The latest mean over the ranks that are still training.
         self._learning_rate_check = LearningRateCheck(communicator.rank, rounds_per_step=rounds_per_step)
+
+    def _layout_of(self, fragment: Fragment) -> dict[int, torch.Tensor]:
+        """Returns views of the message like the parameters in it, by index. A part of a parameter is a vector."""
+        dtypes = [buffer.dtype for buffer in self.parameters.buffers]
+        layout, begin = {}, -fragment.first
+        for index, each in sorted(enumerate(self.parameters.parameters), key=lambda item: dtypes.index(item[1].dtype)):
+            part = fragment.sent[max(begin, 0) : max(begin + each.numel(), 0)]
+            if len(part) > 0:
+                layout[index] = part.as_strided(each.size(), each.stride()) if len(part) == each.numel() else part
+            begin += each.numel()
+        return layout
 
     @abstractmethod
     def _after_local_step(self) -> None:
@@ -170,14 +194,15 @@ class WeightAveraging(Algorithm):
         self._in_flight.append(_InFlight(handle, samples, learning_rate))
         end = fragment.first + fragment.num_elements
         rounded = fragment.rounded is not None and not fragment.rounded.full_precision
-        self._record(
-            "post", round=number, first=fragment.first, end=end, learning_rate=learning_rate, rounded=rounded
-        )
+        facts: dict[str, Any] = {"learning_rate": learning_rate, "rounded": rounded}
+        if self._is_rounded and number == index:
+            facts["parameters"] = [[i, *each.shape] for i, each in self._layout_of(fragment).items()]
+        self._record("post", round=number, first=fragment.first, end=end, **facts)
         self.stats.messages += 1
         self.stats.bytes_sent += num_bytes
 
     def _synchronise(self) -> bool:
-        """Waits for the oldest mean and applies it. Returns whether it was unrounded and all ranks were finishing."""
+        """Waits for the oldest mean and applies it. Returns whether it was uncompressed and all ranks were finishing."""
         self._wait_for_mean()
         return self._receive_mean()
 
@@ -249,7 +274,16 @@ class WeightAveraging(Algorithm):
                 self.parameters.copy_from(fragment.sent, fragment.first)
 
     def _state(self) -> dict[str, Any]:
-        return {"round": self._round}
+        """Returns the round and any low-rank bases. `finish()` has left no residual."""
+        state: dict[str, Any] = {"round": self._round}
+        if self._is_rounded:
+            state["bases"] = states_of(self._compressors)["bases"]
+        return state
 
     def _restore(self, state: dict[str, Any]) -> None:
         self._round = state["round"]
+        load_states(self._compressors, {"bases": state.get("bases", [])})
+
+    @property
+    def _compressors(self) -> list[Compressor]:
+        return [each.rounded.compressor for each in self._fragments if each.rounded is not None]

@@ -47,8 +47,8 @@ class LASGD(WeightAveraging):
     """Locally Asynchronous SGD.
 
     It needs memory for two extra copies of the weights, or three if `elastic_beta` or `gradient_point` is below 1.
-    The arguments are those of `Algorithm`. The default `settings` are the paper's, except that `gradient_point` is
-    below 1 with many workers (see `LASGDSettings`).
+    Compression needs two more. The arguments are those of `Algorithm`. The default `settings` are the paper's,
+    except that `gradient_point` is below 1 with many workers (see `LASGDSettings`).
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class LASGD(WeightAveraging):
         # A single worker's mean is its own weights. Only the elastic form has to apply such a mean.
         plain = not self.settings.is_elastic
         super().__init__(
-            model, optimizer, communicator, wire_dtype=self.settings.wire_dtype, alone_is_mean=plain, **shared
+            model, optimizer, communicator, compression=self.settings.chosen_compression, seed=seed, alone_is_mean=plain, **shared
         )
         self._tau = 0  # This counts the local steps since the last message was sent.
         self._centre: torch.Tensor | None = None  # The previous centre is stored only if beta < 1.

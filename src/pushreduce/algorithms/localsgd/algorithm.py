@@ -45,7 +45,8 @@ if TYPE_CHECKING:
 class LocalSGD(WeightAveraging):
     """One worker of Local SGD or one of its extensions.
 
-    It needs extra memory for one payload, or two with staleness, and for two more with an outer optimizer.
+    It needs extra memory for one payload, or two with staleness, and for two more each with an outer optimizer and
+    with compression.
 
     The `settings` give the block length, the outer optimizer, the staleness, the fragments and the warm-up steps. The
     default is plain Local SGD. See `Algorithm` for the other arguments.
@@ -69,7 +70,8 @@ class LocalSGD(WeightAveraging):
             num_fragments=settings.num_fragments,
             rounds_per_step=settings.num_fragments / settings.local_steps,
             keeps_sent=settings.delay_steps > 0,
-            wire_dtype=settings.wire_dtype,
+            compression=settings.chosen_compression,
+            seed=seed,
             alone_is_mean=settings.outer == "none",
             **shared,
         )
@@ -129,9 +131,8 @@ class LocalSGD(WeightAveraging):
             self._late_reads.add(distances, self._report_drift)
             if self.settings.outer != "none":
                 self._outer_step(fragment)
-        # All workers are at y, apart from their rounding residuals.
         elif self.settings.outer != "none" and self._is_rounded:
-            self._outer_weights[first : first + fragment.num_elements] = mean
+            self._outer_step(fragment, is_late_part=True)  # All workers are at y, so only residuals have arrived.
         if self.settings.outer != "none":
             mean = self._outer_weights[first : first + fragment.num_elements]  # y
             if fragment.rounded is not None:
@@ -145,8 +146,12 @@ class LocalSGD(WeightAveraging):
     def _report_drift(self, distances: list[float]) -> None:
         self.stats.gauges["drift"] = math.hypot(*distances)
 
-    def _outer_step(self, fragment: Fragment) -> None:
-        """Runs the outer optimizer (equations 4 to 6)."""
+    def _outer_step(self, fragment: Fragment, *, is_late_part: bool = False) -> None:
+        """Runs the outer optimizer (equations 4 to 6).
+
+        Args:
+            is_late_part: whether to amend the previous step, as if its d had included this one. The step is linear.
+        """
         settings = self.settings
         own = slice(fragment.first, fragment.first + fragment.num_elements)
         weights, momentum = self._outer_weights[own], self._outer_momentum[own]
@@ -154,10 +159,12 @@ class LocalSGD(WeightAveraging):
         if gamma == 0.0:  # The learning-rate schedule has ended.
             return
         gradient = torch.sub(weights, fragment.mean, out=fragment.mean).div_(gamma)  # (4)
-        momentum.mul_(settings.outer_momentum).add_(gradient)  # (5)
-        step = momentum
+        if not is_late_part:
+            momentum.mul_(settings.outer_momentum)
+        momentum.add_(gradient)  # (5)
+        step = gradient if is_late_part else momentum
         if settings.outer == "nesterov":
-            step = gradient.add_(momentum, alpha=settings.outer_momentum)
+            step = gradient.add_(step, alpha=settings.outer_momentum)
         weights.sub_(step, alpha=settings.outer_lr * gamma)  # (6)
 
     def _have_moved(self, fragment: Fragment) -> bool:

@@ -11,7 +11,7 @@ own learning rates would drift apart.
 
 There are two additions to the paper. At SGD-AR's learning rate, stale gradients overshoot in the steepest directions,
 so the updates are damped in those directions (`damping.py`, equations 2 to 4). If an all-reduce would take longer than
-a step, the gradients can be sent with low-rank compression and error feedback (`low_rank.py`, equations 5 to 9).
+a step, the gradients can be compressed with error feedback (`payloads.py`).
 
 A single worker runs plain SGD.
 """
@@ -33,9 +33,10 @@ from pushreduce.algorithms.components.control_counters import ControlCounters
 from pushreduce.algorithms.components.counted_message import CountedMessage
 from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.pipesgd.damping import Damping
-from pushreduce.algorithms.pipesgd.low_rank import ErrorFeedback, LowRankPayload
+from pushreduce.algorithms.pipesgd.payloads import ElementwisePayload, LowRankPayload, LowRankSlots, merged_residuals
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.compression.error_feedback import refuse_lost_residuals
 from pushreduce.compression.matrices import matrix_positions
 
 if TYPE_CHECKING:
@@ -55,11 +56,10 @@ class PipeSGD(GradientAveraging):
     """One worker of Pipe-SGD.
 
     It needs extra memory for K + 1 sets of gradients, and one more for damping. With low-rank compression, two sets
-    replace
-    the K + 1: the residuals and the decompressed gradients.
+    replace the K + 1: the residuals and the decompressed gradients. Other compression doubles the K + 1.
 
     Args:
-        settings: the staleness, the damping and the compression rank.
+        settings: the staleness, the damping and the compression.
         seed: the seed of the power iterations' starting vectors.
 
     See `Algorithm` for the other arguments.
@@ -81,13 +81,17 @@ class PipeSGD(GradientAveraging):
         self._length = 0 if is_alone else settings.pipeline_steps
         damped_rank = 0 if is_alone else settings.damped_rank
         self._damping = Damping(self.parameters, damped_rank, settings.damped_share, seed)
-        self._error_feedback: ErrorFeedback | None = None
-        self._gradients: Sequence[GradientPayload | LowRankPayload]  # One per slot, like the payloads.
-        if settings.sent_rank is None or is_alone:
-            self._gradients = [GradientPayload(self)] * (self._length + 1)
+        compression, num_slots = settings.chosen_compression, self._length + 1
+        self._low_rank: LowRankSlots | None = None
+        self._elementwise: list[ElementwisePayload] = []
+        self._gradients: Sequence[GradientPayload | LowRankPayload | ElementwisePayload]  # One per slot.
+        if compression.is_none or is_alone:
+            self._gradients = [GradientPayload(self)] * num_slots
+        elif compression.rank is not None:
+            self._low_rank = LowRankSlots(self, compression.rank, num_slots, seed)
+            self._gradients = self._low_rank.slots
         else:
-            self._error_feedback = ErrorFeedback(self, settings.sent_rank, self._length + 1, seed)
-            self._gradients = self._error_feedback.slots
+            self._gradients = self._elementwise = [ElementwisePayload(self, compression) for _ in range(num_slots)]
         num_elements = self._gradients[0].num_elements + ControlCounters.LENGTH
         num_counters = self._gradients[0].contributions.num_elements + ControlCounters.LENGTH
         dtype, device = self.parameters.payload_dtype, self.parameters.device
@@ -133,7 +137,11 @@ class PipeSGD(GradientAveraging):
             ControlCounters(num_samples, int(finishing), int(self._stop_wanted), learning_rate).write_to(
                 counters
             )
-            handle = payload.average_async(self.communicator, self._name(f"gradients.{slot}"))
+            name = self._name(f"gradients.{slot}")
+            handle = payload.average_async(self.communicator, name)
+            if self._elementwise:
+                handle = self._elementwise[slot].average_async(num_samples, f"{name}.compressed", handle)
+                self.stats.bytes_sent += self._elementwise[slot].compressor.num_bytes
         self._in_flight.append(_InFlight(handle, num_samples, learning_rate))
         self.progress.own_samples += num_samples
         step = self._num_steps if num_samples > 0 else None
@@ -182,23 +190,41 @@ class PipeSGD(GradientAveraging):
 
     @property
     def _residuals(self) -> dict[int, torch.Tensor]:
-        return self._error_feedback.residuals if self._error_feedback else {}
+        """The residuals of low-rank compression."""
+        return self._low_rank.residuals if self._low_rank else {}
+
+    def _refuse_non_finite(self, step: int) -> None:
+        try:
+            super()._refuse_non_finite(step)
+        except FloatingPointError as error:
+            if self._elementwise and self.settings.chosen_compression.name == "float16":
+                error.args = (f"{error}, or a message does not fit float16 (bfloat16 has a larger range)",)
+            raise
 
     def _state(self) -> dict[str, Any]:
-        bases = [slot.bases for slot in self._error_feedback.slots] if self._error_feedback else []
-        return {**super()._state(), "rights": self._damping.rights, "rests": self._residuals, "bases": bases}
+        return {
+            **super()._state(),
+            "rights": self._damping.rights,
+            "rests": self._residuals,
+            "bases": [slot.bases for slot in self._low_rank.slots] if self._low_rank else [],
+            "slots": [slot.compressor.state_dict() for slot in self._elementwise],
+        }
 
     def _restore(self, state: dict[str, Any]) -> None:
-        state = {"rights": [], "rests": {}, "bases": []} | state  # Missing entries are reset.
-        if state["rests"].keys() - self._residuals.keys():
-            raise ValueError(
-                "the workers hold residuals of gradients that would now be sent uncompressed: resume with the "
-                "run's own --compression-rank or a lower one, or start a new run"
-            )
+        state = {"rights": [], "rests": {}, "bases": [], "slots": []} | state  # Missing entries are reset.
+        compressors, slots, residuals = [each.compressor for each in self._elementwise], state["slots"], state["rests"]
+        if len(slots) != len(compressors):  # The staleness or the kind of compression has changed.
+            residuals = merged_residuals(slots) if slots else residuals
+            slots = [{} if number else {"rests": residuals} for number in range(len(compressors))]
+        feedbacks = [self._low_rank.projection.feedback] if self._low_rank else [each.feedback for each in compressors]
+        remedy = "--compression" if state["slots"] else "--compression-rank or a lower one"
+        refuse_lost_residuals(residuals, feedbacks, f"resume with the run's own {remedy}")
         super()._restore(state)
         self._damping.restore(state["rights"])
-        if self._error_feedback:
-            self._error_feedback.restore(state["rests"], state["bases"])
+        if self._low_rank:
+            self._low_rank.restore(residuals, state["bases"])
+        for compressor, saved in zip(compressors, slots, strict=True):
+            compressor.load_state_dict(saved)
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)

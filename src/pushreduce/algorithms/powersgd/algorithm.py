@@ -21,7 +21,8 @@ over samples, so rank i weights everything that it sends, including R_i, by its 
 gradient has b_i = 0 and keeps its residual for its next gradient.
 
 Workers stay identical as long as they compute the same result from the same P and Q. Different hardware or thread
-counts round differently, by about 1e-5 of most updates. A single worker runs plain SGD.
+counts round differently, by about 1e-5 of most updates. A single worker runs plain SGD. The arithmetic is in
+`compression/power_iteration.py`.
 """
 
 from __future__ import annotations
@@ -36,19 +37,15 @@ from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
-from pushreduce.algorithms.components.averaged_gradients import Contributions, dense_gradient
+from pushreduce.algorithms.components.averaged_gradients import Contributions, dense_gradient, own_gradients
 from pushreduce.algorithms.components.control_counters import ControlCounters
 from pushreduce.algorithms.components.counted_message import CountedMessage
 from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.matrices import (
-    Matrix,
-    as_gradient_of,
-    find_matrices,
-    matrix_positions,
-    orthonormalise,
-)
+from pushreduce.compression.error_feedback import refuse_lost_residuals
+from pushreduce.compression.matrices import as_gradient_of, matrix_positions
+from pushreduce.compression.power_iteration import PowerIteration
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -86,11 +83,12 @@ class PowerSGD(GradientAveraging):
         super().__init__(model, optimizer, communicator, **shared)
         self.settings = settings or PowerSGDSettings()
         self._is_late = self.settings.gradient_rest == "late"
-        self._matrices: list[Matrix] = []
-        if communicator.size > 1:
-            self._matrices, self._residuals = find_matrices(
-                self.parameters.parameters, self.settings.matrix_rank, seed, self.parameters.payload_dtype
-            )
+        # No matrix is larger than its factors of full rank, so a single worker compresses nothing.
+        rank = self.settings.matrix_rank if communicator.size > 1 else self.parameters.num_elements
+        self._low_rank = PowerIteration(
+            self.parameters.parameters, rank, seed, self.parameters.payload_dtype, feeds_back=not self._is_late
+        )
+        self._matrices, self._residuals = self._low_rank.matrices, self._low_rank.residuals
         indices = {matrix.index for matrix in self._matrices}
         self._uncompressed = [each for i, each in enumerate(self.parameters.parameters) if i not in indices]
         self._in_order = [*self._uncompressed, *(matrix.parameter for matrix in self._matrices)]
@@ -122,8 +120,7 @@ class PowerSGD(GradientAveraging):
         """Takes one step, with no gradient if there are 0 samples. Returns whether all ranks were finishing."""
         learning_rate = 0.0 if finishing else self._learning_rate
         with self._computing():
-            own = [self._own_matrix(matrix, num_samples) for matrix in self._matrices]  # M_i
-            lefts = [m @ matrix.begin() for m, matrix in zip(own, self._matrices, strict=True)]  # (3)
+            lefts = self._low_rank.lefts(own_gradients(self.parameters.parameters, num_samples))  # (3)
             parts = [*(self._own_gradient(each, num_samples) for each in self._uncompressed), *lefts]
             if not self.updater.tolerates_non_finite:
                 self.check_finite(self._finite_to_send, parts)
@@ -145,43 +142,32 @@ class PowerSGD(GradientAveraging):
             if self._is_late:
                 self._mark_late_gradients(contributions)
             low_rank = yield from self._split(
-                own, lefts, num_samples * self.communicator.size / totals.samples
+                lefts, num_samples * self.communicator.size / totals.samples
             )
             self._update([*uncompressed, *low_rank], num_samples, contributions)
+        else:
+            self._low_rank.abandon()
         self._apply_counters(totals, learning_rate)
         self._num_steps += num_samples > 0
         return totals.finishing == self.communicator.size
 
     def _split(
-        self, own: list[torch.Tensor], lefts: list[torch.Tensor], weight: float
+        self, lefts: list[torch.Tensor], weight: float
     ) -> Waits[list[torch.Tensor]]:
         """Returns the gradient to apply for each matrix, and keeps or sends the residuals.
 
         Args:
-            own: this rank's M_i. The list is emptied.
             lefts: the means of M_i Q.
             weight: this rank's b_i divided by the mean over the ranks.
         """
         if not self._matrices:
             return []
         with self._computing():
-            lefts = orthonormalise(lefts)  # (5)
-            own_rights = [m.T @ left for m, left in zip(own, lefts, strict=True)]  # (6)
+            own_rights = self._low_rank.rights(lefts)  # (5, 6)
             message = [weight * right for right in own_rights]
         rights = yield from self._average("right", message)  # (7)
-        applied = []
         with self._computing():
-            for matrix, left, own_right, right in zip(self._matrices, lefts, own_rights, rights, strict=True):
-                m, matrix.right = own.pop(0), right
-                if self._is_late:
-                    # (11), plus the previous mean residual
-                    applied.append(torch.addmm(matrix.residual, left, right.T))
-                    # R_i, weighted
-                    torch.addmm(m, left, own_right.T, beta=weight, alpha=-weight, out=matrix.residual)
-                else:
-                    applied.append(left @ right.T)  # (11)
-                    matrix.residual.addmm_(left, own_right.T, alpha=-1)  # Algorithm 2, (9)
-                matrix.parameter.grad = None  # The next matrix can reuse this memory.
+            applied = self._low_rank.approximations(rights, weight)  # (11)
             if self._is_late:
                 self._in_flight = _InFlight(self._post(self._residuals, "rests"), _norm(rights))
             elif weight > 0:
@@ -194,13 +180,6 @@ class PowerSGD(GradientAveraging):
         if num_samples == 0 or parameter.grad is None:
             return torch.zeros_like(parameter, dtype=dtype)
         return dense_gradient(parameter).to(dtype)
-
-    def _own_matrix(self, matrix: Matrix, num_samples: int) -> torch.Tensor:
-        """Returns M_i. If this rank has no gradient, it returns zeros and leaves the residual for later."""
-        gradient = self._own_gradient(matrix.parameter, num_samples).reshape(matrix.residual.shape)
-        if self._is_late or num_samples == 0 or matrix.parameter.grad is None:
-            return gradient
-        return matrix.residual.add_(gradient)  # Algorithm 2, (7)
 
     def _mark_late_gradients(self, reduced: torch.Tensor) -> None:
         """Marks a matrix as having a gradient if no rank has a new one but a late residual remains."""
@@ -290,7 +269,7 @@ class PowerSGD(GradientAveraging):
             **super()._state(),
             "gradient_rest": self.settings.gradient_rest,
             "rights": {matrix.index: matrix.right for matrix in self._matrices},
-            "rests": {matrix.index: matrix.residual for matrix in self._matrices},
+            "rests": self._low_rank.feedback.residuals,
         }
 
     def _restore(self, state: dict[str, Any]) -> None:
@@ -303,23 +282,14 @@ class PowerSGD(GradientAveraging):
                 "every worker holds its own error-feedback residual: resume with --residual feedback, or start a "
                 "new run"
             )
-        if residuals.keys() - {matrix.index for matrix in self._matrices}:
-            raise ValueError(
-                "the state holds residuals of gradients that are sent uncompressed at --compression-rank "
-                f"{self.settings.matrix_rank}: resume with a lower rank, or start a new run"
-            )
+        remedy = f"resume with a lower rank than --compression-rank {self.settings.matrix_rank}"
+        refuse_lost_residuals(residuals, [self._low_rank.feedback], remedy)
         super()._restore(state)
-        for matrix in self._matrices:
-            right = state["rights"].get(matrix.index, matrix.right)
-            if right.shape == matrix.right.shape:  # Otherwise r has changed.
-                matrix.right = right.to(matrix.residual)
-            if matrix.index in residuals:  # Otherwise it was uncompressed until now.
-                matrix.residual.copy_(residuals[matrix.index])
+        self._low_rank.restore(residuals, state["rights"])
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)
-        if self._matrices:
-            self._residuals.zero_()
+        self._low_rank.feedback.reset()
 
 
 def _norm(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
