@@ -132,14 +132,8 @@ def test_the_clock_and_wait_until(ranks):
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize("num_elements", [1, 1000])
-def test_a_rounded_average_loses_nothing(ranks, dtype, num_elements, monkeypatch):
+def test_a_rounded_average_loses_nothing(ranks, dtype, num_elements):
     """The mean and the ranks' residuals add up to the original values, and all ranks get the same mean."""
-    if ranks.real:
-        sizes = {
-            "mpi": "pushreduce.communication.mpi.collectives.two_stage_averages.SEGMENT_BYTES",
-            "torch": "pushreduce.communication.torch_distributed.direct_average.CHUNK_BYTES",
-        }
-        monkeypatch.setattr(sizes[backend.name()], 512)
 
     def body(communicator):
         generator = torch.Generator().manual_seed(communicator.rank)

@@ -54,6 +54,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.waiting": {"algorithms.base.waiting": "Questions=PollSchedule"},
     "command_line": {"_compat.adapters.settings": "parse"},
     "communication.base": {"_compat.adapters.communicator": "Communicator"},
+    "communication.contract.rounding": {"communication.torch_distributed.direct_average": "part_of"},
     "communication.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
     "communication.mpi_settings": {
         "communication.interface.averages": "RING_THRESHOLD_BYTES SEGMENT_BYTES",
@@ -89,6 +90,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "seconds_to_come=exit_patience_seconds shut_down",
         "communication.mpi.startup.mpi_start": "StartupError mpi_library num_cores rank_without_horovod settings_made",
     },
+    "communication.virtual.averages": {"_compat.adapters.rounded_averages": "RoundedHandle"},
     "communication.virtual.cluster.locked_vectors": {
         "communication.simulated.cluster.locked_vectors": "at_own_pace=asynchronous_exchanges"
     },

@@ -8,16 +8,18 @@ import torch
 from horovod.torch import mpi_ops
 from lazy_gpu import long_kernel, on_gpu
 
+from pushreduce.communication.interface import compressed_average
 from pushreduce.communication.mpi import connection, self_test
-from pushreduce.communication.mpi.collectives import two_stage_averages
 from pushreduce.communication.mpi.self_test import check_averages
+from pushreduce.compression.formats import format_named
 
 process = connection.start(quiet=True)
 # It loads MPI, which must start first.
 horovod_mpi = import_module("pushreduce.communication.mpi.horovod_mpi")
 rank, size = process.rank, process.size
 lazy_gpu.install(uuid=rank)
-horovod_mpi.SEGMENT_BYTES = two_stage_averages.SEGMENT_BYTES = 512
+horovod_mpi.SEGMENT_BYTES = compressed_average.CHUNK_BYTES = 512
+compressed_average.BYTES_IN_FLIGHT = 1024
 self_test._NUM_ELEMENTS = 300
 values = torch.randn(1000, generator=torch.Generator().manual_seed(rank))
 given_to_horovod = []
@@ -60,6 +62,16 @@ def check_results(communicator):
     with long_kernel():  # The next step is queued, and the average must not wait for it.
         assert torch.equal(handle.wait().cpu(), expected)
     assert torch.equal(sent.cpu(), residual)
+    for wire_format in map(format_named, ["2bit:hadamard", "topk:0.1"]):
+        residual, sent, mean = values.clone(), on_gpu(values), on_gpu(values)
+        expected = communicator.average_compressed_async(
+            residual, "cpu", wire_format, out=values.clone()
+        ).wait()
+        lazy_gpu.streams_of_sums.clear()
+        handle = communicator.average_compressed_async(sent, "gpu", wire_format, out=mean)
+        with long_kernel():
+            assert torch.equal(handle.wait().cpu(), expected)
+        assert torch.equal(sent.cpu(), residual)
     assert lazy_gpu.streams_of_sums
     assert lazy_gpu.default_stream not in lazy_gpu.streams_of_sums
 

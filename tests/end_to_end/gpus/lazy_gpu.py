@@ -100,6 +100,7 @@ def _create(factory, *arguments, device=None, pin_memory=False, **keywords):
 
 def install(uuid):
     torch.empty, torch.full = partial(_create, torch.empty), partial(_create, torch.full)
+    torch.tensor = partial(_create, torch.tensor)
     cuda = torch.cuda
     cuda.Stream, cuda.stream, cuda.current_stream = Stream, _on, current_stream
     cuda.device, cuda.set_device = nullcontext, lambda device: None

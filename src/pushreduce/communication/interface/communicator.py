@@ -21,6 +21,7 @@ from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.side_channel import SideChannel
 from pushreduce.communication.interface.topology import Topology
+from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat
 
 
 class Clock(Protocol):
@@ -44,6 +45,20 @@ class Handle(Protocol):
 
         Further calls return the same tensor at no cost.
         """
+
+
+class _CopyingHandle:
+    """A handle that copies the result of another one to `out`."""
+
+    def __init__(self, handle: Handle, out: torch.Tensor) -> None:
+        self.done, self._out = handle.done, out
+        self._handle: Handle | None = handle
+
+    def wait(self) -> torch.Tensor:
+        if self._handle is not None:
+            self._out.copy_(self._handle.wait())
+            self._handle = None
+        return self._out
 
 
 class DeviceGroup(ABC):
@@ -173,18 +188,34 @@ class Communicator(ABC):
         """Returns the mean of `buffer` over all ranks. This is the blocking form of `average_async`."""
         return self.average_async(buffer, name, out=out).wait()
 
-    @abstractmethod
-    def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> Handle:
-        """Starts averaging `buffer` over all ranks in the narrower `dtype` and returns immediately.
+    def average_compressed_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
+    ) -> Handle:
+        """Starts averaging `buffer` over all ranks in a lossy format, and returns immediately.
 
-        The mean is sent and returned in `dtype`, and the rounding errors are left in the buffers. Once all ranks are
-        done, sum(buffers before) = size x mean + sum(buffers after), to the precision of `buffer`. Each rank keeps the
-        error of the values that it sent. For each element, one rank also keeps the error of rounding the mean.
+        All ranks get the same mean, and the errors are left in the buffers. Once all ranks are done,
+        sum(buffers before) = size x mean + sum(buffers after), to the precision of `buffer`. Each rank keeps the error
+        of the values that it sent. For each element, one rank keeps `size` times the error of encoding the mean
+        instead. The handle's `wait` raises CorruptMessageError if a message was damaged.
+
+        A communicator that implements only `average_rounded_async` supports the 16-bit formats.
 
         Args:
             buffer: a float32 or float64 tensor [num_elements]. Do not read or change it until the handle is done.
-            dtype: bfloat16 or float16. Values outside its range become infinite.
+            out: the memory for the mean [num_elements], which must not overlap with `buffer`.
         """
+        can_round = type(self).average_rounded_async is not Communicator.average_rounded_async
+        if not (can_round and isinstance(wire_format, HalfPrecision)):
+            raise ValueError(
+                f"{type(self).__name__} cannot average in {wire_format.name}: implement average_compressed_async, "
+                "or do not use compression"
+            )
+        return _CopyingHandle(self.average_rounded_async(buffer, name, wire_format.dtype), out)
+
+    def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> Handle:
+        """Calls `average_compressed_async` for bfloat16 or float16. The mean is a new tensor of that `dtype`."""
+        out = torch.empty_like(buffer, dtype=dtype)
+        return self.average_compressed_async(buffer, name, HalfPrecision(dtype), out=out)
 
     @abstractmethod
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:

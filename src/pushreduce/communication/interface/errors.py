@@ -21,3 +21,7 @@ class NoLockedVectorsError(UsageError):
 
 class RankEndedError(RuntimeError):
     """This rank is waiting for a rank that has already exited."""
+
+
+class CorruptMessageError(RuntimeError):
+    """A compressed message has not arrived as it was sent."""

@@ -39,10 +39,14 @@ class MPIByteChannel(ByteChannel):
                 self._num_sent[to] += 1
 
     def receive(self) -> list[tuple[int, bytes]]:
+        return [(sender, bytes(message)) for sender, message in self.receive_buffers()]
+
+    def receive_buffers(self) -> list[tuple[int, bytearray]]:
+        """Does the same as `receive`, without copying the messages."""
         with self._lock:
             return [] if self._is_closed else self._advance()
 
-    def _advance(self) -> list[tuple[int, bytes]]:
+    def _advance(self) -> list[tuple[int, bytearray]]:
         self._sending = [each for each in self._sending if not each[0].Test()]
         status = MPI.Status()
         while (announced := self._ranks.Improbe(status=status)) is not None:
@@ -52,7 +56,7 @@ class MPIByteChannel(ByteChannel):
         for source, queue in self._receiving.items():
             # A short message may complete before a long one that preceded it.
             while queue and queue[0][0].Test():
-                arrived.append((source, bytes(queue.popleft()[1])))
+                arrived.append((source, queue.popleft()[1]))
         self._num_received += len(arrived)
         return arrived
 

@@ -30,16 +30,18 @@ from pushreduce.communication.interface.communicator import (
     HostSplit,
     dtype_of_sum,
 )
+from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.errors import RankEndedError
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
-from pushreduce.communication.interface.rounding import split_rounded
 from pushreduce.communication.interface.topology import Topology
+from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.mpi.byte_channel import MPIByteChannel
 from pushreduce.communication.mpi.collectives import horovod_thread, host_leaders
+from pushreduce.communication.mpi.collectives.compressed_averages import CompressedAverages
+from pushreduce.communication.mpi.collectives.named_messages import NamedMessages
 from pushreduce.communication.mpi.collectives.side_channel import MPISideChannel
-from pushreduce.communication.mpi.collectives.transfers import Transfers, raise_first_error
-from pushreduce.communication.mpi.collectives.two_stage_averages import TwoStageAverages
+from pushreduce.communication.mpi.collectives.transfers import Steps, Transfers, completion, raise_first_error
 from pushreduce.communication.mpi.rma import one_sided
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
 from pushreduce.communication.runtime import waiting
@@ -70,8 +72,9 @@ class HorovodMPI(Communicator):
         self.clock: Clock = WallClock()
         self._outstanding: set[str] = set()
         builds = _allgather(self._ranks, (hvd.rank(), hvd.nccl_built()))
-        self._transfers = Transfers([rank for rank, has_nccl in builds if not has_nccl])
-        self._rounded = TwoStageAverages(self.rank, self.size, self._process_set, self._transfers)
+        self._messages = NamedMessages(MPIByteChannel(self._ranks), self.rank, self.size)
+        self._transfers = Transfers([rank for rank, has_nccl in builds if not has_nccl], self._messages.poll)
+        self._compressed = CompressedAverages(self._process_set, self._transfers, self._messages)
         shutdown.before_shut_down(horovod_thread.close, first=True)
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
@@ -87,20 +90,32 @@ class HorovodMPI(Communicator):
             name, self._average_segment, _segments(_linear(source), _linear(work)), work, result
         )
 
-    def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> Handle:
+    def average_compressed_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
+    ) -> Handle:
+        average = CompressedAverage(buffer, name, wire_format, out, self.rank, self.size)
         if self.size == 1:
-            return SingleRankHandle(split_rounded(buffer, dtype, 1)[0])
+            return SingleRankHandle(average.run_alone())
         self._claim(name)
-        try:
-            averages, segments = self._rounded, self._rounded.start(buffer, name, dtype)
-        except HorovodInternalError as error:
-            raise _other_rank_ended(name, self.rank, error) from error
-        return HorovodHandle(
-            self,
-            name,
-            is_done=lambda: averages.are_done(segments),
-            take=lambda: averages.take(segments, buffer.numel()),
-        )
+        lanes, limit = self._compressed.start(average), time_limit_seconds(os.environ)
+        posted_at, stalled_before = time.perf_counter(), waiting.stalled_seconds
+
+        def is_done() -> bool:
+            if self._transfers.are_done(lanes) or average.error is not None:
+                return True
+            # Horovod's own time limit does not cover these messages.
+            silence = time.perf_counter() - max(posted_at, self._messages.last_arrival)
+            if 0 < limit < silence - (waiting.stalled_seconds - stalled_before):
+                raise waiting.waited_too_long(self.rank, limit, TIME_LIMIT_VARIABLE)
+            return False
+
+        def take() -> torch.Tensor:
+            raise_first_error(lanes)
+            if average.error is not None:
+                raise average.error
+            return out
+
+        return HorovodHandle(self, name, is_done, take)
 
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
         if buffer.numel() == 0 or self.size == 1:
@@ -190,7 +205,7 @@ class HorovodMPI(Communicator):
                 raise _other_rank_ended(name, self.rank, error) from error
         transfers = self._transfers
         staged = [
-            transfers.start(transfers.exchange(start, *pair, in_place=True), work.device)
+            transfers.start(transfers.exchange(partial(_as_steps, start), *pair, in_place=True), work.device)
             for start, pair in named
         ]
 
@@ -260,6 +275,10 @@ class HorovodHandle:
         if 0 < limit <= time.perf_counter() - self._posted_at:
             return waiting.waited_too_long(rank, limit, TIME_LIMIT_VARIABLE)
         return _other_rank_ended(self._name, rank, error)
+
+
+def _as_steps(start: Callable[..., int], source: torch.Tensor, result: torch.Tensor) -> Steps:
+    return completion(start(source, result))
 
 
 def _other_rank_ended(name: str, rank: int, error: HorovodInternalError) -> RankEndedError:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import torch
 
-from pushreduce.communication.interface.rounding import part_of, rounded_mean
+from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.simulated.exchange import CollectiveOperation, Exchange
 
 _SPIN_SECONDS = (1e-6, 1e-2)
@@ -82,54 +82,76 @@ class AverageHandle:
         )
 
 
-class RoundedHandle(AverageHandle):
-    """The handle of a two-stage average. The second stage starts in the background once this rank has its parts.
+class CompressedHandle(AverageHandle):
+    """The handle of a compressed average. Its second stage starts in the background once the first is complete.
+
+    The caller's buffer is NaN until the end, so that a premature read is noticed.
 
     Args:
         use: how many times this rank has used the name before.
-        parts: the rounded values [size, part] that this rank sends, one row per receiver.
-        rest: the buffer with the rounding errors. It is NaN until the end, so that a premature read is noticed.
     """
 
     def __init__(
-        self,
-        exchange: Exchange,
-        rank: int,
-        name: str,
-        use: int,
-        parts: torch.Tensor,
-        rest: torch.Tensor,
-        release: Callable[[], object],
+        self, exchange: Exchange, use: int, average: CompressedAverage, release: Callable[[], object]
     ) -> None:
-        kind = f"rounded average {name!r} (use {use}) of {tuple(rest.shape)} {parts.dtype}"
-        self._key, self._kind = (name, use), kind
-        # Each stage sends half as much as an all-reduce of the same size. Horovod fuses only the second stages.
-        self._num_bytes = parts.nbytes // 2
-        meeting = exchange.meet(rank, (name, use), kind, parts, self._num_bytes, horovod_kind=kind)
-        super().__init__(exchange, rank, name, meeting, rest, None, release)
-        self._residual = rest.clone()
-        rest.fill_(torch.nan)
-
-    def _receive(self) -> None:
-        parts = self._meeting.values
-        rest = part_of(self._residual, self._rank, len(parts))
-        mean = rounded_mean([parts[rank][self._rank] for rank in range(len(parts))], rest)
-        self._meeting = self._exchange.meet(
-            self._rank,
-            (f"{self._name}, second stage", self._key[1]),
-            f"second stage of {self._kind}",
-            mean,
-            self._num_bytes,
-            horovod_kind=f"gathering of {mean.dtype}",
+        name, wire_format, rank, size = average.name, average.wire_format, average.rank, average.size
+        self._average = CompressedAverage(average.buffer.clone(), name, wire_format, average.out, rank, size)
+        self._chunks, self._use = self._average.chunks(), use
+        self._kind = f"{wire_format.name} average {name!r} (use {use}) of {tuple(average.buffer.shape)}"
+        for chunk in self._chunks:
+            chunk.use_memory(average.buffer.new_empty(2 * chunk.num_bytes, dtype=torch.uint8))
+        # A stage takes as long as an all-reduce of half the bytes that a rank's messages to all ranks have.
+        self._num_bytes = (
+            wire_format.num_bytes(len(average.buffer)) * (size if wire_format.is_sparse else 1) // 2
         )
+        self._exchange, self._rank, self._name = exchange, rank, name
+        meeting = self._send_means() if wire_format.is_sparse else self._send_parts()
+        super().__init__(exchange, rank, name, meeting, average.buffer, None, release)
+        with torch.inference_mode():
+            average.buffer.fill_(torch.nan)
+
+    def wait(self) -> torch.Tensor:
+        mean = super().wait()
+        if self._average.error is not None:
+            raise self._average.error
+        return mean
+
+    def _send_parts(self) -> CollectiveOperation:
+        for chunk in self._chunks:
+            chunk.encode()
+        return self._meet("", [chunk.outgoing.clone() for chunk in self._chunks])
+
+    def _send_means(self) -> CollectiveOperation:
+        stage = "" if self._average.wire_format.is_sparse else "second stage of "
+        return self._meet(stage, [chunk.reduce() for chunk in self._chunks])
+
+    def _meet(self, stage: str, messages: list[torch.Tensor]) -> CollectiveOperation:
+        key, kind = (stage + self._name, self._use), stage + self._kind
+        # The messages share the link with other averages, which the transport models by a queue.
+        queued_as = stage + self._average.wire_format.name
+        return self._exchange.meet(self._rank, key, kind, messages, self._num_bytes, horovod_kind=queued_as)
+
+    @torch.inference_mode()
+    def _receive(self) -> None:
+        if self._average.wire_format.is_sparse:
+            self._gather()
+            return
+        for sender, messages in self._meeting.values.items():
+            for chunk, rows in zip(self._chunks, messages, strict=True):
+                chunk.incoming[sender] = rows[self._rank]
+        self._meeting = self._send_means()
         self._meeting.on_seen[self._rank] = self._gather
 
+    @torch.inference_mode()
     def _gather(self) -> None:
         if not self._buffer.isnan().all():
             self._raise_buffer_changed()
-        self._buffer.copy_(self._residual)
-        means = self._meeting.values
-        self._out = torch.cat([means[rank] for rank in range(len(means))])[: self._buffer.numel()]
+        for index, chunk in enumerate(self._chunks):
+            for sender, messages in self._meeting.values.items():
+                chunk.outgoing[sender] = messages[index]
+            chunk.decode()
+        self._buffer.copy_(self._average.buffer)
+        self._out = self._average.out
 
 
 def _bits(tensor: torch.Tensor) -> torch.Tensor:

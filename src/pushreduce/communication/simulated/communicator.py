@@ -24,9 +24,10 @@ from pushreduce.communication.interface.communicator import (
     HostSplit,
     dtype_of_sum,
 )
-from pushreduce.communication.interface.rounding import split_rounded
+from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.simulated.averages import AverageHandle, RoundedHandle
+from pushreduce.communication.interface.wire_format import WireFormat
+from pushreduce.communication.simulated.averages import AverageHandle, CompressedHandle
 from pushreduce.communication.simulated.exchange import Exchange
 from pushreduce.communication.simulated.locked_vectors import SimulatedVectors
 from pushreduce.communication.simulated.mailbox import SimulatedMailbox
@@ -153,13 +154,14 @@ class SimulatedCommunicator(Communicator):
         release = partial(self._outstanding.remove, name)
         return AverageHandle(self._exchange, self.rank, name, meeting, buffer.detach(), out, release)
 
-    def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> RoundedHandle:
-        """Starts a rounded average, which is matched in the same way as in `average_async`."""
-        use = self._claim(name)
-        rest = buffer.detach()
-        parts = split_rounded(rest, dtype, self.size)
-        release = partial(self._outstanding.remove, name)
-        return RoundedHandle(self._exchange, self.rank, name, use, parts, rest, release)
+    def average_compressed_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
+    ) -> CompressedHandle:
+        """Starts a compressed average, which is matched in the same way as in `average_async`."""
+        average = CompressedAverage(buffer, name, wire_format, out, self.rank, self.size)
+        return CompressedHandle(
+            self._exchange, self._claim(name), average, partial(self._outstanding.remove, name)
+        )
 
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
         kind = f"broadcast {name!r} of {tuple(buffer.shape)} {buffer.dtype}"

@@ -11,11 +11,12 @@ import torch
 
 from pushreduce.communication.interface.byte_channel import ByteChannel
 from pushreduce.communication.interface.communicator import Clock, Communicator, Handle, HostSplit
+from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.errors import NoLockedVectorsError
 from pushreduce.communication.interface.mailbox import Mailbox
-from pushreduce.communication.interface.rounding import split_rounded
 from pushreduce.communication.interface.side_channel import SideChannel
 from pushreduce.communication.interface.topology import Topology
+from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.runtime import waiting
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
 from pushreduce.communication.runtime.health import shutdown
@@ -64,11 +65,13 @@ class TorchDistributed(Communicator):
         result = torch.empty_like(buffer) if out is None else out
         return self._post(Operation(name, "average", buffer, result), result)
 
-    def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> Handle:
+    def average_compressed_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
+    ) -> Handle:
+        average = CompressedAverage(buffer, name, wire_format, out, self.rank, self.size)
         if self.size == 1:
-            return SingleRankHandle(split_rounded(buffer, dtype, 1)[0])
-        means = torch.empty(self.size, -(-buffer.numel() // self.size), dtype=dtype, device=buffer.device)
-        return self._post(Operation(name, "rounded average", buffer, means), means.view(-1)[: buffer.numel()])
+            return SingleRankHandle(average.run_alone())
+        return self._post(Operation(name, "compressed average", buffer, out, average), out)
 
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
         if buffer.numel() > 0 and self.size > 1:

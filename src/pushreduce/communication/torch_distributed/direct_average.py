@@ -13,12 +13,10 @@ from typing import Any
 import torch
 
 from pushreduce.communication.interface.communicator import dtype_of_sum
-from pushreduce.communication.interface.rounding import part_of
 from pushreduce.communication.torch_distributed.groups import FOREVER
 
 MAX_RANKS = 16
 """With more ranks, a message to each of them costs more than gloo's ring."""
-CHUNK_BYTES, CHUNKS_IN_FLIGHT = 2 << 20, 8
 _SMALL_BYTES = 4096
 """Up to this size, every rank receives and sums the whole tensor, which saves the second stage."""
 _PARTS, _MEANS = 0, 1  # the tags of the two stages
@@ -49,47 +47,60 @@ def stages(group: Any, source: torch.Tensor, target: torch.Tensor) -> Stages:
     is_small = values.nbytes <= _SMALL_BYTES
     parts = [values if is_small else part_of(values, peer, size) for peer in range(size)]
     means = [result if is_small else part_of(result, peer, size) for peer in range(size)]
+    received = [parts[rank] if peer == rank else torch.empty_like(parts[rank]) for peer in range(size)]
 
-    def reduce(received: Sequence[torch.Tensor]) -> None:
+    def reduce() -> torch.Tensor:
         total = torch.add(received[0], received[1], out=received[0 if rank > 0 else 1])
         for each in received[2:]:
             total.add_(each)
-        torch.div(total, size, out=means[rank])  # Dividing last keeps sums of whole numbers exact.
+        return torch.div(total, size, out=means[rank])  # Dividing last keeps sums of whole numbers exact.
 
-    yield from exchange(group, parts, reduce, None if is_small else means)
+    yield from exchange(group, (parts, received), reduce, None if is_small else means)
     if result is not target:
         target.copy_(result)
 
 
 def exchange(
     group: Any,
-    parts: Sequence[torch.Tensor],
-    reduce: Callable[[Sequence[torch.Tensor]], object],
+    parts: tuple[Sequence[torch.Tensor], Sequence[torch.Tensor]] | None,
+    reduce: Callable[[], torch.Tensor],
     means: Sequence[torch.Tensor] | None,
 ) -> Stages:
     """Yields the stages of a reduce-scatter and an all-gather.
 
     Args:
-        parts: the tensor that this rank sends to each rank.
-        reduce: takes this rank's part from all ranks, and writes their mean to this rank's entry of `means`.
+        parts: the tensors that this rank sends to each rank and receives from each, or None to leave that stage out.
+        reduce: is called once the parts have arrived, and returns the mean that this rank sends to all others.
         means: the tensor that receives each rank's mean, or None to leave out the all-gather. It may be the same as the
             part for that rank, because the mean cannot arrive before that part has been sent.
     """
     rank, size = group.rank(), group.size()
     peers = [(rank + distance) % size for distance in range(1, size)]
-    received = [parts[rank] if peer == rank else torch.empty_like(parts[rank]) for peer in range(size)]
-    gathering: list[Any] = []
 
-    def start(call: Callable[..., Any], tensors: Sequence[torch.Tensor], tag: int) -> list[Any]:
+    def start(call: Callable[..., Any], tensors: Sequence[torch.Tensor] | None, tag: int) -> list[Any]:
+        if tensors is None:
+            return []
         return [call([tensors[peer]], peer, tag) for peer in peers if tensors[peer].numel() > 0]
+
+    if parts is None:
+        whole = reduce()
+        yield lambda: _Transfers(start(group.recv, means, _MEANS) + start(group.send, [whole] * size, _MEANS))
+        return
+    sent, received = parts
+    gathering: list[Any] = []
 
     def scatter() -> _Transfers:
         works = start(group.recv, received, _PARTS)
-        if means is not None:
-            gathering.extend(start(group.recv, means, _MEANS))
-        return _Transfers(works + start(group.send, parts, _PARTS))
+        gathering.extend(start(group.recv, means, _MEANS))
+        return _Transfers(works + start(group.send, sent, _PARTS))
 
     yield scatter
-    reduce(received)
+    mean = reduce()
     if means is not None:
-        yield lambda: _Transfers(gathering + start(group.send, [means[rank]] * size, _MEANS))
+        yield lambda: _Transfers(gathering + start(group.send, [mean] * size, _MEANS))
+
+
+def part_of(vector: torch.Tensor, rank: int, size: int) -> torch.Tensor:
+    """Returns the part of `vector` [num_elements] that `rank` averages. The last parts may be shorter or empty."""
+    length = -(-vector.numel() // size)
+    return vector[rank * length : (rank + 1) * length]

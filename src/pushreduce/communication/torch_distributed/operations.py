@@ -7,13 +7,14 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, Literal
 
 import torch
 
-from pushreduce.communication.interface.averages import SEGMENT_BYTES
+from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_BYTES, SEGMENT_BYTES
 from pushreduce.communication.interface.communicator import dtype_of_sum
-from pushreduce.communication.interface.rounding import part_of, rounded_mean, split_rounded
+from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
 from pushreduce.communication.torch_distributed import direct_average
 from pushreduce.communication.torch_distributed.links import ending_job_on_failure
 
@@ -26,10 +27,11 @@ class Operation:
     """One rank's part of an average or a broadcast."""
 
     name: str
-    kind: Literal["average", "rounded average", "broadcast"]
+    kind: Literal["average", "compressed average", "broadcast"]
     source: torch.Tensor
     target: torch.Tensor
-    """The tensor for the result. That of a rounded average is padded to [size, part]."""
+    """The tensor for the result."""
+    compressed: CompressedAverage | None = None
     posted_at: float = field(default_factory=time.perf_counter)
     is_scheduled: bool = False
     """Whether the operation has its place in the order, for which all ranks must have posted it."""
@@ -64,14 +66,14 @@ class Runner:
         self._fusion_buffers: dict[tuple[torch.device, torch.dtype], torch.Tensor] = {}
 
     def run(self, operations: Sequence[Operation]) -> None:
-        """Runs one operation, or several averages of one dtype and device as one. It returns when they are complete."""
+        """Runs one operation, or several averages of one format and device as one, and waits for the end."""
         first = operations[0]
         # This mode also allows writing to tensors that the caller has made in inference mode.
         with torch.inference_mode(), self._group_for(operations) as group:
             if first.kind == "broadcast":
                 _pipeline([self._broadcast(group, first.target)])
-            elif first.kind == "rounded average":
-                self._average_rounded(group, first.source, first.target)
+            elif first.kind == "compressed average":
+                self._average_compressed(group, operations)
             elif len(operations) == 1 and first.source.is_contiguous() and first.target.is_contiguous():
                 self._average_in_segments(group, first.source.view(-1), first.target.view(-1))
             else:
@@ -115,7 +117,7 @@ class Runner:
     def _segments_of(self, tensor: torch.Tensor) -> tuple[int, int]:
         """Returns the bytes in a segment of `tensor`, and the number of segments that may be in flight."""
         if self._is_direct(tensor):
-            return direct_average.CHUNK_BYTES, direct_average.CHUNKS_IN_FLIGHT
+            return CHUNK_BYTES, BYTES_IN_FLIGHT // CHUNK_BYTES
         return SEGMENT_BYTES, _SEGMENTS_IN_FLIGHT
 
     def _average(self, group: Any, source: torch.Tensor, target: torch.Tensor) -> Iterator[Any]:
@@ -150,30 +152,30 @@ class Runner:
         if dense is not tensor and self._rank > 0:
             tensor.copy_(dense)
 
-    def _average_rounded(self, group: Any, buffer: torch.Tensor, means: torch.Tensor) -> None:
-        """Implements `Communicator.average_rounded_async`, for one slice of all parts after another."""
-        parts = split_rounded(buffer, means.dtype, self._size)
-        residual = part_of(buffer, self._rank, self._size)
+    def _average_compressed(self, group: Any, operations: Sequence[Operation]) -> None:
+        """Runs the lanes of all the averages side by side, so that they share their round trips."""
 
-        def by_collectives(columns: slice) -> Iterator[Any]:
-            sent = parts[:, columns].contiguous()
-            received = torch.empty_like(sent)
-            yield lambda: group.alltoall_base(_as_bytes(received), _as_bytes(sent), [], [])
-            mean = rounded_mean(received.unbind(), residual[columns])
-            yield lambda: group.allgather([_as_bytes(row) for row in means[:, columns]], _as_bytes(mean))
+        def by_collectives(chunk: Chunk) -> Iterator[Any]:
+            if chunk.has_first_stage:
+                chunk.encode()
+                yield lambda: group.alltoall_base(chunk.incoming.view(-1), chunk.outgoing.view(-1), [], [])
+            message = chunk.reduce()
+            yield lambda: group.allgather(list(chunk.outgoing), message)
+            chunk.decode()
 
-        def directly(columns: slice) -> Iterator[Any]:
-            def reduce(received: Sequence[torch.Tensor]) -> None:
-                means[self._rank, columns] = rounded_mean(received, residual[columns])
+        def directly(chunk: Chunk) -> Iterator[Any]:
+            if chunk.has_first_stage:
+                chunk.encode()
+            parts = (chunk.outgoing.unbind(), chunk.incoming.unbind()) if chunk.has_first_stage else None
+            yield from direct_average.exchange(group, parts, chunk.reduce, chunk.outgoing.unbind())
+            chunk.decode()
 
-            return direct_average.exchange(
-                group, parts[:, columns].unbind(), reduce, means[:, columns].unbind()
-            )
-
-        stages = directly if self._is_direct(buffer) else by_collectives
-        num_bytes, depth = self._segments_of(buffer)
-        length = max(1, num_bytes // (self._size * means.element_size()))
-        _pipeline((stages(slice(start, start + length)) for start in range(0, parts.shape[1], length)), depth)
+        stages = directly if self._is_direct(operations[0].source) else by_collectives
+        averages = [each.compressed for each in operations if each.compressed is not None]
+        lanes = [chain.from_iterable(map(stages, lane)) for average in averages for lane in average.lanes()]
+        _pipeline(lanes, depth=len(lanes) + 1)
+        for operation, average in zip(operations, averages, strict=True):
+            operation.failure = operation.failure or average.error
 
 
 def _pipeline(segments: Iterable[Iterator[Any]], depth: int = _SEGMENTS_IN_FLIGHT) -> None:

@@ -53,13 +53,13 @@ class Scheduler:
     def post(self, operation: Operation) -> None:
         """Queues an operation whose name is not in flight. It does not block."""
         source = operation.source
-        sent = operation.target.dtype if operation.kind == "rounded average" else source.dtype
-        form = f"{operation.kind} of {str(sent).removeprefix('torch.')}"
+        compressed = operation.compressed
+        sent = compressed.wire_format.name if compressed else str(source.dtype).removeprefix("torch.")
+        num_bytes = compressed.wire_format.num_bytes(len(source)) if compressed else source.nbytes
+        form = f"{operation.kind} of {sent}"
         form += " on a GPU" if operation.is_on_gpu else ""
         self._posted[operation.name] = operation
-        self._ranks.isend(
-            ["posted", operation.name, form, source.numel(), source.nbytes, operation.is_on_gpu], 0
-        )
+        self._ranks.isend(["posted", operation.name, form, source.numel(), num_bytes, operation.is_on_gpu], 0)
 
     def seconds_unanswered(self, operation: Operation) -> float:
         """Returns how long `operation` has waited for other ranks to post it, rather than for earlier transfers."""
@@ -157,7 +157,11 @@ class _Order:
             (name, form, num_bytes), *later = self._ready[on_gpu]
             names, self._ready[on_gpu] = [name], []
             for each in later:
-                if form.startswith("average") and each[1] == form and num_bytes + each[2] <= SEGMENT_BYTES:
+                if (
+                    not form.startswith("broadcast")
+                    and each[1] == form
+                    and num_bytes + each[2] <= SEGMENT_BYTES
+                ):
                     names.append(each[0])
                     num_bytes += each[2]
                 else:

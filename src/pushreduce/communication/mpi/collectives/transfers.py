@@ -1,4 +1,4 @@
-"""Horovod operations that take several steps, and the staging of CUDA tensors for a Horovod without NCCL.
+"""Operations that take several steps, and the staging of CUDA tensors for a Horovod without NCCL.
 
 A transfer is a generator. It yields a function that tells whether the event that it waits for has happened, and a
 helper thread resumes it then. The calling thread therefore waits neither for the device nor for the network.
@@ -23,8 +23,8 @@ from pushreduce.communication.runtime.devices.side_stream import SideStream
 from pushreduce.communication.runtime.health import shutdown
 
 Steps = Iterator[Callable[[], bool]]
-Operation = Callable[[torch.Tensor, torch.Tensor], int]
-"""Starts a Horovod operation with an input and an output, and returns its handle."""
+Operation = Callable[[torch.Tensor, torch.Tensor], Steps]
+"""Starts sending an input and receiving an output, and returns the remaining steps."""
 
 
 class Transfer:
@@ -61,10 +61,13 @@ class Transfers:
     Args:
         ranks_without_nccl: the ranks whose Horovod cannot send CUDA tensors. If there are any, all ranks stage, because
             Horovod refuses an operation whose tensor is on a GPU on only some ranks.
+        poll: is called in the thread before each look at the transfers, and returns whether anything has happened.
     """
 
-    def __init__(self, ranks_without_nccl: Sequence[int] = ()) -> None:
-        self._ranks_without_nccl = tuple(ranks_without_nccl)
+    def __init__(
+        self, ranks_without_nccl: Sequence[int] = (), poll: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._ranks_without_nccl, self._poll = tuple(ranks_without_nccl), poll
         self._in_flight: list[Transfer] = []  # The main thread appends, and the helper thread removes.
         self._helper: HelperThread | None = None
         self._streams: dict[tuple[torch.device, str], SideStream] = {}
@@ -95,7 +98,7 @@ class Transfers:
             stream: the stream for the copy to the host. The default is one that only such copies use.
         """
         if not self.stages(source):
-            return _completion(operation(source, result))
+            return operation(source, result)
         _announce_staging(self._ranks_without_nccl[0])
         sent = _pinned_like(source)
         received = sent if in_place else _pinned_like(result)
@@ -107,7 +110,7 @@ class Transfers:
         def steps(source: torch.Tensor) -> Steps:
             yield has_left
             del source  # Its memory had to stay allocated until now.
-            yield from _completion(operation(sent, received))
+            yield from operation(sent, received)
             with arrivals.at_once():
                 # Like Horovod's writes, this bypasses autograd.
                 result.data.copy_(received, non_blocking=True)
@@ -130,16 +133,17 @@ class Transfers:
         """Returns whether all have completed or failed. It raises RuntimeError if the helper thread has failed."""
         if self._helper is not None and self._helper.failure is not None:
             raise RuntimeError(
-                "the thread that copies and sums for Horovod has failed"
+                "the thread that copies, encodes and sums messages has failed"
             ) from self._helper.failure
         return all(each.is_done for each in transfers)
 
     def _advance(self) -> bool:
+        has_news = self._poll()
         advanced = [each for each in list(self._in_flight) if each.advance()]
         for each in advanced:
             if each.is_done:
                 self._in_flight.remove(each)
-        return bool(advanced)
+        return has_news or bool(advanced)
 
     def _stream(self, device: torch.device, purpose: str) -> SideStream:
         if (device, purpose) not in self._streams:
@@ -154,7 +158,8 @@ def raise_first_error(transfers: Sequence[Transfer]) -> None:
             raise each.error
 
 
-def _completion(handle: int) -> Steps:
+def completion(handle: int) -> Steps:
+    """Returns the steps that complete a Horovod operation."""
     yield lambda: hvd.poll(handle)
     hvd.synchronize(handle)
 

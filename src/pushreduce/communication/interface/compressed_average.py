@@ -1,0 +1,218 @@
+"""The arithmetic of `Communicator.average_compressed_async`. The backends only move the messages.
+
+The vector is split into chunks, and each chunk into one part per rank. In the first stage (a reduce-scatter), rank j
+receives the encoded j-th part from the other ranks, and adds them to its own, which it need not encode. In the second
+stage (an all-gather), it encodes the mean and sends it to all. As in a ring all-reduce, 2 (n - 1) / n encoded vectors
+cross each rank's link. The difference is that each error arises on one known rank, which can keep it as a residual.
+
+A sparse format has only the second stage, in which every rank sends the whole chunk to all others.
+
+Several chunks are in flight at once, so that some are encoded or decoded while others are being sent.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+
+import torch
+
+from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_BYTES
+from pushreduce.communication.interface.checksum import checksum
+from pushreduce.communication.interface.errors import CorruptMessageError
+from pushreduce.communication.interface.wire_format import WireFormat
+
+_MAX_CHUNK_ELEMENTS = 1 << 22
+"""The link is idle while the first chunk is encoded and the last one is decoded, so those must not take long."""
+_WORD_BYTES = 8
+"""A payload is padded to a multiple of this size, and followed by a checksum of this size."""
+
+_spare_buffers: list[torch.Tensor] = []
+"""CPU memory for the messages of a chunk, which later averages use again. `pop` and `append` are thread-safe."""
+
+
+class CompressedAverage:
+    """One rank's part of one average. The arguments are those of `Communicator.average_compressed_async`.
+
+    Its arithmetic runs on the calling thread's current stream, and checking a message waits for that stream.
+
+    Raises:
+        ValueError: if `buffer` and `out` do not fit each other.
+    """
+
+    def __init__(
+        self,
+        buffer: torch.Tensor,
+        name: str,
+        wire_format: WireFormat,
+        out: torch.Tensor,
+        rank: int,
+        size: int,
+    ) -> None:
+        if (
+            buffer.dim() != 1
+            or buffer.dtype not in (torch.float32, torch.float64)
+            or out.shape != buffer.shape
+        ):
+            raise ValueError(
+                f"'{name}' must be a float32 or float64 vector, and `out` one of the same length"
+            )
+        if not (buffer.is_contiguous() and out.is_contiguous()) or _overlap(buffer, out):
+            raise ValueError(f"'{name}' and its `out` must be contiguous, and must not share memory")
+        self.buffer, self.out = buffer.detach(), out
+        self.name, self.wire_format, self.rank, self.size = name, wire_format, rank, size
+        self.error: CorruptMessageError | None = None
+        """The fault of the first bad message. The exchange still goes on, so that no rank waits in vain."""
+        block, num_parts = wire_format.block_elements, 1 if wire_format.is_sparse else size
+        num_blocks = min(
+            (CHUNK_BYTES // size - 2 * _WORD_BYTES) // wire_format.num_bytes(block),
+            _MAX_CHUNK_ELEMENTS // (num_parts * block),
+        )
+        self._chunk_elements = max(1, num_blocks) * block * num_parts
+
+    def chunks(self) -> list[Chunk]:
+        """Returns the chunks, which have no memory for their messages yet."""
+        starts = range(0, len(self.buffer), self._chunk_elements)
+        return [Chunk(self, slice(start, start + self._chunk_elements)) for start in starts]
+
+    def lanes(self) -> list[Iterator[Chunk]]:
+        """Deals the chunks out to lanes that run side by side. A lane's chunks share their messages' memory."""
+        chunks = self.chunks()
+        num_lanes = min(len(chunks), max(2, BYTES_IN_FLIGHT // chunks[0].num_bytes)) if chunks else 0
+        return [_with_memory(chunks[lane::num_lanes], self.buffer.device) for lane in range(num_lanes)]
+
+    def run_alone(self) -> torch.Tensor:
+        """Computes the result of a single rank, which only encodes and decodes its values."""
+        for lane in self.lanes():
+            for chunk in lane:
+                chunk.reduce()
+                chunk.decode()
+        return self.out
+
+    def report(self, sender: int, fault: str) -> None:
+        """Records that a message of rank `sender` is bad."""
+        self.error = self.error or CorruptMessageError(
+            f"the message '{self.name}' from rank {sender} to rank {self.rank} {fault}: if all ranks use the same "
+            "model and compression, check the hosts' network and memory, and resume from the last checkpoint"
+        )
+
+
+class Chunk:
+    """A range of the vector. A backend does the following, and leaves out step 1 if `has_first_stage` is False.
+
+    1. Call `encode`, send row j of `outgoing` to rank j, and receive rank j's into row j of `incoming`.
+    2. Send the result of `reduce` to all ranks, and receive rank j's into row j of `outgoing`.
+    3. Call `decode`.
+
+    A rank need not send anything to itself.
+    """
+
+    outgoing: torch.Tensor
+    incoming: torch.Tensor
+    """Both are uint8 tensors [size, message_bytes], which `use_memory` sets."""
+
+    def __init__(self, average: CompressedAverage, elements: slice) -> None:
+        self._average, self._format, self.start = average, average.wire_format, elements.start
+        self._values, self._mean = average.buffer[elements], average.out[elements]
+        self.has_first_stage = not self._format.is_sparse
+        block, num_parts = self._format.block_elements, average.size if self.has_first_stage else 1
+        self._part_elements = -(-len(self._values) // (num_parts * block)) * block
+        num_words = -(-self._format.num_bytes(self._part_elements) // _WORD_BYTES)
+        self.message_bytes = (num_words + 1) * _WORD_BYTES
+        self.num_bytes = average.size * self.message_bytes
+        self._peers = [rank for rank in range(average.size) if rank != average.rank]
+
+    def use_memory(self, memory: torch.Tensor) -> None:
+        """Places the messages in `memory`, a uint8 vector of at least 2 `num_bytes`."""
+        self.outgoing, self.incoming = memory[: 2 * self.num_bytes].view(2, -1, self.message_bytes).unbind()
+
+    @torch.inference_mode()  # Only this mode may write to tensors that were created in it.
+    def encode(self) -> None:
+        """Encodes the other ranks' parts, and leaves the errors in their place."""
+        for rank in self._peers:
+            self._write(
+                self._part(self._values, rank), self.outgoing[rank], f"part {self._average.rank} {rank}"
+            )
+
+    @torch.inference_mode()
+    def reduce(self) -> torch.Tensor:
+        """Returns this rank's message for the second stage, and leaves its error in this rank's part."""
+        rank, size = self._average.rank, self._average.size
+        own, message = self._part(self._values, rank), self.incoming[rank]
+        if not self.has_first_stage:
+            self._write(own, message, f"mean {rank}")
+            return message
+        for sender in self._peers:
+            self._check(self.incoming[sender], sender, f"part {sender} {rank}")
+            self._format.decode(self._payload(self.incoming[sender], own), own, alpha=1.0)
+        # A mean that includes a bad message gets a wrong checksum, so that no rank accepts it.
+        self._write(own.div_(size), message, "spoiled" if self._average.error else f"mean {rank}")
+        own.mul_(size)
+        return message
+
+    @torch.inference_mode()
+    def decode(self) -> None:
+        """Writes the chunk's mean."""
+        for sender in range(self._average.size):
+            message = self.incoming[sender] if sender == self._average.rank else self.outgoing[sender]
+            if sender != self._average.rank:
+                self._check(message, sender, f"mean {sender}")
+            mean = self._part(self._mean, sender)
+            alpha = None if self.has_first_stage or sender == 0 else 1.0
+            self._format.decode(self._payload(message, mean), mean, alpha=alpha)
+        if not self.has_first_stage:
+            self._mean.div_(self._average.size)
+
+    def _part(self, vector: torch.Tensor, rank: int) -> torch.Tensor:
+        """Returns the part that `rank` sends in the second stage. The last parts may be shorter or empty."""
+        return vector[rank * self._part_elements :][: self._part_elements] if self.has_first_stage else vector
+
+    def _payload(self, message: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
+        return message[: self._format.num_bytes(len(values))]
+
+    def _write(self, values: torch.Tensor, message: torch.Tensor, label: str) -> None:
+        payload = self._payload(message, values)
+        self._format.encode(values, payload)
+        self._format.decode(payload, values, alpha=-1.0)
+        message[len(payload) :].zero_()
+        message[-_WORD_BYTES:].view(torch.int64).copy_(self._seal(message, label))
+
+    def _check(self, message: torch.Tensor, sender: int, label: str) -> None:
+        if not torch.equal(message[-_WORD_BYTES:].view(torch.int64)[0], self._seal(message, label)):
+            self._average.report(sender, "has a wrong checksum")
+
+    def _seal(self, message: torch.Tensor, label: str) -> torch.Tensor:
+        """Returns the checksum of a message together with its purpose, so that it is valid in one place only."""
+        purpose = f"{self._format.name} {len(self._average.buffer)} {self.start} {label}"
+        return checksum(message[:-_WORD_BYTES]).add_(1 + zlib.crc32(purpose.encode()))
+
+
+def _with_memory(chunks: list[Chunk], device: torch.device) -> Iterator[Chunk]:
+    """Yields each chunk with memory for its messages. The previous chunk must be complete."""
+    num_bytes = 2 * chunks[0].num_bytes
+    is_reused = device.type == "cpu" and CHUNK_BYTES // 4 < num_bytes <= 2 * CHUNK_BYTES
+    memory = _spare_buffer() if is_reused else torch.empty(num_bytes, dtype=torch.uint8, device=device)
+    for chunk in chunks:
+        chunk.use_memory(memory)
+        yield chunk
+        del chunk.outgoing, chunk.incoming
+    if is_reused and len(_spare_buffers) * CHUNK_BYTES < BYTES_IN_FLIGHT:
+        _spare_buffers.append(memory)
+
+
+def _spare_buffer() -> torch.Tensor:
+    try:
+        return _spare_buffers.pop()
+    except IndexError:
+        with torch.inference_mode(False):
+            return torch.empty(2 * CHUNK_BYTES, dtype=torch.uint8, device="cpu")
+
+
+def _overlap(first: torch.Tensor, second: torch.Tensor) -> bool:
+    if first.untyped_storage() is not second.untyped_storage():
+        return False
+    (start, end), (other_start, other_end) = (
+        (begin := each.storage_offset() * each.element_size(), begin + each.nbytes)
+        for each in (first, second)
+    )
+    return start < other_end and other_start < end

@@ -1,0 +1,59 @@
+"""The base class of formats that encode blocks of values, each with a scale of its own."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+
+import torch
+
+from pushreduce.communication.interface.wire_format import WireFormat, scratch, tiles
+
+_SCALE = torch.float32
+
+
+class BlockFormat(WireFormat):
+    """A format whose payload holds the codes of all blocks, followed by their float32 scales."""
+
+    code_bytes: int
+    """The size of a block's codes, which is a multiple of 4."""
+
+    @abstractmethod
+    def _encode_blocks(self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor) -> None:
+        """Encodes `values` [blocks, block_elements] into `codes` [blocks, code_bytes] and `scales` [blocks, 1]."""
+
+    @abstractmethod
+    def _decode_blocks(
+        self, codes: torch.Tensor, scales: torch.Tensor, out: torch.Tensor, alpha: float | None
+    ) -> None:
+        """Does the reverse. `alpha` is as in `decode`."""
+
+    def num_bytes(self, num_elements: int) -> int:
+        return -(-num_elements // self.block_elements) * (self.code_bytes + _SCALE.itemsize)
+
+    def encode(self, values: torch.Tensor, payload: torch.Tensor) -> None:
+        for tile in tiles(values):
+            self._encode_blocks(self._as_blocks(values[tile]), *self._fields(payload, tile))
+
+    def decode(self, payload: torch.Tensor, out: torch.Tensor, *, alpha: float | None = None) -> None:
+        for tile in tiles(out):
+            target = out[tile]
+            blocks = self._as_blocks(target)
+            self._decode_blocks(*self._fields(payload, tile), blocks, alpha)
+            if blocks.numel() > len(target):
+                target.copy_(blocks.view(-1)[: len(target)])
+
+    def _as_blocks(self, values: torch.Tensor) -> torch.Tensor:
+        """Returns a view [blocks, block_elements], or a copy with zeros at its end if the last block is short."""
+        if num_missing := -len(values) % self.block_elements:
+            padded = scratch("padded", values, len(values) + num_missing)
+            padded[: len(values)].copy_(values)
+            padded[len(values) :].zero_()
+            values = padded
+        return values.view(-1, self.block_elements)
+
+    def _fields(self, payload: torch.Tensor, elements: slice) -> tuple[torch.Tensor, torch.Tensor]:
+        """Returns the codes and the scales of a range of the values."""
+        boundary = len(payload) // (self.code_bytes + _SCALE.itemsize) * self.code_bytes
+        blocks = slice(elements.start // self.block_elements, -(-elements.stop // self.block_elements))
+        codes, scales = payload[:boundary].view(-1, self.code_bytes), payload[boundary:].view(_SCALE)
+        return codes[blocks], scales[blocks].unsqueeze(1)

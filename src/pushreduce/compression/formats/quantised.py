@@ -1,0 +1,104 @@
+"""Quantisation to 8, 4, 2 or 1 bit per value, with a scale for every 256 values.
+
+A block x is sent as whole-numbered levels q and a scale s. The scale is the least-squares fit s = <x, q> / <q, q>, so
+the error is never larger than x, whatever its distribution. Error feedback needs that to keep the residual bounded.
+"""
+
+from __future__ import annotations
+
+import torch
+
+from pushreduce.communication.interface.wire_format import scratch
+from pushreduce.compression.formats import hadamard
+from pushreduce.compression.formats.blocks import BlockFormat
+
+_STEP_PER_MEAN_MAGNITUDE = 1.25
+"""For normally distributed values, four evenly spaced levels have the least error at this spacing (Max, 1960)."""
+
+_WORDS = {4: torch.int16, 2: torch.int32, 1: torch.int64}
+"""For each number of bits, the integer type that has one byte for every code that fits into a byte."""
+
+
+class Quantised(BlockFormat):
+    """Rounds values to evenly spaced levels.
+
+    With 8 and 4 bits, the levels include zero and reach the block's largest magnitude. With 2 bits they are -3, -1, 1
+    and 3, and with 1 bit they are -1 and 1.
+
+    Args:
+        is_rotated: whether each block is first rotated, which spreads its outliers over all its values.
+    """
+
+    block_elements = hadamard.SIZE
+
+    def __init__(self, bits: int, *, is_rotated: bool = False) -> None:
+        self._bits, self._is_rotated = bits, is_rotated
+        self.name = f"{bits}bit" + (":hadamard" if is_rotated else "")
+        self.code_bytes = self.block_elements * bits // 8
+        self._largest_code = 2**bits - (2 if bits >= 4 else 1)
+
+    def _encode_blocks(self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor) -> None:
+        levels = scratch("levels", values.view(-1)).view_as(values)
+        if self._is_rotated:
+            values = hadamard.rotate(values)
+        middle = self._largest_code / 2
+        magnitudes = torch.abs(values, out=levels)
+        if self._bits >= 4:
+            steps = magnitudes.amax(1, keepdim=True).div_(middle)
+        else:
+            steps = magnitudes.mean(1, keepdim=True).mul_(_STEP_PER_MEAN_MAGNITUDE)
+        torch.div(values, steps.clamp_(min=torch.finfo(values.dtype).tiny), out=levels)
+        # NaN has no integer. It reaches the receiver through the scale.
+        levels.add_(middle).round_().clamp_(0, self._largest_code).nan_to_num_()
+        self._pack(levels.view(-1), codes.view(-1))
+        self._centre(levels)
+        squares = torch.linalg.vector_norm(levels, dim=1, keepdim=True).square_().clamp_(min=1.0)
+        if self._is_rotated:
+            squares.mul_(hadamard.SIZE)  # A rotation and its inverse together multiply by this number.
+        # Dividing before the sum keeps it from overflowing.
+        scales.copy_(levels.div_(squares).mul_(values).sum(1, keepdim=True))
+
+    def _decode_blocks(
+        self, codes: torch.Tensor, scales: torch.Tensor, out: torch.Tensor, alpha: float | None
+    ) -> None:
+        levels = scratch("levels", out.view(-1)).copy_(self._unpack(codes.view(-1))).view_as(out)
+        self._centre(levels)
+        if self._is_rotated:  # The sums of whole numbers are exact, so their order does not matter.
+            levels = hadamard.rotate_back(levels)
+        if alpha is None:
+            torch.mul(levels, scales, out=out)
+        else:
+            out.addcmul_(levels, scales, value=alpha)
+
+    def _centre(self, codes: torch.Tensor) -> None:
+        """Turns the codes, which start at 0, into levels that are whole numbers and symmetric about 0."""
+        if self._largest_code % 2:
+            codes.mul_(2).sub_(self._largest_code)
+        else:
+            codes.sub_(self._largest_code // 2)
+
+    def _pack(self, codes: torch.Tensor, packed: torch.Tensor) -> None:
+        """Writes `codes`, which are floating-point numbers, to `packed` with `bits` bits each."""
+        # A CPU converts to int16 and then to uint8 five times as fast as directly.
+        narrow = scratch("narrow", codes, dtype=torch.int16).copy_(codes)
+        if self._bits == 8:
+            packed.copy_(narrow)
+            return
+        words = scratch("words", codes, dtype=torch.uint8).copy_(narrow).view(_WORDS[self._bits])
+        shifted = scratch("shifted", words)
+        for shift in self._shifts():  # Each step joins neighbouring groups of codes.
+            words.bitwise_or_(torch.bitwise_right_shift(words, shift, out=shifted))
+        packed.copy_(words)  # This keeps the lowest byte.
+
+    def _unpack(self, packed: torch.Tensor) -> torch.Tensor:
+        """Returns the codes with one byte each."""
+        if self._bits == 8:
+            return packed
+        words = scratch("words", packed, dtype=_WORDS[self._bits]).copy_(packed)
+        shifted = scratch("shifted", words)
+        for shift in self._shifts():
+            words.bitwise_or_(torch.bitwise_left_shift(words, shift, out=shifted))
+        return words.view(torch.uint8).bitwise_and_(2**self._bits - 1)
+
+    def _shifts(self) -> list[int]:
+        return [(8 - self._bits) << step for step in range((8 // self._bits).bit_length() - 1)]

@@ -1,0 +1,86 @@
+"""Compressed averages on every backend: conservation, agreement between ranks, and damaged messages."""
+
+from contextlib import nullcontext
+
+import pytest
+import torch
+
+from pushreduce.communication.interface import compressed_average
+from pushreduce.communication.interface.errors import CorruptMessageError
+from pushreduce.compression.formats import format_named
+
+LARGEST_ERRORS = {"bfloat16": 0.005, "8bit": 0.02, "2bit:hadamard": 0.5, "1bit": 0.8, "topk:0.25": 0.65}
+
+
+@pytest.fixture
+def small_chunks(monkeypatch):
+    """Makes a short vector take several chunks in each of several lanes."""
+    monkeypatch.setattr(compressed_average, "CHUNK_BYTES", 4096)
+    monkeypatch.setattr(compressed_average, "BYTES_IN_FLIGHT", 8192)
+
+
+def values_of(rank, num_elements):
+    return torch.randn(num_elements, generator=torch.Generator().manual_seed(rank), dtype=torch.float64)
+
+
+@pytest.mark.parametrize("name", LARGEST_ERRORS)
+@pytest.mark.usefixtures("small_chunks")
+def test_the_mean_and_the_residuals_add_up_to_the_values(ranks, name):
+    def body(communicator):
+        means = []
+        for num_elements in (0, 1, 12_345):
+            residual = values_of(communicator.rank, num_elements)
+            mean = torch.full_like(residual, torch.nan)
+            handle = communicator.average_compressed_async(residual, "x", format_named(name), out=mean)
+            assert handle.wait() is mean
+            exact = (
+                sum(values_of(rank, num_elements) for rank in range(communicator.size)) / communicator.size
+            )
+            kept = sum(communicator.allgather(residual)) / communicator.size
+            torch.testing.assert_close(mean + kept, exact, rtol=0, atol=1e-13)
+            means.append(mean.tolist())
+        assert (mean - exact).norm() < LARGEST_ERRORS[name] * exact.norm()
+        return communicator.allgather(means)
+
+    for means in ranks.run(body):
+        assert all(each == means[0] for each in means)
+
+
+@pytest.mark.parametrize(("name", "stage"), [("2bit", "encode"), ("2bit", "reduce"), ("topk:0.25", "reduce")])
+def test_a_damaged_message_is_an_error_on_every_rank_that_it_affects(ranks, name, stage, monkeypatch):
+    intact = getattr(compressed_average.Chunk, stage)
+
+    def damaged(chunk):
+        message = intact(chunk)
+        if chunk._average.rank == 1:
+            with torch.inference_mode():
+                (chunk.outgoing[0] if message is None else message)[5] ^= 16
+        return message
+
+    monkeypatch.setattr(compressed_average.Chunk, stage, damaged)
+
+    def body(communicator):
+        if communicator.size == 1:
+            return
+        values = values_of(communicator.rank, 5000)
+        handle = communicator.average_compressed_async(
+            values, name + stage, format_named(name), out=values.clone()
+        )
+        # Only the sender of the second stage cannot know.
+        is_affected = stage == "encode" or communicator.rank != 1
+        with (
+            pytest.raises(CorruptMessageError, match="has a wrong checksum") if is_affected else nullcontext()
+        ):
+            handle.wait()
+        communicator.barrier()
+
+    ranks.run(body)
+
+
+def test_the_mean_cannot_overwrite_the_residual(ranks):
+    def body(communicator):
+        memory = torch.zeros(10)
+        with pytest.raises(ValueError, match="must not share memory"):
+            communicator.average_compressed_async(memory[:6], "x", format_named("8bit"), out=memory[4:])
+
+    ranks.run(body)
