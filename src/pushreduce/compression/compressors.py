@@ -142,9 +142,10 @@ class LowRankCompressor(Compressor):
             with torch.autocast(message.device.type, enabled=False):
                 self._projection.read_into(message, self._bases, self.views(out))
                 self._survive_overflow(message)
-                if self._may_overflow:  # Zeros give the initial bases.
-                    message.masked_fill_(~message.sum().isfinite(), 0.0)
-                self._bases = self._projection.next_bases(message)
+                # A round without values, as in `finish()`, or with an overflow says nothing about the next ones.
+                largest = message.abs().max()
+                is_telling, new = (largest > 0) & largest.isfinite(), self._projection.next_bases(message)
+                self._bases = [torch.where(is_telling, *pair) for pair in zip(new, self._bases, strict=True)]
             return out
 
         return CombinedHandle([handle], complete)

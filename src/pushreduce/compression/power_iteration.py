@@ -28,7 +28,13 @@ class PowerIteration:
     """
 
     def __init__(
-        self, parameters: Sequence[nn.Parameter], rank: int, seed: int, dtype: torch.dtype, *, feeds_back: bool
+        self,
+        parameters: Sequence[nn.Parameter],
+        rank: int,
+        seed: int,
+        dtype: torch.dtype,
+        *,
+        feeds_back: bool,
     ) -> None:
         self.matrices, self.residuals = find_matrices(parameters, rank, seed, dtype)
         """The matrices, and a flat buffer of their residuals."""

@@ -14,8 +14,8 @@ _FORMS = (
     "none, bfloat16, float16, 8bit, 4bit, 2bit, 1bit (these four also like 2bit:hadamard), topk:FRACTION with a "
     "fraction between 0 and 1, such as topk:0.03, or lowrank:RANK with a rank of 1 or more, such as lowrank:4"
 )
-_SCALE_BITS_PER_VALUE = 0.125
-_BITS_PER_KEPT_VALUE = 32
+_SCALE_BITS, _BLOCK, _SPARSE_BLOCK, _BITS_PER_KEPT_VALUE = 32, 256, 4096, 16
+"""The sizes in `formats`, which needs torch. A test compares the two."""
 
 
 @dataclass(frozen=True)
@@ -57,12 +57,15 @@ def compression_named(text: str) -> Compression:
     if word in SIXTEEN_BITS:
         return Compression(word, 16.0)
     if match := re.fullmatch(r"([8421])[-_ ]?bits?(:hadamard)?", word):
-        return Compression(f"{match[1]}bit{match[2] or ''}", int(match[1]) + _SCALE_BITS_PER_VALUE)
+        return Compression(f"{match[1]}bit{match[2] or ''}", int(match[1]) + _SCALE_BITS / _BLOCK)
     if (match := re.fullmatch(r"low[-_ ]?rank:([0-9]{1,9})", word)) and (rank := int(match[1])) > 0:
         return Compression(f"lowrank:{rank}", rank=rank)
     match = re.fullmatch(r"top[-_ ]?k:([0-9]*\.?[0-9]+(e-[0-9]+)?)", word)
     if match and 0.0 < (fraction := float(match[1])) < 1.0:
-        return Compression(f"topk:{fraction}", fraction * _BITS_PER_KEPT_VALUE)
+        num_kept = 2 * max(1, round(fraction * _SPARSE_BLOCK / 2))
+        return Compression(
+            f"topk:{fraction}", (num_kept * _BITS_PER_KEPT_VALUE + _SCALE_BITS) / _SPARSE_BLOCK
+        )
     raise SettingsError(f"--compression is {text!r}: give {_FORMS}")
 
 

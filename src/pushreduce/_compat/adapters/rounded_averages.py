@@ -1,70 +1,82 @@
-"""The 16-bit averages and the low-rank stacks of commit 0a30a58, built from the current compressors."""
+"""The building blocks of the 16-bit averages of commit 0a30a58. `CompressedAverage` has replaced them."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
-from torch import nn
 
-from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.combined_handle import CombinedHandle
-from pushreduce.compression.compressors import compressor_for
-from pushreduce.compression.differences import CompressedWeights
-from pushreduce.compression.setting import compression_named
-from pushreduce.compression.stacks import Stack
+from pushreduce.communication.interface.compressed_average import CompressedAverage
+from pushreduce.communication.interface.wire_format import HalfPrecision
+from pushreduce.communication.simulated.averages import CompressedHandle
+from pushreduce.communication.simulated.exchange import Exchange
 
 
-class RoundedWeights(CompressedWeights):
-    """Subtracts the residual from the message, so that the update x_i += z - s_i leaves it in the weights."""
-
-    def __init__(self, communicator: Communicator, wire_dtype: str, common: torch.Tensor) -> None:
-        super().__init__(communicator, compression_named(wire_dtype), {0: common}, common)
-
-    def average_async(self, message: torch.Tensor, name: str, *, out: torch.Tensor) -> Handle:
-        handle, feedback = super().average_async(message, name, out=out), self.compressor.feedback
-
-        def complete() -> torch.Tensor:
-            handle.wait()
-            message[: len(self.common)].sub_(feedback.residuals[0])
-            feedback.reset()
-            return out
-
-        return CombinedHandle([handle], complete)
+def split_rounded(vector: torch.Tensor, dtype: torch.dtype, size: int) -> torch.Tensor:
+    """Returns `vector` rounded to `dtype` and zero-padded to [size, part]. `vector` is left with the rounding error."""
+    length = -(-vector.numel() // size)
+    parts = torch.zeros(size * length, dtype=dtype, device=vector.device)
+    vector.sub_(parts[: vector.numel()].copy_(vector))
+    return parts.view(size, length)
 
 
-class RoundedGradients:
-    """Averages one parameter's gradients in 16 bits, into a tensor like the parameter."""
+def rounded_mean(received: Sequence[torch.Tensor], rest: torch.Tensor) -> torch.Tensor:
+    """Returns the mean of `received` in their dtype, and adds the rounding error of their sum to `rest`."""
+    total = received[0].to(rest.dtype)
+    for each in received[1:]:
+        total.add_(each)
+    mean = (total / len(received)).to(received[0].dtype)
+    rest.add_(total.sub_(mean, alpha=len(received))[: rest.numel()])
+    return mean
+
+
+def _rounded(buffer: torch.Tensor, name: str, dtype: torch.dtype, rank: int, size: int) -> CompressedAverage:
+    return CompressedAverage(
+        buffer, name, HalfPrecision(dtype), torch.empty_like(buffer, dtype=dtype), rank, size
+    )
+
+
+class RoundedHandle(CompressedHandle):
+    """A simulated average of the `parts` and the `rest` into which `split_rounded` has split a vector."""
 
     def __init__(
-        self, communicator: Communicator, wire_dtype: str, parameter: nn.Parameter, *, may_overflow: bool
+        self,
+        exchange: Exchange,
+        rank: int,
+        name: str,
+        use: int,
+        parts: torch.Tensor,
+        rest: torch.Tensor,
+        release: Callable[[], object],
     ) -> None:
-        compression = compression_named(wire_dtype)
-        self._compressor = compressor_for(communicator, compression, {0: parameter}, may_overflow=may_overflow)
-        self.num_bytes = self._compressor.num_bytes
-        self.rest = self.residual = self._compressor.feedback.residuals[0].as_strided([parameter.numel()], [1])
-
-    def average_async(self, gradient: torch.Tensor | None, name: str, *, out: torch.Tensor) -> Handle:
-        values = {} if gradient is None else {0: gradient}
-        handle = self._compressor.average_async(values, name, out=self._compressor.new_mean())
-        return CombinedHandle([handle], lambda: out.copy_(self._compressor.views(handle.wait())[0]))
+        rest.add_(parts.view(-1)[: rest.numel()])
+        super().__init__(exchange, use, _rounded(rest, name, parts.dtype, rank, len(parts)), release)
 
 
-def is_large(parameter: nn.Parameter, parameters: Sequence[nn.Parameter]) -> bool:
-    """Returns whether a parameter has at least a tenth of the mean size."""
-    return parameter.numel() * len(parameters) >= 0.1 * sum(each.numel() for each in parameters)
+class TwoStageAverages:
+    """The rounded averages of the ranks in a Horovod process set."""
 
+    def __init__(self, rank: int, size: int, process_set: Any) -> None:
+        # Importing these loads Horovod, which the other adapters do not need.
+        from pushreduce.communication.mpi.collectives.compressed_averages import CompressedAverages
+        from pushreduce.communication.mpi.collectives.transfers import Transfers
 
-def _stacks(slots: Any) -> list[Stack]:
-    """Returns `Stack`s whose memory is the residuals of a `LowRankSlots`."""
-    projection, found = slots.projection, []
-    for indices, memory, right in zip(projection.indices, projection.stacks, slots.first_bases[1::2], strict=True):
-        stack = Stack(slots._flat, indices, memory.shape[1:], right.shape[-1], 0)
-        stack.memory, stack.first_right = memory, right
-        stack.views = [each.view(own.shape) for each, own in zip(memory, stack.parameters, strict=True)]
-        found.append(stack)
-    return found
+        self._rank, self._size, self._transfers = rank, size, Transfers()
+        self._averages = CompressedAverages(process_set, self._transfers, None)
 
+    def start(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> list[Any]:
+        """Starts `Communicator.average_rounded_async`, and returns the argument for the other methods."""
+        average = _rounded(buffer, name, dtype, self._rank, self._size)
+        return [average, *self._averages.start(average)]
 
-stacks = property(_stacks)
+    def are_done(self, segments: list[Any]) -> bool:
+        """Returns whether `take` would return at once."""
+        return self._transfers.are_done(segments[1:])
+
+    def take(self, segments: list[Any], num_elements: int) -> torch.Tensor:
+        """Returns the mean [num_elements] in the dtype in which it was sent."""
+        for each in segments:
+            if each.error is not None:
+                raise each.error
+        return segments[0].out[:num_elements]

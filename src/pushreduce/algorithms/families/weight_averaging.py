@@ -142,10 +142,14 @@ class WeightAveraging(Algorithm):
         """Returns views of the message like the parameters in it, by index. A part of a parameter is a vector."""
         dtypes = [buffer.dtype for buffer in self.parameters.buffers]
         layout, begin = {}, -fragment.first
-        for index, each in sorted(enumerate(self.parameters.parameters), key=lambda item: dtypes.index(item[1].dtype)):
+        for index, each in sorted(
+            enumerate(self.parameters.parameters), key=lambda item: dtypes.index(item[1].dtype)
+        ):
             part = fragment.sent[max(begin, 0) : max(begin + each.numel(), 0)]
             if len(part) > 0:
-                layout[index] = part.as_strided(each.size(), each.stride()) if len(part) == each.numel() else part
+                layout[index] = (
+                    part.as_strided(each.size(), each.stride()) if len(part) == each.numel() else part
+                )
             begin += each.numel()
         return layout
 

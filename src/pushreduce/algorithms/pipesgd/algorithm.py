@@ -33,7 +33,12 @@ from pushreduce.algorithms.components.control_counters import ControlCounters
 from pushreduce.algorithms.components.counted_message import CountedMessage
 from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.pipesgd.damping import Damping
-from pushreduce.algorithms.pipesgd.payloads import ElementwisePayload, LowRankPayload, LowRankSlots, merged_residuals
+from pushreduce.algorithms.pipesgd.payloads import (
+    ElementwisePayload,
+    LowRankPayload,
+    LowRankSlots,
+    merged_residuals,
+)
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.error_feedback import refuse_lost_residuals
@@ -91,7 +96,9 @@ class PipeSGD(GradientAveraging):
             self._low_rank = LowRankSlots(self, compression.rank, num_slots, seed)
             self._gradients = self._low_rank.slots
         else:
-            self._gradients = self._elementwise = [ElementwisePayload(self, compression) for _ in range(num_slots)]
+            self._gradients = self._elementwise = [
+                ElementwisePayload(self, compression) for _ in range(num_slots)
+            ]
         num_elements = self._gradients[0].num_elements + ControlCounters.LENGTH
         num_counters = self._gradients[0].contributions.num_elements + ControlCounters.LENGTH
         dtype, device = self.parameters.payload_dtype, self.parameters.device
@@ -212,11 +219,19 @@ class PipeSGD(GradientAveraging):
 
     def _restore(self, state: dict[str, Any]) -> None:
         state = {"rights": [], "rests": {}, "bases": [], "slots": []} | state  # Missing entries are reset.
-        compressors, slots, residuals = [each.compressor for each in self._elementwise], state["slots"], state["rests"]
+        compressors, slots, residuals = (
+            [each.compressor for each in self._elementwise],
+            state["slots"],
+            state["rests"],
+        )
         if len(slots) != len(compressors):  # The staleness or the kind of compression has changed.
             residuals = merged_residuals(slots) if slots else residuals
             slots = [{} if number else {"rests": residuals} for number in range(len(compressors))]
-        feedbacks = [self._low_rank.projection.feedback] if self._low_rank else [each.feedback for each in compressors]
+        feedbacks = (
+            [self._low_rank.projection.feedback]
+            if self._low_rank
+            else [each.feedback for each in compressors]
+        )
         remedy = "--compression" if state["slots"] else "--compression-rank or a lower one"
         refuse_lost_residuals(residuals, feedbacks, f"resume with the run's own {remedy}")
         super()._restore(state)

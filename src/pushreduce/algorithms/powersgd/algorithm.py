@@ -86,7 +86,11 @@ class PowerSGD(GradientAveraging):
         # No matrix is larger than its factors of full rank, so a single worker compresses nothing.
         rank = self.settings.matrix_rank if communicator.size > 1 else self.parameters.num_elements
         self._low_rank = PowerIteration(
-            self.parameters.parameters, rank, seed, self.parameters.payload_dtype, feeds_back=not self._is_late
+            self.parameters.parameters,
+            rank,
+            seed,
+            self.parameters.payload_dtype,
+            feeds_back=not self._is_late,
         )
         self._matrices, self._residuals = self._low_rank.matrices, self._low_rank.residuals
         indices = {matrix.index for matrix in self._matrices}
@@ -141,9 +145,7 @@ class PowerSGD(GradientAveraging):
             yield from self._wait_for_residuals()
             if self._is_late:
                 self._mark_late_gradients(contributions)
-            low_rank = yield from self._split(
-                lefts, num_samples * self.communicator.size / totals.samples
-            )
+            low_rank = yield from self._split(lefts, num_samples * self.communicator.size / totals.samples)
             self._update([*uncompressed, *low_rank], num_samples, contributions)
         else:
             self._low_rank.abandon()
@@ -151,9 +153,7 @@ class PowerSGD(GradientAveraging):
         self._num_steps += num_samples > 0
         return totals.finishing == self.communicator.size
 
-    def _split(
-        self, lefts: list[torch.Tensor], weight: float
-    ) -> Waits[list[torch.Tensor]]:
+    def _split(self, lefts: list[torch.Tensor], weight: float) -> Waits[list[torch.Tensor]]:
         """Returns the gradient to apply for each matrix, and keeps or sends the residuals.
 
         Args:
