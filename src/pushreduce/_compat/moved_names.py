@@ -41,12 +41,15 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.parts.weight_averaging": {"_compat.adapters.base_classes": "WeightAveraging"},
     "algorithms.pipesgd": {"algorithms.pipesgd": "ROOM=SPEC"},
     "algorithms.pipesgd.factors": {
-        "algorithms.pipesgd.low_rank": "FactorPayload=LowRankPayload KeptGradients=ErrorFeedback"
+        "algorithms.pipesgd.payloads": "FactorPayload=LowRankPayload KeptGradients=LowRankSlots"
     },
     "algorithms.pipesgd.stacks": {"compression.stacks": "where_they_fit=restore_factors"},
     "algorithms.powersgd": {"algorithms.powersgd": "ROOM=SPEC"},
     "algorithms.preduce": {"algorithms.preduce": "ROOM=SPEC"},
-    "algorithms.room": {"algorithms.base.spec": "AlgorithmRoom=AlgorithmSpec"},
+    "algorithms.room": {
+        "algorithms.base.spec": "AlgorithmRoom=AlgorithmSpec",
+        "compression.setting": "num_factor_elements",
+    },
     "algorithms.round_tally": {"algorithms.components.round_counters": "RoundTally=RoundCounters"},
     "algorithms.several": {"algorithms.base.group": "Company=AlgorithmGroup company_of=group_of"},
     "algorithms.sgp": {"algorithms.sgp.algorithm": "SGP", "algorithms.sgp": "ROOM=SPEC"},
@@ -54,6 +57,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.waiting": {"algorithms.base.waiting": "Questions=PollSchedule"},
     "command_line": {"_compat.adapters.settings": "parse"},
     "communication.base": {"_compat.adapters.communicator": "Communicator"},
+    "communication.contract.rounding": {"communication.torch_distributed.direct_average": "part_of"},
     "communication.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
     "communication.mpi_settings": {
         "communication.interface.averages": "RING_THRESHOLD_BYTES SEGMENT_BYTES",
@@ -89,6 +93,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "seconds_to_come=exit_patience_seconds shut_down",
         "communication.mpi.startup.mpi_start": "StartupError mpi_library num_cores rank_without_horovod settings_made",
     },
+    "communication.virtual.averages": {"_compat.adapters.rounded_averages": "RoundedHandle"},
     "communication.virtual.cluster.locked_vectors": {
         "communication.simulated.cluster.locked_vectors": "at_own_pace=asynchronous_exchanges"
     },

@@ -3,8 +3,10 @@
 It must share no code with `algorithm.py`. The trace has one list of events per rank, in that rank's order:
 
     {"event": "step", "step": k, "num_samples": b, "learning_rate": eta}    local step k, counted from 0
-    {"event": "post", "round": t, "rounded": r}                             the snapshot s is sent, rounded if r
+    {"event": "post", "round": t, "rounded": r}                             the snapshot s is sent, compressed if r
     {"event": "apply", "round": t}                                          x += alpha (z_t - s)
+
+With compression, the first "post" has "parameters" (see `CompressedMean`).
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
+from pushreduce.algorithms.oracles.compressed import CompressedMean
 from pushreduce.algorithms.oracles.global_view import (
     SGD,
     Event,
@@ -47,7 +50,8 @@ def replay(
         alpha=settings.elastic_alpha,
         beta=settings.elastic_beta,
         gradient_point=settings.point_for(len(events), nesterov_momentum),
-        wire_dtype=settings.wire_dtype,
+        wire_dtype=settings.chosen_compression.name,
+        seed=seed,
     )
 
 
@@ -61,6 +65,7 @@ def replay_lasgd(
     beta: float = 1.0,
     gradient_point: float = 1.0,
     wire_dtype: str = "full",
+    seed: int = 0,
 ) -> Vector:
     """Replays a trace of LASGD (Algorithm 1, in the elastic form of equations 3-6).
 
@@ -69,8 +74,8 @@ def replay_lasgd(
     A local step starts from y_i and moves x_i and y_i equally. Initially y_i = x_i, and after a round
     y_i = z_t + gradient_point (x_i - z_t). A single worker is always at the mean, so it has y = x.
 
-    In a rounded round, z_t = z_(t-1) + the `rounded_mean` of s_i - z_(t-1), and worker i's residual is subtracted from
-    s_i.
+    In a compressed round, z_t = z_(t-1) + the `CompressedMean` of s_i - z_(t-1). Any other round adds the mean of the
+    residuals to z_t. A trace without "parameters" is from commit 0a30a58, which subtracted each residual from its s_i.
 
     Args:
         x0: the initial parameters of all workers, float64 [d].
@@ -78,7 +83,7 @@ def replay_lasgd(
         gradient: see `Gradient`.
         rule: the optimizer in its initial state. Every worker gets a copy.
         alpha, beta, gradient_point: the coefficients in the formulas above.
-        wire_dtype: the wire format of rounded rounds.
+        wire_dtype, seed: the format of compressed rounds, and its seed.
 
     Returns:
         The workers' final parameters, float64 [n, d].
@@ -93,6 +98,8 @@ def replay_lasgd(
     centre, num_complete = start, 0  # z_(num_complete - 1)
     snapshots: dict[int, Vector] = {}  # s by rank, for round num_complete
     own_share = 1.0 if len(workers) == 1 else gradient_point
+    layout = next((event["parameters"] for event in events[0] if "parameters" in event), None)
+    wire = layout and CompressedMean(wire_dtype, layout, len(workers), seed)
 
     def advance(rank: int, event: Event) -> bool:
         """Applies `event`, or returns False if it cannot happen yet."""
@@ -115,7 +122,11 @@ def replay_lasgd(
                 worker.snapshot = snapshots[worker.rank] = worker.x.copy()
                 if len(snapshots) == len(workers):
                     sent = np.stack([snapshots[rank] for rank in range(len(workers))])
-                    if is_rounded:
+                    if is_rounded and wire:
+                        centre = centre + wire.mean(sent - centre, np.ones(len(workers)))
+                    elif wire:
+                        centre = sent.mean(axis=0) + wire.flush()
+                    elif is_rounded:
                         distance, residuals = rounded_mean(sent - centre, wire_dtype)
                         for each, residual in zip(workers, residuals, strict=True):
                             each.snapshot = each.snapshot - residual

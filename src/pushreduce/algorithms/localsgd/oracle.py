@@ -8,7 +8,8 @@ It must share no code with `algorithm.py`. The trace has one list of events per 
      "rounded": r}                                                             elements a to b - 1 are sent
     {"event": "apply", "round": t}                                             their mean is applied
 
-The warm-up steps, which average the gradients, come before all other events.
+The warm-up steps, which average the gradients, come before all other events. With compression, r says whether the round
+is compressed, and a fragment's first "post" has "parameters" (see `CompressedMean`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.oracles.compressed import CompressedMean
 from pushreduce.algorithms.oracles.global_view import (
     Event,
     Gradient,
@@ -45,8 +47,9 @@ def replay(
     Round t covers the elements a to b - 1 on all ranks, and with P fragments, P consecutive rounds cover all elements.
     On
     these elements, a round computes z = mean_i(s_i), then y <- outer(y, z) once for all workers, and then
-    x_i <- y + (x_i - s_i). In a rounded round, z = y + the `rounded_mean` of s_i - y, and worker i's residual is
-    subtracted from s_i.
+    x_i <- y + (x_i - s_i). In a compressed round, z = y + the `CompressedMean` of s_i - y. Any other round adds the mean
+    of the residuals to z. If only residuals arrive, they amend the previous outer step. A trace without "parameters" is
+    from commit 0a30a58, which subtracted each residual from its s_i.
 
     Args:
         x0, events, gradient, rule: see `oracles/global_view.py`. Every worker gets a copy of the rule.
@@ -61,7 +64,7 @@ def replay(
     """
     workers = [_Worker(rank, x0.astype(np.float64), copy.deepcopy(rule)) for rank in range(len(events))]
     num_averaged = _averaged_steps(workers, events, gradient)
-    outer = _Outer(settings, workers[0].x.copy(), sum(worker.num_samples for worker in workers))
+    outer = _Outer(settings, workers[0].x.copy(), sum(worker.num_samples for worker in workers), seed)
     posted: dict[int, list[tuple[int, Event]]] = {}
     num_complete = 0
 
@@ -153,7 +156,9 @@ class _Worker:
 class _Outer:
     """The outer optimizer's weights y and momentum u, which are the same on all workers."""
 
-    def __init__(self, settings: LocalSGDSettings, y: Vector, num_samples: int) -> None:
+    def __init__(self, settings: LocalSGDSettings, y: Vector, num_samples: int, seed: int) -> None:
+        self._seed = seed
+        self._wires: dict[int, CompressedMean] = {}  # By the fragment's first element.
         self._settings, self._y, self._u = settings, y, np.zeros_like(y)
         self._samples_before = np.full(len(y), num_samples)
         self.results: dict[int, Vector] = {}
@@ -165,14 +170,20 @@ class _Outer:
             if (each.first, each.end) != (a, b):
                 reject(0, event, f"other ranks post elements {each.first} to {each.end} in this round")
         y, u = self._y[a:b], self._u[a:b]
-        if posts[0][1]["rounded"]:
+        post, compression = posts[0][1], self._settings.chosen_compression
+        if "parameters" in post:
+            self._wires[a] = CompressedMean(compression.name, post["parameters"], len(sent), self._seed)
+        wire = self._wires.get(a)
+        if post["rounded"] and wire:
+            z = y + wire.mean(np.stack([each.values - y for each in sent]), np.ones(len(sent)))
+        elif post["rounded"]:
             distances = np.stack([each.values - y for each in sent])
-            distance, residuals = rounded_mean(distances, self._settings.wire_dtype)
+            distance, residuals = rounded_mean(distances, compression.name)
             z = y + distance
             for each, residual in zip(sent, residuals, strict=True):
                 each.values -= residual
         else:
-            z = np.mean([each.values for each in sent], axis=0)
+            z = np.mean([each.values for each in sent], axis=0) + (wire.flush() if wire else 0.0)
         if self._settings.outer == "none":
             y[:] = self.results[number] = z
             return
@@ -186,7 +197,11 @@ class _Outer:
             u[:] = self._settings.outer_momentum * u + d
             step = u if self._settings.outer == "slowmo" else d + self._settings.outer_momentum * u
             y -= self._settings.outer_lr * gamma * step
-        elif self._settings.wire_dtype != "full":  # Only rounding residuals remain.
+        elif wire and gamma > 0:
+            u += (y - z) / gamma
+            gain = 1.0 if self._settings.outer == "slowmo" else 1.0 + self._settings.outer_momentum
+            y -= self._settings.outer_lr * gain * (y - z)
+        elif not wire and not compression.is_none:
             y[:] = z
         self._samples_before[a:b] = samples
         self.results[number] = y.copy()

@@ -1,0 +1,187 @@
+"""The compressed formats and their error feedback for all workers at once, in float64 NumPy.
+
+Like `global_view.py`, it shares no code with the implementations. It computes the values that a receiver decodes, and
+never their bytes.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from functools import reduce
+from math import prod
+
+import numpy as np
+
+from pushreduce.algorithms.oracles.global_view import Vector, orthonormal, rounded
+
+_BLOCK, _SPARSE_BLOCK = 256, 4096
+_CHUNK_BYTES, _CHUNK_ELEMENTS = 2 * 1024 * 1024, 1 << 22
+"""The limits of a chunk. Each chunk is split among the workers, and a part's owner keeps the error of its mean."""
+
+
+class CompressedMean:
+    """Averages the values of some parameters with error feedback, round after round.
+
+    Args:
+        compression: the standard spelling of a format other than "none".
+        parameters: [index, *shape] for each parameter, in the order of their elements.
+        seed: the initial Q of parameter i is drawn from `default_rng([seed, i])`.
+    """
+
+    def __init__(
+        self, compression: str, parameters: Sequence[Sequence[int]], num_workers: int, seed: int
+    ) -> None:
+        self._compression, self._matrices = compression, []
+        kind, _, rank = compression.partition(":")
+        self._is_low_rank, first = kind == "lowrank", 0
+        for index, *shape in parameters:
+            rows, columns = prod(shape[:1]), prod(shape[1:])
+            if self._is_low_rank and int(rank) * (rows + columns) < rows * columns:
+                self._matrices.append(Projected([index, first, rows, columns], int(rank), seed, num_workers))
+            first += rows * columns
+        self._residuals = np.zeros((num_workers, first))
+        self._weights = np.zeros(num_workers)  # The latest positive weights, which the residuals include.
+
+    def mean(self, values: Vector, weights: Vector) -> Vector:
+        """Returns the compressed mean of weights_i (values_i + residual_i), for `values` [n, d] and `weights` [n].
+
+        A worker with weight 0 sends zeros and keeps its residual.
+        """
+        is_sending = weights > 0
+        if self._is_low_rank:
+            sent = values.copy()
+            for matrix in self._matrices if is_sending.any() else ():
+                sent[:, matrix.own] = matrix.send(0, values[:, matrix.own], weights)
+            return weights @ sent / len(weights)
+        for worker in np.flatnonzero(is_sending):
+            self._residuals[worker] *= weights[worker] / (self._weights[worker] or weights[worker])
+            self._weights[worker] = weights[worker]
+        messages = weights[:, None] * values + is_sending[:, None] * self._residuals
+        mean, errors = compressed_mean(messages, self._compression)
+        self._residuals = errors + ~is_sending[:, None] * self._residuals
+        return mean
+
+    def flush(self) -> Vector:
+        """Returns the mean of the residuals [d], which an uncompressed round sends, and sets them to zero."""
+        mean = self._residuals.mean(axis=0)
+        self._residuals[:] = 0.0
+        for matrix in self._matrices:
+            mean[matrix.own] = matrix.residuals.mean(axis=0).ravel()
+            matrix.residuals[:] = 0.0
+        return mean
+
+
+class Projected:
+    """Compresses one matrix for all workers to low rank, with explicit projections.
+
+    Args:
+        place: the parameter's index, its first element, and its numbers of rows and columns.
+        num_slots: a round uses the bases from this many rounds earlier.
+    """
+
+    def __init__(
+        self, place: Sequence[int], rank: int, seed: int, num_workers: int, num_slots: int = 1
+    ) -> None:
+        index, first, rows, columns = place
+        self.own = slice(first, first + rows * columns)
+        self.residuals: Vector = np.zeros((num_workers, rows, columns))
+        right = np.random.default_rng([seed, index]).standard_normal((columns, rank))
+        self._first = [np.zeros((rows, rank)), right]
+        self._spans = [self._first] * num_slots
+
+    def send(self, round_number: int, gradients: Vector, samples: Vector) -> Vector:
+        """Compresses `gradients` [n, rows x columns] with error feedback. `samples` [n] weights their mean."""
+        slot = round_number % len(self._spans)
+        left, right = (
+            orthonormal(np.where(span.any(axis=0), span, first))
+            for span, first in zip(self._spans[slot], self._first, strict=True)
+        )
+        matrices = gradients.reshape(self.residuals.shape) + self.residuals
+        mean = np.tensordot(samples / samples.sum(), matrices, axes=1)
+        self._spans[slot] = [mean @ right, mean.T @ left]
+        residuals = matrices - left @ (left.T @ matrices)
+        residuals -= residuals @ right @ right.T
+        self.residuals = np.where(samples[:, None, None] > 0, residuals, self.residuals)
+        return (matrices - residuals).reshape(gradients.shape)
+
+
+def compressed_mean(x: Vector, compression: str) -> tuple[Vector, Vector]:
+    """Returns the mean [d] of the messages `x` [n, d] and the errors [n, d], with sum_i x_i = n mean + sum_i error_i.
+
+    Top-k averages the compressed messages. Otherwise each element has an owner, which adds the others' compressed
+    values to its exact one and compresses the mean.
+    """
+    sent = np.stack([decoded(each, compression) for each in x])
+    if compression.startswith("topk"):
+        return sent.mean(axis=0), x - sent
+    owned = _owners(*x.shape, compression), np.arange(x.shape[1])
+    sent[owned] = x[owned]
+    total, errors = sent.sum(axis=0), x - sent
+    mean = decoded(total / len(x), compression)
+    errors[owned] = total - len(x) * mean
+    return mean, errors
+
+
+def _owners(num_workers: int, num_elements: int, compression: str) -> Vector:
+    block, block_bytes = (1, 2) if "float" in compression else (_BLOCK, _BLOCK * int(compression[0]) // 8 + 4)
+    num_blocks = min(
+        (_CHUNK_BYTES // num_workers - 16) // block_bytes, _CHUNK_ELEMENTS // (num_workers * block)
+    )
+    chunk = max(1, num_blocks) * block * num_workers
+    lengths = [min(chunk, num_elements - start) for start in range(0, num_elements, chunk)]
+    return np.concatenate(
+        [np.arange(each) // (-(-each // (num_workers * block)) * block) for each in lengths]
+    )
+
+
+def decoded(x: Vector, compression: str) -> Vector:
+    """Returns the values that a receiver decodes from the message for `x` [d]."""
+    kind, _, option = compression.partition(":")
+    if "float" in kind:
+        return rounded(x, kind)
+    size = _SPARSE_BLOCK if kind == "topk" else _BLOCK
+    blocks = np.pad(x, (0, -len(x) % size)).reshape(-1, size)
+    if kind == "topk":
+        return _largest(blocks, float(option)).ravel()[: len(x)]
+    rotation = _rotation() if option else np.eye(size)
+    levels, scales = _quantised(blocks @ rotation, int(kind[0]))
+    return (levels @ rotation.T * _as_float32(scales / (size if option else 1))).ravel()[: len(x)]
+
+
+def _quantised(blocks: Vector, bits: int) -> tuple[Vector, Vector]:
+    """Returns the levels, and the scale of each block that fits them best."""
+    if bits >= 4:  # The levels are the whole numbers up to the largest.
+        largest = 2 ** (bits - 1) - 1
+        levels = np.rint(_ratio(blocks, abs(blocks).max(axis=1, keepdims=True) / largest) + largest) - largest
+    else:  # The levels are the odd numbers up to the largest.
+        largest = 2**bits - 1
+        steps = _ratio(blocks, 1.25 * abs(blocks).mean(axis=1, keepdims=True))
+        levels = 2 * np.clip(np.rint(steps + largest / 2), 0, largest) - largest
+    return levels, _ratio(
+        (levels * blocks).sum(axis=1, keepdims=True), (levels**2).sum(axis=1, keepdims=True)
+    )
+
+
+def _largest(blocks: Vector, fraction: float) -> Vector:
+    """Keeps an even number of each block's largest values, at levels from -7 to 7."""
+    num_kept = 2 * max(1, round(fraction * _SPARSE_BLOCK / 2))
+    is_kept = np.argsort(np.argsort(-abs(blocks), axis=1), axis=1) < num_kept
+    scales = _as_float32(abs(blocks).max(axis=1, keepdims=True) / 7)
+    return is_kept * np.rint(_ratio(blocks, scales)) * scales
+
+
+def _rotation() -> Vector:
+    """Returns D H, with Sylvester's Hadamard matrix H and the format's fixed random signs D."""
+    generator = random.Random(0)
+    signs = np.array([2.0 * generator.getrandbits(1) - 1 for _ in range(_BLOCK)])
+    return signs[:, None] * reduce(np.kron, [np.array([[1.0, 1.0], [1.0, -1.0]])] * 8)
+
+
+def _ratio(numerator: Vector, denominator: Vector) -> Vector:
+    """Divides, where 0 / 0 is 0."""
+    return numerator / np.where(denominator == 0, 1.0, denominator)
+
+
+def _as_float32(x: Vector) -> Vector:
+    return x.astype(np.float32).astype(np.float64)
