@@ -134,6 +134,7 @@ class Held(publisher.Publisher):
         if put.round_number in self.held_rounds:
             self.held[put.round_number] = MPI.Grequest.Start()
             put.requests.append(self.held[put.round_number])
+            put.start_times.append(0.0)
 
     def _progress_puts(self):
         self.num_polls += 1

@@ -47,7 +47,9 @@ class MPIByteChannel(ByteChannel):
             return [] if self._is_closed else self._advance()
 
     def _advance(self) -> list[tuple[int, bytearray]]:
-        self._sending = [each for each in self._sending if not each[0].Test()]
+        if self._sending:  # A single call tests all, because each call may sleep.
+            MPI.Request.Testsome([request for request, _ in self._sending])
+            self._sending = [each for each in self._sending if each[0] != MPI.REQUEST_NULL]
         status = MPI.Status()
         while (announced := self._ranks.Improbe(status=status)) is not None:
             buffer = bytearray(status.Get_count(MPI.BYTE))

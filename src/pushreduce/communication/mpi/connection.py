@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pushreduce.communication.mpi.collectives import host_leaders
-from pushreduce.communication.mpi.startup import mpi_settings, visible_gpus
+from pushreduce.communication.mpi.startup import mpi_settings, timer_slack, visible_gpus
 from pushreduce.communication.mpi.startup.mpi_start import (
     INSTALL_COMMAND,
     REMEDY,
@@ -118,7 +118,9 @@ def start(
         problem = _find_mpi_problem(mpi)
     raise_first_problem(world, problem)
     host = world.Split_type(mpi.COMM_TYPE_SHARED, key=world.rank)
-    host_leaders.init_horovod(hvd, world.allgather((host.rank, worker)))
+    places = world.allgather((host.rank, worker))
+    with timer_slack.for_new_threads():
+        host_leaders.init_horovod(hvd, places)
     shutdown.register_exit_handler()
     problem = ""
     if (hvd.rank(), hvd.size()) != (world.rank, world.size):

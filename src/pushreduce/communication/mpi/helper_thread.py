@@ -10,6 +10,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from pushreduce.communication.mpi.startup import timer_slack
+
 _SHORTEST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 5e-5, 1e-3
 _PAUSE_SHARE = 1 / 8
 
@@ -35,7 +37,8 @@ class HelperThread:
 
     def start(self) -> None:
         """Starts the thread. Call it once everything that `tend` needs exists."""
-        self._thread.start()
+        with timer_slack.for_new_threads():
+            self._thread.start()
 
     def wake(self) -> None:
         """Tells the thread that there is new work."""

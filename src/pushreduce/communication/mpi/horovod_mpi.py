@@ -22,7 +22,7 @@ import torch
 from horovod.common.exceptions import HorovodInternalError
 from horovod.torch.mpi_ops import _allreduce_async, _broadcast_async
 
-from pushreduce.communication.interface.averages import SEGMENT_BYTES
+from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
 from pushreduce.communication.interface.communicator import (
     Clock,
     Communicator,
@@ -216,6 +216,12 @@ class HorovodMPI(Communicator):
         return HorovodHandle(self, name, lambda: transfers.are_done(staged), take)
 
     def _average_segment(self, name: str, source: torch.Tensor, result: torch.Tensor) -> int:
+        if source.nbytes >= RING_THRESHOLD_BYTES and not source.is_cuda and self.size.bit_count() == 1:
+            # The link is idle while Horovod's thread copies and scales a segment. Here both happen in one pass while
+            # earlier segments are being sent. Dividing by a power of two is exact, so the mean is the same.
+            with torch.inference_mode():
+                torch.mul(source.data, 1.0 / self.size, out=result.data)
+            return _allreduce_async(result, result, name, hvd.Sum, 1.0, 1.0, self._process_set)
         # Horovod has no public call with separate input and output. This private one copies in Horovod's thread.
         # Over MPI, `hvd.Average` is this sum and scaling. NCCL would scale each term first, which rounds counters.
         return _allreduce_async(source, result, name, hvd.Sum, 1.0, 1.0 / self.size, self._process_set)

@@ -51,7 +51,7 @@ class PointToPointMailbox(Mailbox):
         self._lock = threading.Lock()
         self._offered: dict[tuple[int, int, int], Any] = {}  # gloo's posted receives, by sender and slot
         self._skipped: list[tuple[int, int, tuple[int, int]]] = []  # empty messages without a grant
-        self._num_buffers = 0
+        self._num_buffers = self._num_first_rounds_offered = 0
         self._free_buffers: deque[Bytes] = deque()
         self._receives = links.Waiters(self._arrived.size)
         self._sends = links.Waiters(num_slot_rounds)
@@ -74,6 +74,7 @@ class PointToPointMailbox(Mailbox):
         return self._free_buffers.popleft()
 
     def _put(self, buffer: Bytes, round_number: int, slots: _Slots) -> None:
+        self._offer_unused_slots()
         unsent = {to for to, _ in slots}
 
         def sent(to: int | None) -> None:
@@ -123,6 +124,14 @@ class PointToPointMailbox(Mailbox):
         place = self.topology.in_neighbours(self.rank, round_number).index(sender)
         return round_number % self.num_slot_rounds, place
 
+    def _offer_unused_slots(self) -> None:
+        """Offers the slots that need no grant. Later, an offer would wait on the link behind this rank's own data."""
+        while self._num_first_rounds_offered < self.num_slot_rounds:
+            round_number = self._first_round + self._num_first_rounds_offered
+            for sender in self.topology.in_neighbours(self.rank, round_number):
+                self._offer(sender, *self._slot_of_sender(round_number, sender))
+            self._num_first_rounds_offered += 1
+
     def _offer(self, sender: int, s: int, p: int) -> None:
         """Posts a receive into a slot, unless one is left from a round that `sender` has skipped."""
         with self._lock, links.ending_job_on_failure(f"rank {self._ranks.members[sender]}"):
@@ -133,7 +142,7 @@ class PointToPointMailbox(Mailbox):
     def _handle_message(self, source: int, message: list[Any]) -> None:
         match message:
             case ["sent", round_number, s, p]:
-                # The first use of a slot needs no grant, so it has not been offered.
+                # The first use of a slot needs no grant, so it may not have been offered.
                 self._offer(source, s, p)
                 with self._lock:
                     work = self._offered.pop((source, s, p))

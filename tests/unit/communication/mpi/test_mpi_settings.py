@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -10,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES
-from pushreduce.communication.mpi.startup import mpi_settings
+from pushreduce.communication.mpi.startup import mpi_settings, timer_slack
 from pushreduce.communication.mpi.startup.mpi_settings import before_mpi
 from pushreduce.communication.runtime.launch import Launch, read_launch
 
@@ -35,6 +37,8 @@ def test_variables_of_the_user_are_never_overridden(
     wanted = before_mpi(library, launch, num_cores, interfaces, False, {})
     of_user = data.draw(st.sets(st.sampled_from(sorted(wanted))))
     rest = before_mpi(library, launch, num_cores, interfaces, False, dict.fromkeys(of_user, "mine"))
+    segments = {"UCX_TCP_TX_SEG_SIZE", "UCX_TCP_RX_SEG_SIZE"}  # UCX refuses a pair that does not fit.
+    of_user |= segments if of_user & segments else set()
     assert rest == {name: value for name, value in wanted.items() if name not in of_user}
 
 
@@ -47,6 +51,43 @@ def test_each_mpi_gets_its_own_variables() -> None:
     )
     assert "HOROVOD_CYCLE_TIME" in before_mpi(MPICH, crowded, 2, [], False, {})
     assert "HOROVOD_CYCLE_TIME" not in before_mpi(MPICH, crowded, 8, [], False, {})
+
+
+@pytest.mark.parametrize(
+    ("launch", "num_cores", "has_rdma", "threads", "pause"),
+    [
+        (Launch(2, 1, 0, None), 2, False, "1", 0.0005),
+        (Launch(8, 4, 0, None), 32, False, "8", 0.000125),
+        (Launch(8, 4, 0, None), 32, False, "1", 0.0),
+        (Launch(2, 1, 0, None), 2, True, "1", 0.0),
+        (Launch(2, 2, 0, None), 2, False, "1", 0.0),
+    ],
+)
+def test_waiting_for_other_hosts_spins_only_on_a_spare_core_or_with_rdma(
+    launch, num_cores, has_rdma, threads, pause
+):
+    environment = {"OMP_NUM_THREADS": threads}
+    assert mpi_settings.pause_seconds(launch, num_cores, has_rdma, environment) == pause
+    made = before_mpi(MPICH, launch, num_cores, [], has_rdma, environment)
+    assert ("MPIR_CVAR_CH4_PROGRESS_THROTTLE" in made) == (pause > 0)
+
+
+def test_mpich_does_not_wait_for_a_round_trip_within_a_message_between_hosts():
+    two_hosts = Launch(2, 1, 0, None)
+    made = before_mpi(MPICH, two_hosts, 64, [], False, {})
+    assert (made["MPIR_CVAR_ALLGATHERV_PIPELINE_MSG_SIZE"], made["UCX_RNDV_THRESH"]) == ("0", "inf")
+    assert "UCX_RNDV_THRESH" not in before_mpi(MPICH, two_hosts, 64, [], True, {})
+
+
+def test_only_the_threads_that_poll_get_longer_pauses(monkeypatch):
+    def slack():
+        return ctypes.CDLL(None).prctl(30)
+
+    monkeypatch.setattr(timer_slack, "pause_seconds", 0.002)
+    before = slack()
+    with ThreadPoolExecutor(1) as thread, timer_slack.for_new_threads():
+        assert thread.submit(slack).result() == 2_000_000
+    assert slack() == before
 
 
 def test_time_stretch_lengthens_the_horovod_cycle():
@@ -140,7 +181,11 @@ def test_the_ring_is_put_into_the_library_s_own_table(tmp_path: Path) -> None:
     assert changed["collective=bcast"] == {"k": {}}
     sums = changed["collective=allreduce"]["comm_type=intra"]["avg_msg_size=any"]["is_op_built_in=yes"]
     assert sums["count<pow2"] == {"algorithm=X": {}}
-    small, large = sums["count=any"].items()
+    doubling = {"algorithm=MPIR_Allreduce_intra_recursive_doubling": {}}
+    assert list(sums["count=any"]) == ["comm_size<=2", "comm_size=any"]
+    assert sums["count=any"]["comm_size<=2"] == doubling
+    tiny, small, large = sums["count=any"]["comm_size=any"].items()
+    assert tiny == ("avg_msg_size<4096", doubling)
     assert small == (f"avg_msg_size<{RING_THRESHOLD_BYTES}", default)
     assert large == ("avg_msg_size=any", {"algorithm=MPIR_Allreduce_intra_ring": {}})
 

@@ -10,12 +10,14 @@ after the previous message to the same receiver is published, and other counters
 
 All traffic between two hosts goes through one connection in order, so a rank's reply to a flush waits behind the data
 that this rank is sending. Messages are therefore sent in parts, a few at a time, which makes D-PSGD 15 % faster on a
-slow network (see experiments/speed/networks).
+slow network (see experiments/speed/networks). `SendWindow` keeps enough parts in flight to fill a long round trip.
 """
 
 from __future__ import annotations
 
-from collections import deque
+import math
+import time
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
@@ -44,6 +46,29 @@ class Put:
     """The number of parts that may be in flight at once. It already grows before the first part is sent."""
     requests: list[MPI.Request] = field(default_factory=list)
     """The requests of the parts in flight."""
+    start_times: list[float] = field(default_factory=list)
+    """The `time.perf_counter()` at which each of them started."""
+
+
+class SendWindow:
+    """The number of parts that should be in flight to one receiver, learnt from how long each takes.
+
+    While parts take hardly longer than the quickest one did, nothing is queueing, so the link has room for more.
+    """
+
+    _LEAST_PARTS, _MOST_PARTS = 4, 64
+
+    def __init__(self) -> None:
+        self.num_parts = self._LEAST_PARTS
+        self._shortest_seconds = math.inf
+
+    def observe(self, seconds: float) -> None:
+        """Takes the time that a part has needed into account."""
+        self._shortest_seconds = min(self._shortest_seconds, seconds)
+        if seconds < 1.5 * self._shortest_seconds:
+            self.num_parts = min(self.num_parts + 1, self._MOST_PARTS)
+        elif seconds > 3 * self._shortest_seconds:
+            self.num_parts = max(self.num_parts - 1, self._LEAST_PARTS)
 
 
 @dataclass(eq=False)
@@ -74,6 +99,7 @@ class Publisher:
         self._memory, self._is_granted, self._give_back = memory, is_granted, give_back
         self._puts: list[Put] = []  # The main thread appends to both lists, and the helper thread removes.
         self._owed: list[PendingCounter] = []
+        self._windows: defaultdict[int, SendWindow] = defaultdict(SendWindow)
         self._helper = HelperThread("mailbox", self._progress, lambda: not self._puts and not self._owed)
         self._helper.start()
 
@@ -118,12 +144,17 @@ class Publisher:
     def _advance(self, put: Put) -> bool:
         """Starts further parts of a put, and returns whether the whole message has been sent."""
         assert put.parts is not None
-        put.requests = [request for request in put.requests if not request.Test()]
+        window, now = self._windows[put.to], time.perf_counter()
+        # The parts share a connection, so they complete in order. Each test may sleep, so there should be few.
+        while put.requests and put.requests[0].Test():
+            del put.requests[0]
+            window.observe(now - put.start_times.pop(0))
         if put.parts and not put.requests:  # The link is faster than the polling and may have been idle.
             put.num_at_a_time *= 4
-        while put.parts and len(put.requests) < put.num_at_a_time:
+        while put.parts and len(put.requests) < max(put.num_at_a_time, window.num_parts):
             part = put.parts.popleft()
             put.requests.append(self._memory.begin_put(put.buffer, part, put.to, put.slot))
+            put.start_times.append(now)
         return not put.requests
 
     # -- the helper thread -----------------------------------------------------------------------------------------

@@ -23,7 +23,26 @@ CYCLE_MILLISECONDS = 1.0
 """The cycle time of Horovod's background thread. This is Horovod's default."""
 
 CROWDED_CYCLE_MILLISECONDS = 5.0
-"""The cycle time on a host that has more ranks than cores."""
+"""The cycle time on a host that has more ranks than cores, or no core to spare for waiting on other hosts."""
+
+_PAUSE_SECONDS_PER_RING = 1e-3
+"""The pauses between polls, summed over all ranks, which a ring all-reduce meets one after another."""
+
+_DOUBLING_THRESHOLD_BYTES = 4096
+"""Smaller all-reduces between hosts use recursive doubling, which takes half as many steps as MPICH's default."""
+
+_SLEEP_BETWEEN_POLLS = {
+    "mpich": {
+        "MPIR_CVAR_CH4_PROGRESS_THROTTLE": "1",
+        "MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT": "100",
+        "MPIR_CVAR_ENABLE_HEAVY_YIELD": "1",
+    },
+    "openmpi 4": {"OMPI_MCA_mpi_yield_when_idle": "1"},
+    "openmpi 5": {
+        "OMPI_MCA_mpi_yield_when_idle": "1",
+        "OMPI_MCA_threads_pthreads_yield_strategy": "nanosleep",
+    },
+}
 
 STALL_SHUTDOWN_SECONDS = 600
 """If some ranks have not entered a collective after this time, the job ends instead of hanging forever."""
@@ -48,6 +67,36 @@ def library_name(library_version: str) -> str:
 def launcher_is_open_mpi(mpirun_version: str) -> bool:
     """Returns whether this output of `mpirun --version` is from Open MPI, whose launcher may call itself OpenRTE."""
     return "Open MPI" in mpirun_version or "OpenRTE" in mpirun_version
+
+
+def pause_seconds(launch: Launch, num_cores: int, has_rdma: bool, environment: Mapping[str, str]) -> float:
+    """Returns how long a thread that waits for another host should sleep between polls, or 0 if it may spin.
+
+    Horovod's thread waits inside MPI during a transfer. If a round trip is longer than its cycle, it also waits there
+    all the rest of the time. That is harmless only if the host has a core to spare. The arguments are as in
+    `before_mpi`.
+    """
+    threads = environment.get("OMP_NUM_THREADS", "")
+    num_threads = launch.num_local_ranks * (1 + (int(threads) if threads.isdecimal() else 1))
+    if launch.num_local_ranks >= launch.num_ranks or has_rdma or num_cores > num_threads:
+        return 0.0
+    return _PAUSE_SECONDS_PER_RING / launch.num_ranks
+
+
+def _for_distant_mpich(has_rdma: bool, environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables with which MPICH fills a link that has a long round trip."""
+    # By default, the second half of a ring all-reduce waits for the network after every 32 KiB.
+    wanted = {"MPIR_CVAR_ALLGATHERV_PIPELINE_MSG_SIZE": "0"}
+    if (
+        not has_rdma
+    ):  # A large message would first ask whether the receiver is ready, which costs a round trip.
+        wanted["UCX_RNDV_THRESH"] = "inf"
+    segments = ("UCX_TCP_TX_SEG_SIZE", "UCX_TCP_RX_SEG_SIZE")
+    if not any(
+        name in environment for name in segments
+    ):  # Each poll moves one segment, and the two must fit.
+        wanted |= dict.fromkeys(segments, "1M")
+    return wanted
 
 
 def before_mpi(
@@ -82,6 +131,11 @@ def before_mpi(
     is_crowded = launch.num_local_ranks > num_cores
     if is_crowded and library.startswith("openmpi"):
         wanted["OMPI_MCA_mpi_yield_when_idle"] = "1"
+    if pause_seconds(launch, num_cores, has_rdma, environment):
+        wanted |= _SLEEP_BETWEEN_POLLS.get(library, {})
+        is_crowded = True
+    if library == "mpich" and several_hosts:
+        wanted |= _for_distant_mpich(has_rdma, environment)
     # A waiting rank must yield the core to the rank that it is waiting for.
     cycle_milliseconds = time_stretch * (CROWDED_CYCLE_MILLISECONDS if is_crowded else CYCLE_MILLISECONDS)
     if cycle_milliseconds != CYCLE_MILLISECONDS:
@@ -129,9 +183,14 @@ def ring_table(library: Path) -> str | None:
             continue
         if not any(name.startswith("algorithm=MPIR_Allreduce_intra") for name in default):
             continue
+        doubling: dict[str, Any] = {"algorithm=MPIR_Allreduce_intra_recursive_doubling": {}}
         long_sums["count=any"] = {
-            f"avg_msg_size<{RING_THRESHOLD_BYTES}": default,
-            "avg_msg_size=any": {"algorithm=MPIR_Allreduce_intra_ring": {}},
+            "comm_size<=2": doubling,  # Two ranks send as many bytes in its one step as in a ring's two.
+            "comm_size=any": {
+                f"avg_msg_size<{_DOUBLING_THRESHOLD_BYTES}": doubling,
+                f"avg_msg_size<{RING_THRESHOLD_BYTES}": default,
+                "avg_msg_size=any": {"algorithm=MPIR_Allreduce_intra_ring": {}},
+            },
         }
         return json.dumps(table)
     return None

@@ -12,7 +12,7 @@ import socket
 from pathlib import Path
 from typing import Any
 
-from pushreduce.communication.mpi.startup import mpi_settings
+from pushreduce.communication.mpi.startup import mpi_settings, timer_slack
 from pushreduce.communication.runtime import emulated_host, host_facts
 from pushreduce.communication.runtime.launch import StartupError, num_cores, one_line, this_launch
 
@@ -58,6 +58,7 @@ def start_mpi() -> Any:
         libraries = mpi_settings.mpi_libraries(Path("/proc/self/maps").read_text())
         if mpi_settings.library_name(version) == "mpich" and len(libraries) == 1:
             made |= mpi_settings.ring_variables(Path(libraries[0]), launch, os.environ)
+        timer_slack.pause_seconds = mpi_settings.pause_seconds(launch, num_cores(), has_rdma, os.environ)
         os.environ.update(made)
         settings_made.update(made)
         MPI.Init_thread(MPI.THREAD_MULTIPLE)

@@ -1,0 +1,32 @@
+"""Lengthens the pauses of the threads that poll MPI, on a host that has no core to spare for them.
+
+MPI can be told to sleep between polls, but only for the shortest time that Linux allows, which is the thread's timer
+slack of 50 microseconds. Waking that often still takes a quarter of a core. A new thread inherits the timer slack of the
+thread that starts it, which is how this module reaches Horovod's thread.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+_PR_SET_TIMERSLACK, _PR_GET_TIMERSLACK = 29, 30
+
+pause_seconds = 0.0
+"""The pause between polls. With 0, it is left as it is. `mpi_start.py` sets it."""
+
+
+@contextmanager
+def for_new_threads() -> Iterator[None]:
+    """Gives `pause_seconds` as timer slack to the threads that the block starts."""
+    if not pause_seconds:
+        yield
+        return
+    prctl = ctypes.CDLL(None).prctl
+    before = prctl(_PR_GET_TIMERSLACK)
+    prctl(_PR_SET_TIMERSLACK, ctypes.c_ulong(max(before, round(pause_seconds * 1e9))))
+    try:
+        yield
+    finally:
+        prctl(_PR_SET_TIMERSLACK, ctypes.c_ulong(before))
