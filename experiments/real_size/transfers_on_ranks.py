@@ -53,8 +53,6 @@ def sender(
         return lambda: dist.all_reduce(values)
     if way == "float32":
         return lambda: communicator.average(values, f"mean.{len(values)}", out=out)
-    if way == "allgather":
-        return lambda: communicator.allgather(1.0)
     return lambda: communicator.average_compressed_async(values, way, format_named(way), out=out).wait()
 
 

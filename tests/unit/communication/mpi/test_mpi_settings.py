@@ -37,8 +37,11 @@ def test_variables_of_the_user_are_never_overridden(
     wanted = before_mpi(library, launch, num_cores, interfaces, False, {})
     of_user = data.draw(st.sets(st.sampled_from(sorted(wanted))))
     rest = before_mpi(library, launch, num_cores, interfaces, False, dict.fromkeys(of_user, "mine"))
-    segments = {"UCX_TCP_TX_SEG_SIZE", "UCX_TCP_RX_SEG_SIZE"}  # UCX refuses a pair that does not fit.
-    of_user |= segments if of_user & segments else set()
+    for pair in (
+        {"UCX_TCP_TX_SEG_SIZE", "UCX_TCP_RX_SEG_SIZE"},
+        {"OMPI_MCA_btl_tcp_eager_limit", "OMPI_MCA_btl_tcp_max_send_size"},
+    ):
+        of_user |= pair if of_user & pair else set()  # The two must fit each other.
     assert rest == {name: value for name, value in wanted.items() if name not in of_user}
 
 

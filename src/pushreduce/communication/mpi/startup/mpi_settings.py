@@ -83,20 +83,27 @@ def pause_seconds(launch: Launch, num_cores: int, has_rdma: bool, environment: M
     return _PAUSE_SECONDS_PER_RING / launch.num_ranks
 
 
-def _for_distant_mpich(has_rdma: bool, environment: Mapping[str, str]) -> dict[str, str]:
-    """Returns the variables with which MPICH fills a link that has a long round trip."""
+def _for_long_round_trips(library: str, has_rdma: bool, environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables with which MPI fills a link between distant hosts.
+
+    By default, a large message first asks whether the receiver is ready. That costs a round trip, and much more if the
+    answer queues behind data. Over TCP, messages are therefore sent at once ("eagerly").
+    """
+    if library == "openmpi 5" and not has_rdma:
+        limits = ("OMPI_MCA_btl_tcp_eager_limit", "OMPI_MCA_btl_tcp_max_send_size")
+        return _all_or_none(limits, str(SEGMENT_BYTES // 2 + 4096), environment)
+    if library != "mpich":
+        return {}
+    # Each poll moves one TCP segment of UCX, so a thread that sleeps between polls needs large ones.
+    wanted = _all_or_none(("UCX_TCP_TX_SEG_SIZE", "UCX_TCP_RX_SEG_SIZE"), "4M", environment)
     # By default, the second half of a ring all-reduce waits for the network after every 32 KiB.
-    wanted = {"MPIR_CVAR_ALLGATHERV_PIPELINE_MSG_SIZE": "0"}
-    if (
-        not has_rdma
-    ):  # A large message would first ask whether the receiver is ready, which costs a round trip.
-        wanted["UCX_RNDV_THRESH"] = "inf"
-    segments = ("UCX_TCP_TX_SEG_SIZE", "UCX_TCP_RX_SEG_SIZE")
-    if not any(
-        name in environment for name in segments
-    ):  # Each poll moves one segment, and the two must fit.
-        wanted |= dict.fromkeys(segments, "1M")
-    return wanted
+    wanted["MPIR_CVAR_ALLGATHERV_PIPELINE_MSG_SIZE"] = "0"
+    return wanted if has_rdma else wanted | {"UCX_RNDV_THRESH": "inf"}
+
+
+def _all_or_none(names: tuple[str, ...], value: str, environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns `value` for variables that must fit each other, unless the user has set one of them."""
+    return {} if any(name in environment for name in names) else dict.fromkeys(names, value)
 
 
 def before_mpi(
@@ -134,8 +141,8 @@ def before_mpi(
     if pause_seconds(launch, num_cores, has_rdma, environment):
         wanted |= _SLEEP_BETWEEN_POLLS.get(library, {})
         is_crowded = True
-    if library == "mpich" and several_hosts:
-        wanted |= _for_distant_mpich(has_rdma, environment)
+    if several_hosts:
+        wanted |= _for_long_round_trips(library, has_rdma, environment)
     # A waiting rank must yield the core to the rank that it is waiting for.
     cycle_milliseconds = time_stretch * (CROWDED_CYCLE_MILLISECONDS if is_crowded else CYCLE_MILLISECONDS)
     if cycle_milliseconds != CYCLE_MILLISECONDS:

@@ -1,8 +1,8 @@
 """Lengthens the pauses of the threads that poll MPI, on a host that has no core to spare for them.
 
 MPI can be told to sleep between polls, but only for the shortest time that Linux allows, which is the thread's timer
-slack of 50 microseconds. Waking that often still takes a quarter of a core. A new thread inherits the timer slack of the
-thread that starts it, which is how this module reaches Horovod's thread.
+slack of 50 microseconds. Waking that often still takes a quarter of a core. A new thread inherits the timer slack of
+the thread that starts it, which is how this module reaches Horovod's thread.
 """
 
 from __future__ import annotations

@@ -1,0 +1,140 @@
+"""Times averages and puts of real sizes on emulated links, beside gloo's all-reduce. It needs root.
+
+    python -m experiments.real_size.transfers [CASE ...] [--backends mpi torch] [--rounds 5]
+
+A job takes its ways of sending in turn, and each ratio compares two timings of the same round. The new rows of a case
+and backend replace the old ones in transfers.csv, and the tables are written again.
+"""
+
+from __future__ import annotations
+
+import argparse
+import fcntl
+import json
+import os
+import statistics
+import subprocess
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from experiments.harness import emulated_cluster
+from experiments.harness.checkout import activated_environment, python_path
+from experiments.harness.table_files import markdown_table, read_rows, write_rows, write_table
+
+HERE = Path(__file__).parent
+BACKENDS = {"mpi": "MPI", "torch": "torch"}
+PAYLOAD_SHARE = 1448 / 1514
+"""The share of an Ethernet frame that is left after the headers of TCP/IP."""
+TIMEOUT_SECONDS = 1800
+
+
+class Case(NamedTuple):
+    num_hosts: int
+    link_mbit: int
+    round_trip_ms: int
+    megabytes: tuple[float, ...]
+    ways: tuple[str, ...]
+
+
+CASES = {
+    "1gbit": Case(2, 1000, 0, (100, 500), ("gloo", "float32", "bfloat16")),
+    "10gbit": Case(2, 10_000, 0, (100,), ("gloo", "float32", "bfloat16")),
+    **{f"{ms}ms": Case(2, 100, ms, (10, 100), ("gloo", "float32", "put")) for ms in (20, 50, 150)},
+    "4hosts": Case(4, 100, 50, (0.0001, 10), ("gloo", "float32")),
+    "2bit": Case(2, 100, 0, (498,), ("float32", "2bit", "2bit:hadamard")),
+}
+
+
+def measure(name: str, backend: str, num_rounds: int) -> list[dict[str, Any]]:
+    """Returns a row for each timing of a case."""
+    case, cluster = CASES[name], f"transfers_{os.getpid()}"
+    words = [
+        str(num_rounds),
+        ",".join(map(str, case.megabytes)),
+        ",".join(case.ways),
+        str(case.round_trip_ms / 1e3),
+    ]
+    variables = {"PUSHREDUCE_BACKEND": backend, "MASTER_ADDR": "node0", "GLOO_SOCKET_IFNAME": "eth0"}
+    with emulated_cluster.hosts(
+        cluster, case.num_hosts, case.link_mbit, 1, delay_ms=case.round_trip_ms
+    ) as hostfile:
+        output = subprocess.check_output(
+            emulated_cluster.on_all_hosts(cluster, hostfile, [str(HERE / "transfers_on_ranks.py"), *words]),
+            env=activated_environment(variables | python_path()),
+            text=True,
+            timeout=TIMEOUT_SECONDS,
+        )
+    timings = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
+    return [{"case": name, "backend": backend} | each for each in timings]
+
+
+def baseline_of(way: str) -> str:
+    """Returns the way with which `way` is compared."""
+    return "gloo" if way in ("float32", "put") else "float32"
+
+
+def cells(rows: list[dict[str, Any]], way: str) -> list[str]:
+    """Returns the median time of `way` in the rows of one job and size, and its ratios to the baseline."""
+    own, baseline = (
+        [float(row["seconds"]) for row in rows if row["way"] == each] for each in (way, baseline_of(way))
+    )
+    if not own:
+        return ["not run", ""]
+    ratios = [first / second for first, second in zip(own, baseline, strict=True)]
+    spread = f"{statistics.median(ratios):.3f} ({min(ratios):.3f} to {max(ratios):.3f})"
+    return [f"{statistics.median(own):.2f}", spread]
+
+
+def table_of(rows: list[dict[str, Any]]) -> str:
+    lines = []
+    for name, case in CASES.items():
+        link = f"{case.link_mbit / 1000:g} Gbit/s" if case.link_mbit >= 1000 else f"{case.link_mbit} Mbit/s"
+        link += f", {case.round_trip_ms} ms" if case.round_trip_ms else ""
+        for megabytes in case.megabytes:
+            of_size = [row for row in rows if (row["case"], float(row["megabytes"])) == (name, megabytes)]
+            size = f"{megabytes:g} MB" if megabytes >= 1 else f"{megabytes * 1e6:g} bytes"
+            limit = 2 * (1 - 1 / case.num_hosts) * 8 * megabytes / case.link_mbit / PAYLOAD_SHARE
+            for way in case.ways[1:]:
+                line = [
+                    f"{case.num_hosts} hosts, {link}",
+                    size,
+                    f"{limit:.2f}",
+                    f"{way} / {baseline_of(way)}",
+                ]
+                for backend in BACKENDS:
+                    line += cells([row for row in of_size if row["backend"] == backend], way)
+                lines.append(line)
+    of_backends = [f"{label}, {unit}" for label in BACKENDS.values() for unit in ("s", "ratio")]
+    return markdown_table(["Cluster", "Vector", "Limit for float32, s", "Comparison", *of_backends], lines)
+
+
+def store(new_rows: list[dict[str, Any]]) -> None:
+    """Replaces the rows of one job. Several cases may run at the same time."""
+    path, job = HERE / "transfers.csv", (new_rows[0]["case"], new_rows[0]["backend"])
+    with Path(__file__).open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        rows = (
+            [row for row in read_rows(path) if (row["case"], row["backend"]) != job] if path.exists() else []
+        )
+        rows = sorted(rows + new_rows, key=lambda row: (list(CASES).index(row["case"]), row["backend"]))
+        write_rows(path, rows, num_digits=4)
+        write_table(HERE / "transfers.md", table_of(read_rows(path)))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("cases", nargs="*", metavar="CASE", help=f"some of {', '.join(CASES)} (default: all)")
+    parser.add_argument("--backends", nargs="+", choices=BACKENDS, default=list(BACKENDS))
+    parser.add_argument("--rounds", type=int, default=5)
+    arguments = parser.parse_args()
+    if unknown := [name for name in arguments.cases if name not in CASES]:
+        parser.error(f"there is no case {unknown[0]}: choose from {', '.join(CASES)}")
+    for name in arguments.cases or CASES:
+        for backend in arguments.backends:
+            store(measure(name, backend, arguments.rounds))
+            print(f"{name} on {backend} is done", flush=True)
+    print((HERE / "transfers.md").read_text())
+
+
+if __name__ == "__main__":
+    main()
