@@ -1,0 +1,1 @@
+"""Speed and memory at real model sizes and over long distances."""

@@ -1,0 +1,80 @@
+"""PyTorch's own ways to train on several hosts, over gloo. Each is a context in which a model is trained together."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import distributed, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+
+POWER_SGD_RANK = 4
+
+
+@contextmanager
+def ddp(model: nn.Module, hook: str) -> Iterator[nn.Module]:
+    """Yields `model` in a DDP wrapper on the default process group. `hook` is "", "fp16" or "powersgd"."""
+    # The PowerSGD hook deadlocks on gloo if there are several buckets.
+    one_bucket_mb = 1 + sum(each.nbytes for each in model.parameters()) // 2**20
+    net = nn.parallel.DistributedDataParallel(
+        model, bucket_cap_mb=one_bucket_mb if hook == "powersgd" else None
+    )
+    if hook == "fp16":
+        net.register_comm_hook(None, fp16_compress_hook)
+    elif hook == "powersgd":
+        net.register_comm_hook(PowerSGDState(None, POWER_SGD_RANK, start_powerSGD_iter=2), powerSGD_hook)
+    yield net
+    net._remove_autograd_hooks()
+
+
+@contextmanager
+def torchft_diloco(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    period: int,
+    rank: int,
+    size: int,
+    allgather: Callable[[Any], list[Any]],
+) -> Iterator[Any]:
+    """Makes every `period`-th step of `optimizer` an outer step of torchft's DiLoCo, and yields torchft's manager.
+
+    Each rank is its own replica group. A lighthouse on rank 0 tracks the membership.
+    """
+    os.environ.setdefault("RUST_LOG", "error")  # It logs a dozen lines per outer step by default.
+    os.environ["TORCHFT_USE_OTEL"] = "false"  # This turns its telemetry off.
+    from torchft import Manager, ProcessGroupGloo
+    from torchft.coordination import LighthouseServer
+    from torchft.local_sgd import DiLoCo
+
+    host = socket.gethostname()
+    with ExitStack() as stack:
+        address = None
+        if rank == 0:
+            lighthouse = LighthouseServer(bind="[::]:0", min_replicas=size)
+            stack.callback(lighthouse.shutdown)
+            address = lighthouse.address()
+        store = distributed.TCPStore(host, 0, is_master=True, wait_for_workers=False)
+        manager = Manager(
+            pg=ProcessGroupGloo(),
+            load_state_dict=None,
+            state_dict=None,
+            min_replica_size=size,
+            use_async_quorum=False,
+            rank=0,
+            world_size=1,
+            store_addr=host,
+            store_port=store.port,
+            lighthouse_addr=allgather(address)[0],
+            replica_id=f"worker{rank}",
+            init_sync=False,
+        )
+        stack.callback(manager.shutdown)
+        outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
+        with DiLoCo(manager, [model], optimizer, outer, sync_every=period):
+            yield manager
+        allgather(None)  # No rank may need the lighthouse when it stops.

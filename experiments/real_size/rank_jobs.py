@@ -1,0 +1,102 @@
+"""Runs one rank per emulated host, each on one core, and stores the rows that they measure as soon as they arrive."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from experiments.harness import emulated_cluster
+from experiments.harness.checkout import python_path
+from experiments.harness.jobs import environment
+from experiments.harness.table_files import read_rows, write_rows
+
+_MARK = "rows: "
+_SILENCE_SECONDS = 900.0
+"""A job that prints nothing for this long is taken to hang."""
+
+
+def measure(
+    hostfile: Path, module: str, job: Mapping[str, Any], variables: Mapping[str, str]
+) -> Iterator[list[dict[str, Any]]]:
+    """Runs `module` on all hosts with the environment `variables`, and yields what it passes to `Rank.report`.
+
+    Raises:
+        ValueError: if the job fails. Its other output has then been printed.
+    """
+    cluster = hostfile.parent.name
+    *launch, python = emulated_cluster.on_all_hosts(cluster, hostfile, [])
+    variables = {**variables, **python_path(), "MASTER_ADDR": "node0", "GLOO_SOCKET_IFNAME": "eth0"}
+    with tempfile.TemporaryDirectory() as directory:
+        place = {
+            "cluster": cluster,
+            "directory": directory,
+            "size": len(hostfile.read_text().splitlines()),
+            "cores": sorted(os.sched_getaffinity(0)),
+        }
+        words = [f"{name}={value}" for name, value in variables.items()]
+        command = [*launch, "env", *words, python, "-m", module, json.dumps([place, job])]
+        process = subprocess.Popen(
+            command, env=environment(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
+        )
+        assert process.stdout is not None
+        while line := _next_line(process, cluster):
+            if line.startswith(_MARK):
+                yield json.loads(line.removeprefix(_MARK))
+            else:
+                print(line, end="", flush=True)
+        if process.wait() != 0:
+            raise ValueError(f"{module} ended with exit code {process.returncode}: see its output above")
+
+
+def _next_line(process: subprocess.Popen[str], cluster: str) -> str:
+    assert process.stdout is not None
+    timer = threading.Timer(_SILENCE_SECONDS, emulated_cluster.take_down, [cluster])
+    timer.start()
+    try:
+        return process.stdout.readline()
+    finally:
+        timer.cancel()
+
+
+def replace_rows(path: Path, rows: Sequence[Mapping[str, Any]], key: Sequence[str]) -> None:
+    """Writes `rows` to a CSV file, in place of its rows that have the same values in the `key` columns."""
+    replaced = {tuple(str(row[name]) for name in key) for row in rows}
+    earlier = read_rows(path) if path.exists() else []
+    kept = [row for row in earlier if tuple(row[name] for name in key) not in replaced]
+    write_rows(path, [*kept, *rows], list(rows[0]), num_digits=5)
+
+
+class Rank:
+    """One rank of a job that `measure` has started. The constructor pins the process to its core."""
+
+    def __init__(self) -> None:
+        from torch.distributed import FileStore
+
+        place, self.job = json.loads(sys.argv[1])
+        self.cluster, self.size, self.directory = place["cluster"], place["size"], Path(place["directory"])
+        self.number = int(socket.gethostname().removeprefix("node"))
+        for thread in os.listdir("/proc/self/task"):
+            os.sched_setaffinity(int(thread), [place["cores"][self.number % len(place["cores"])]])
+        self._store = FileStore(str(self.directory / "ranks"), -1)
+        self._store.set_timeout(timedelta(seconds=_SILENCE_SECONDS))
+        self._num_gathers = 0
+
+    def allgather(self, value: Any = None) -> list[Any]:
+        """Returns every rank's value. It goes through a file, so it uses neither the links nor a backend."""
+        self._num_gathers += 1
+        self._store.set(f"{self._num_gathers}.{self.number}", json.dumps(value))
+        return [json.loads(self._store.get(f"{self._num_gathers}.{rank}")) for rank in range(self.size)]
+
+    def report(self, rows: Sequence[Mapping[str, Any]]) -> None:
+        """Passes rank 0's rows to the caller of `measure`."""
+        if self.number == 0:
+            print(_MARK + json.dumps(rows), flush=True)

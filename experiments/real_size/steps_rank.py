@@ -1,0 +1,251 @@
+"""One rank of `steps.py`. It times one system after the other on the same model and optimizer.
+
+A system's rounds come in blocks, and the single machine takes a step before and after each block. A block starts with
+an untimed step that reuses the last gradients. It sends a message, so the first timed step already shares its core and
+link with a transfer, and ends only when that transfer has been applied. Untimed work runs on a faster link.
+"""
+
+from __future__ import annotations
+
+import copy
+import gc
+import json
+import statistics
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import distributed, nn
+
+import pushreduce
+from experiments.harness import emulated_cluster
+from experiments.real_size import peers
+from experiments.real_size.models import MODELS, Model
+from experiments.real_size.rank_jobs import Rank
+from experiments.real_size.systems import PEERS, algorithm_of, period_of
+
+FAST_LINK_MBIT = 20_000
+_PARTS = ("forward", "backward", "optimizer")
+Timing = dict[str, float]
+
+
+@dataclass
+class Trainer:
+    """A model and its optimizer, as a system has wrapped them."""
+
+    kind: Model
+    net: nn.Module
+    optimizer: torch.optim.Optimizer
+    counters: Callable[[], Timing] = dict
+    """Returns the system's own running totals."""
+
+    def step(self, inputs: torch.Tensor) -> Timing:
+        """Takes a step, and returns its start, its end and the times of its parts."""
+        before, start = self._totals(), time.monotonic()  # The emulated hosts share this clock.
+        self.optimizer.zero_grad()
+        loss = self.kind.loss(self.net, inputs)
+        after_forward = time.monotonic()
+        loss.backward()
+        after_backward = time.monotonic()
+        self.optimizer.step()
+        end = time.monotonic()
+        return {name: total - before[name] for name, total in self._totals().items()} | {
+            "start": start,
+            "end": end,
+            "forward_seconds": after_forward - start,
+            "backward_seconds": after_backward - after_forward,
+            "optimizer_seconds": end - after_backward,
+        }
+
+    def skip(self, num_steps: int) -> None:
+        """Takes steps without a gradient, which cost almost nothing and only advance the system's period."""
+        self.optimizer.zero_grad()
+        for _ in range(num_steps):
+            self.optimizer.step()
+
+    def _totals(self) -> Timing:
+        return {"background_seconds": background_seconds(), **self.counters()}
+
+
+def background_seconds() -> float:
+    """Returns the CPU time of all threads of this process except the calling one."""
+    return time.process_time() - time.thread_time()
+
+
+class Benchmark:
+    """Times the systems of a job. All methods are collective."""
+
+    def __init__(self, rank: Rank) -> None:
+        self._rank, self._job = rank, rank.job
+        self._kind = kind = MODELS[self._job["model"]]
+        torch.manual_seed(0)
+        self._model = kind.build()
+        self._optimizer = kind.optimizer(self._model.parameters())
+        own = copy.deepcopy(self._model)  # No system hooks into this copy.
+        self._single = Trainer(kind, own, kind.optimizer(own.parameters()))
+        torch.manual_seed(1 + rank.number)
+        self._inputs, self._small_inputs = kind.inputs(), kind.small_inputs()
+        self._rate_mbit = None
+        self._single.step(self._inputs)
+        # Later collections, between the systems, then skip the millions of objects of the libraries.
+        gc.freeze()
+        gc.disable()
+        self._alone = self._time_alone()
+
+    def run(self, system: str) -> None:
+        """Measures all rounds of a system and reports them."""
+        num_rounds, per_block = self._job["rounds"], self._job["rounds_per_block"]
+        rows: list[dict[str, Any]] = []
+        self._set_rate(FAST_LINK_MBIT)
+        with self._wrapped(system) as trainer:
+            self._warm_up(system, trainer)
+            while len(rows) < num_rounds:
+                before = self._alone
+                block = self._time_block(system, trainer, min(per_block, num_rounds - len(rows)))
+                self._alone = after = self._time_alone()
+                alone = {f"alone_{name}": (before[name] + after[name]) / 2 for name in before}
+                rows += [self._describe(system, len(rows) + i) | alone | each for i, each in enumerate(block)]
+                self._rank.report(rows)
+        del trainer
+        self._optimizer.zero_grad()
+        gc.collect()
+
+    def _describe(self, system: str, number: int) -> dict[str, Any]:
+        algorithm, settings = ("", {}) if system in PEERS else algorithm_of(system)
+        return {
+            "system": system,
+            "backend": "gloo" if system in PEERS else self._job["backend"],
+            "algorithm": algorithm,
+            "settings": json.dumps(settings),
+            "num_parameters": sum(each.numel() for each in self._model.parameters()),
+            "round": number,
+        }
+
+    @contextmanager
+    def _wrapped(self, system: str) -> Iterator[Trainer]:
+        rank, kind, model, optimizer = self._rank, self._kind, self._model, self._optimizer
+        # The ranks' optimizer states differ after local steps, and the next system might need equal ones.
+        optimizer.state.clear()
+        if system == "torchft":
+            period = period_of(system)
+            with peers.torchft_diloco(
+                model, optimizer, period, rank.number, rank.size, rank.allgather
+            ) as manager:
+                yield Trainer(kind, model, optimizer)
+                if manager.current_step() != 1 + self._job["rounds"]:
+                    raise RuntimeError(
+                        "torchft discarded an outer step, so its times are wrong: run it again"
+                    )
+        elif system in PEERS:
+            with peers.ddp(model, system.partition("+")[2]) as net:
+                yield Trainer(kind, net, optimizer)
+        else:
+            algorithm, settings = algorithm_of(system)
+            ours = pushreduce.DistributedOptimizer(optimizer, model, algorithm, **settings)
+            stats = ours.algorithm.stats
+            names = ("bytes_sent", "local_update_seconds", "communication_seconds", "blocked_seconds")
+            yield Trainer(kind, model, ours, lambda: {name: getattr(stats, name) for name in names})
+            ours.finish()
+            ours.close()
+
+    def _warm_up(self, system: str, trainer: Trainer) -> None:
+        """Takes enough cheap steps for the system to have allocated and touched all its memory."""
+        if (period := period_of(system)) > 1:
+            trainer.skip(period - 1)
+            trainer.step(self._small_inputs)
+        else:
+            # DDP rebuilds its buckets in the second step, and its PowerSGD hook starts in the third.
+            for _ in range(3 if system == "ddp+powersgd" else 2):
+                trainer.step(self._small_inputs)
+        self._wait_until_quiet()
+
+    def _time_block(self, system: str, trainer: Trainer, num_rounds: int) -> list[Timing]:
+        self._set_rate(self._job["rate_mbit"])
+        period = period_of(system)
+        sent = self._link_bytes()
+        is_pipelined = period == 1 and system not in PEERS and algorithm_of(system)[0] != "allreduce"
+        self._rank.allgather()
+        if is_pipelined:
+            trainer.optimizer.step()
+        if period == 1:
+            rounds = self._combine([trainer.step(self._inputs) for _ in range(num_rounds)])
+        else:
+            rounds = [self._time_period(trainer, period) for _ in range(num_rounds)]
+        self._set_rate(FAST_LINK_MBIT)
+        self._wait_until_quiet()
+        link_bytes = (self._link_bytes() - sent) / (num_rounds * period + is_pipelined)
+        link_bytes = statistics.mean(self._rank.allgather(link_bytes))
+        return [each | {"link_bytes": link_bytes} for each in rounds]
+
+    def _time_period(self, trainer: Trainer, period: int) -> Timing:
+        """Returns the mean step of a period, from one local step and the step that ends with the average."""
+        trainer.skip(period - 2)
+        local, last = self._combine([trainer.step(self._inputs), trainer.step(self._inputs)])
+        return {name: ((period - 1) * local[name] + last[name]) / period for name in local}
+
+    def _combine(self, steps: list[Timing]) -> list[Timing]:
+        """Returns the means over the ranks of consecutive steps. A step lasts until the last rank has ended it."""
+        by_step = list(zip(*self._rank.allgather(steps), strict=True))
+        start, combined = max(each["start"] for each in by_step[0]), []
+        for of_ranks in by_step:
+            end = max(each["end"] for each in of_ranks)
+            names = [name for name in of_ranks[0] if name not in ("start", "end")]
+            means = {name: statistics.mean(each[name] for each in of_ranks) for name in names}
+            combined.append({"step_seconds": end - start, **means})
+            start = end
+        return combined
+
+    def _time_alone(self) -> Timing:
+        """Returns the step of the slowest host, while all hosts compute without communicating."""
+        self._rank.allgather()
+        step = self._single.step(self._inputs)
+        # A single machine would not have the backend's threads, which poll even when there is nothing to send.
+        seconds = step["end"] - step["start"]
+        share = 1.0 - step["background_seconds"] / seconds
+        own = {"seconds": seconds} | {f"{part}_seconds": step[f"{part}_seconds"] for part in _PARTS}
+        scaled = {name: share * value for name, value in own.items()}
+        return max(self._rank.allgather(scaled), key=lambda each: each["seconds"])
+
+    def _set_rate(self, mbit: float) -> None:
+        if self._rank.number == 0 and mbit != self._rate_mbit:
+            words = ["change", "--name", self._rank.cluster, "--rate", f"{mbit:g}mbit"]
+            subprocess.run(
+                [emulated_cluster.SCRIPT, *words], check=True, stdout=subprocess.DEVNULL, timeout=60
+            )
+        self._rate_mbit = mbit
+        self._rank.allgather()
+
+    def _link_bytes(self) -> int:
+        return emulated_cluster.sent_by(self._rank.cluster, self._rank.number).num_bytes
+
+    def _wait_until_quiet(self) -> None:
+        """Waits until the last messages have arrived. `finish()` would also do that, but would empty the pipeline."""
+        seconds, is_quiet = 0.04 + 2e-3 * self._job["delay_ms"], False
+        while not all(self._rank.allgather(is_quiet)):
+            sent = self._link_bytes()
+            time.sleep(seconds)
+            is_quiet = self._link_bytes() - sent < 100_000  # An idle backend also sends a little.
+
+
+def main() -> None:
+    rank = Rank()
+    benchmark = Benchmark(rank)
+    # The peers run before a backend has started, so that its threads cannot slow them.
+    if of_pytorch := [system for system in rank.job["systems"] if system in PEERS]:
+        place = f"file://{rank.directory}/gloo"
+        distributed.init_process_group("gloo", init_method=place, rank=rank.number, world_size=rank.size)
+        for system in of_pytorch:
+            benchmark.run(system)
+        distributed.destroy_process_group()
+    if ours := [system for system in rank.job["systems"] if system not in PEERS]:
+        pushreduce.init(process_group=False)
+        for system in ours:
+            benchmark.run(system)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,33 @@
+"""The names of the systems that the step and memory benchmarks measure. This module imports no torch."""
+
+from __future__ import annotations
+
+from typing import Any
+
+DILOCO_PERIOD = 8
+PEERS = {
+    "ddp": "DDP",
+    "ddp+fp16": "DDP with the fp16 hook",
+    "ddp+powersgd": "DDP with the PowerSGD hook",
+    "torchft": "torchft's DiLoCo",
+}
+"""The titles of PyTorch's own systems, which always run over gloo."""
+_VARIANTS: dict[str, tuple[str, dict[str, Any]]] = {
+    "osgp": ("sgp", {"staleness": 1}),
+    "diloco": (
+        "localsgd",
+        {"local_steps": DILOCO_PERIOD, "outer": "nesterov", "outer_lr": 0.7, "outer_momentum": 0.9},
+    ),
+}
+
+
+def algorithm_of(system: str) -> tuple[str, dict[str, Any]]:
+    """Returns the algorithm and the settings that a name such as "lasgd", "osgp" or "pipesgd+2bit" stands for."""
+    name, _, compression = system.partition("+")
+    algorithm, settings = _VARIANTS.get(name, (name, {}))
+    return algorithm, settings | ({"compression": compression} if compression else {})
+
+
+def period_of(system: str) -> int:
+    """Returns the number of steps after which a system repeats itself."""
+    return DILOCO_PERIOD if system == "torchft" else algorithm_of(system)[1].get("local_steps", 1)
