@@ -51,7 +51,7 @@ def _language_loss(model: nn.Module, tokens: torch.Tensor) -> torch.Tensor:
     return nn.functional.cross_entropy(model(tokens).logits.flatten(0, 1), tokens.roll(-1, 1).flatten())
 
 
-# The learning rates are small so that a model does not learn its one batch, which would make gradients subnormal and slow.
+# At a larger learning rate, a model would learn its one batch, and its gradients would become subnormal and slow.
 _SGD = partial(torch.optim.SGD, lr=1e-6, momentum=0.9)
 _ADAMW = partial(torch.optim.AdamW, lr=1e-6, fused=True)  # Transformers' trainer also uses the fused kernel.
 

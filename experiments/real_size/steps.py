@@ -2,8 +2,8 @@
 
     python -m experiments.real_size.steps --model resnet50
 
-It writes one row of steps.csv per system and round as soon as it is measured, and summarises the file in steps.md. A run
-replaces only the rows of its own systems, backends, model and cluster. `steps_rank.py` describes the measurement.
+It writes one row of steps.csv per system and round as soon as it is measured, and summarises the file in steps.md. A
+run replaces only the rows of its own systems, backends, model and cluster. `steps_rank.py` describes the measurement.
 """
 
 from __future__ import annotations
@@ -22,13 +22,12 @@ from experiments.harness import emulated_cluster
 from experiments.harness.table_files import markdown_table, read_rows, write_table
 from experiments.real_size import rank_jobs
 from experiments.real_size.models import MODELS
-from experiments.real_size.systems import PEERS, algorithm_of
+from experiments.real_size.systems import BACKENDS, PEERS, algorithm_of
 from pushreduce.communication.runtime.environment import find_commit
 from pushreduce.integrations.choice import settings_of
 
 HERE = Path(__file__).parent
 SYSTEMS = [*PEERS, "allreduce", "lasgd", "osgp", "pipesgd", "lasgd+bfloat16", "pipesgd+lowrank:8", "diloco"]
-BACKENDS = {"mpi": "MPI", "torch": "gloo"}
 CLUSTER = ("hosts", "hosts_per_core", "rate_mbit", "delay_ms")
 KEY = ("model", "hosts", "rate_mbit", "delay_ms", "system", "backend")
 OF_OUR_SYSTEMS = ("bytes_sent", "local_update_seconds", "communication_seconds", "blocked_seconds")
@@ -160,8 +159,8 @@ def _note_on(rows: Sequence[Row], hosts: int, rate_mbit: int) -> str:
     transfer = 2 * (hosts - 1) / hosts * 32 * num_parameters / (rate_mbit * 1e6 * payload_share)
     return (
         f"- {model.title}: {num_parameters / 1e6:.0f} M parameters and {model.batch} per host. The single machine's "
-        f"step takes {alone:.2f} s, which is {alone / transfer:.2f} times the {transfer:.2f} s that the link needs for a "
-        "float32 all-reduce.\n"
+        f"step takes {alone:.2f} s, which is {alone / transfer:.2f} times the {transfer:.2f} s that the link needs "
+        "for a float32 all-reduce.\n"
     )
 
 

@@ -26,9 +26,8 @@ from experiments.harness import emulated_cluster
 from experiments.real_size import peers
 from experiments.real_size.models import MODELS, Model
 from experiments.real_size.rank_jobs import Rank
-from experiments.real_size.systems import PEERS, algorithm_of, period_of
+from experiments.real_size.systems import FAST_LINK_MBIT, PEERS, algorithm_of, period_of
 
-FAST_LINK_MBIT = 20_000
 _PARTS = ("forward", "backward", "optimizer")
 Timing = dict[str, float]
 

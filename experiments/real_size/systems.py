@@ -1,9 +1,14 @@
-"""The names of the systems that the step and memory benchmarks measure. This module imports no torch."""
+"""The names of the systems that the step and memory benchmarks measure."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from pushreduce.integrations.choice import settings_of
+
+BACKENDS = {"mpi": "MPI", "torch": "gloo"}
+FAST_LINK_MBIT = 20_000
+"""A rate at which the CPU limits a transfer. It is for work that is not timed."""
 DILOCO_PERIOD = 8
 PEERS = {
     "ddp": "DDP",
@@ -30,4 +35,7 @@ def algorithm_of(system: str) -> tuple[str, dict[str, Any]]:
 
 def period_of(system: str) -> int:
     """Returns the number of steps after which a system repeats itself."""
-    return DILOCO_PERIOD if system == "torchft" else algorithm_of(system)[1].get("local_steps", 1)
+    if system in PEERS:
+        return DILOCO_PERIOD if system == "torchft" else 1
+    settings = settings_of(*algorithm_of(system))
+    return getattr(settings, "local_steps", getattr(settings, "communication_period", 1))

@@ -12,6 +12,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from pushreduce.communication.interface.flat import in_cpu_pieces
+
 HALF_TYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 _CANARY_TOLERANCES = {torch.float64: 1e-9, torch.float32: 1e-3, torch.bfloat16: 0.1, torch.float16: 0.05}
 """Relative tolerances. Rounding errors accumulate between two drains, but a lost message removes a third or a half."""
@@ -45,6 +47,13 @@ class Wire:
         self._check_fits(sent)
         return sent
 
+    def move_shares(
+        self, x: torch.Tensor, share: float, num_receivers: int, memory: NDArray[np.uint8]
+    ) -> None:
+        """Runs `encode`, and subtracts from `x` what all receivers will read. It raises the errors of `encode`."""
+        for piece, place in in_cpu_pieces(x, self.view(memory)):
+            piece.sub_(self.encode(piece, share, place.view(torch.uint8).numpy()), alpha=num_receivers)
+
     def rounded(self, x: torch.Tensor, share: float) -> torch.Tensor:
         """Returns the values that `encode` would write, on x's device."""
         return (x * share).to(self.dtype)
@@ -77,7 +86,8 @@ class Wire:
 
     def total(self, payload: torch.Tensor) -> torch.Tensor:
         """Returns a scalar that is finite if the whole payload is."""
-        return payload.sum(dtype=self._at_least_float32)
+        sums = [piece.sum(dtype=self._at_least_float32) for (piece,) in in_cpu_pieces(payload)]
+        return sums[0] if len(sums) == 1 else torch.stack(sums).sum()
 
     def check_total(self, total: float, where: str) -> None:
         """Raises FloatingPointError if the result of `total` is not finite."""

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 import torch
 
+from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.host_copy import HostCopy
 
 
@@ -46,5 +47,8 @@ def sum_of(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Returns a scalar on the tensors' device that is finite if all their elements are. It reads them in one pass."""
     filled = [each for each in tensors if each.numel() > 0] or [tensors[0]]  # An empty tensor has no maximum.
     if len(filled) == 1:
-        return filled[0].sum(dtype=torch.promote_types(filled[0].dtype, torch.float32))
+        only, dtype = filled[0], torch.promote_types(filled[0].dtype, torch.float32)
+        if only.dtype == dtype or only.dim() != 1 or only.is_sparse or only.device.type != "cpu":
+            return only.sum(dtype=dtype)
+        return torch.stack([piece.sum(dtype=dtype) for (piece,) in in_cpu_pieces(only)]).sum()
     return torch.stack([norm.float() for norm in torch._foreach_norm(filled, math.inf)]).sum()

@@ -20,7 +20,7 @@ from pushreduce.algorithms.base.progress import Stats, Timed
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.round_counters import RoundCounters
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.interface.flat import FlatParameters, in_cpu_pieces
 from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.communication.interface.mailbox import Bytes, Mailbox, Message
 from pushreduce.communication.interface.topology import Topology
@@ -89,17 +89,12 @@ class PushSum:
         """Adds the update that runs inside this context to x: x <- x + (z_after - z_before).
 
         It is evaluated as (x - z_before) + z_after, which is exact when w is 1. z_before is computed from x instead of
-        being
-        read from the model, so that the user's writes to the parameters since the last round become part of the step.
+        being read from the model, so that the user's writes to the parameters since the last round become part of the
+        step. It also lets both operations share one pass over x.
         """
-        with self._busy():
-            if self._divisor == 1.0 and all(b.dtype == self.x.dtype for b in self._parameters.buffers):
-                self.x[:-1].mul_(0.0)  # zero_() would hide a non-finite value.
-            else:
-                self._parameters.subtract_as_written(self.x, divisor=self._divisor)
         yield
         with self._busy():
-            self._parameters.add_to(self.x)
+            self._parameters.add_step_to(self.x, divisor=self._divisor)
 
     def add_parameter_writes(self) -> None:
         """Adds the user's writes to the parameters to x. Call it before rounds that have no step."""
@@ -167,7 +162,7 @@ class PushSum:
             mailbox.send_later(self.sending_round, to, weight, sent, memory)
             self.x.sub_(sent, alpha=len(to))
         else:
-            self.x.sub_(self._wire.encode(self.x, share, memory), alpha=len(to))
+            self._wire.move_shares(self.x, share, len(to), memory)
             mailbox.send(self.sending_round, to, weight)
         self.weight -= len(to) * weight
 
@@ -213,7 +208,9 @@ class PushSum:
             if isinstance(self._mailbox, StagedMailbox):
                 self.x.add_(self._mailbox.decode(message, where))
             else:
-                self.x.add_(self._wire.decode(message.payload, message.weight, where))
+                values = self._wire.decode(message.payload, message.weight, where)
+                for own, received in in_cpu_pieces(self.x, values):
+                    own.add_(received)
             self.weight += message.weight
         self._on_apply(message)
 

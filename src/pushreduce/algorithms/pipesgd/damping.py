@@ -22,7 +22,7 @@ import torch
 
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.compression.matrices import matrix_shapes, orthonormalise_stacks, without_empty_columns
-from pushreduce.compression.stacks import restore_factors, stacks_of, times
+from pushreduce.compression.stacks import Stack, restore_factors, stacks_of, times
 
 _DIRECTIONS_PER_DAMPED = 4
 """Without this limit, a small matrix such as a classifier's head would have few undamped directions left."""
@@ -66,9 +66,21 @@ class Damping:
         lefts = orthonormalise_stacks(products)  # (2)
         self.rights = [times(each.memory.mT, p) for each, p in zip(self._stacks, lefts, strict=True)]  # (3)
         for stack, left, right in zip(self._stacks, lefts, self.rights, strict=True):
-            torch.bmm(left, right.mT, out=stack.memory)
-            torch._foreach_add_(list(stack.parameters), stack.views, alpha=1.0 - self._share)  # (4)
+            _add_product(stack, left, right, 1.0 - self._share)  # (4)
 
     def restore(self, rights: Sequence[torch.Tensor]) -> None:
         """Restores the saved Q. If r has changed, the power iteration restarts instead."""
         self.rights = restore_factors(rights, [stack.first_right for stack in self._stacks])
+
+
+def _add_product(stack: Stack, left: torch.Tensor, right: torch.Tensor, alpha: float) -> None:
+    """Adds alpha P Q^T to each parameter of a stack. It may overwrite the stack's memory."""
+    are_matrices = all(each.is_contiguous() and each.dtype == left.dtype for each in stack.parameters)
+    if (
+        are_matrices and left.device.type == "cpu"
+    ):  # This saves a pass over memory, but needs a kernel per matrix.
+        for parameter, p, q in zip(stack.parameters, left, right, strict=True):
+            parameter.view(len(p), len(q)).addmm_(p, q.T, alpha=alpha)
+    else:
+        torch.bmm(left, right.mT, out=stack.memory)
+        torch._foreach_add_(list(stack.parameters), stack.views, alpha=alpha)

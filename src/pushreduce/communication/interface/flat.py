@@ -17,6 +17,17 @@ from torch import nn
 _PIECE_ELEMENTS = 1 << 20
 
 
+def in_cpu_pieces(*tensors: torch.Tensor) -> Iterable[Sequence[torch.Tensor]]:
+    """Yields matching pieces of vectors on the CPU. On an accelerator, it yields the whole vectors once.
+
+    Consecutive operations on a piece find it in the cache. Also, a CPU operation on mixed dtypes converts an operand
+    into a temporary tensor, which would otherwise be as large as the model.
+    """
+    if tensors[0].device.type != "cpu":
+        return [tensors]
+    return zip(*(each.split(_PIECE_ELEMENTS) for each in tensors), strict=True)
+
+
 class FlatParameters:
     """Moves parameters into flat buffers, one per dtype, and makes the parameters views of those buffers.
 
@@ -167,10 +178,25 @@ class FlatParameters:
         for buffer, part in self._parts(payload, first):
             buffer.add_(part, alpha=alpha)
 
-    def subtract_as_written(self, payload: torch.Tensor, *, divisor: float) -> None:
-        """Subtracts from `payload` the rounded values that `copy_from(payload, divisor=divisor)` would write."""
-        for ours, theirs in self._pieces(payload):
-            theirs.sub_((theirs / divisor).to(ours.dtype))
+    def add_step_to(self, payload: torch.Tensor, *, divisor: float) -> None:
+        """Subtracts from `payload` what `copy_from(payload, divisor=divisor)` wrote, and then adds the parameters.
+
+        In this order, the result equals the parameters if the divisor is 1. `add_changes_to` is exact if they have not
+        changed.
+        """
+        for ours, theirs in self._parts(payload):
+            is_same_dtype = ours.dtype == theirs.dtype
+            if is_same_dtype and divisor == 1.0:
+                torch.add(ours, theirs, alpha=0.0, out=theirs)  # A copy would hide a non-finite value.
+            elif is_same_dtype and self.device.type == "cpu":  # There, addcdiv rounds exactly as div does.
+                by = theirs.new_full((), divisor)
+                for own, piece in in_cpu_pieces(ours, theirs):
+                    piece.addcdiv_(piece, by, value=-1).add_(own)
+            else:
+                for own, piece in zip(
+                    ours.split(_PIECE_ELEMENTS), theirs.split(_PIECE_ELEMENTS), strict=True
+                ):
+                    piece.sub_((piece / divisor).to(own.dtype)).add_(own)
 
     def add_changes_to(self, payload: torch.Tensor, *, divisor: float) -> None:
         """Adds to `payload` the change of the parameters since `copy_from(payload, divisor=divisor)`."""
@@ -220,14 +246,15 @@ class FlatParameters:
         for buffer, part in self._parts(payload, first):
             yield from zip(buffer.split(_PIECE_ELEMENTS), part.split(_PIECE_ELEMENTS), strict=True)
 
-    def _parts(self, payload: torch.Tensor, first: int = 0) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
+    def _parts(self, payload: torch.Tensor, first: int = 0) -> Iterable[Sequence[torch.Tensor]]:
         """Yields matching slices of each buffer and of `payload`, which starts at `first` and may be too long."""
         begin = 0  # the offset of the current buffer among all elements
         end = min(first + payload.numel(), self.num_elements)
         for buffer in self._buffers:
             own = slice(max(first - begin, 0), max(min(end - begin, buffer.numel()), 0))
             if own.start < own.stop:
-                yield buffer[own], payload[begin + own.start - first : begin + own.stop - first]
+                pair = buffer[own], payload[begin + own.start - first : begin + own.stop - first]
+                yield from [pair] if buffer.dtype == payload.dtype else in_cpu_pieces(*pair)
             begin += buffer.numel()
 
 
