@@ -112,8 +112,8 @@ def rounded(x: Vector, wire_dtype: str) -> Vector:
 def rounded_mean(x: Vector, wire_dtype: str) -> tuple[Vector, Vector]:
     """Returns the rounded mean of rounded messages and the residuals, so that sum_i x_i = n mean + sum_i residual_i.
 
-    The elements are split among the workers in n equal parts, of which the last may be shorter. Each worker's residual
-    also
+    This is how commit 0a30a58 rounded, whose traces can still be replayed. `compressed.py` has the current formats. The
+    elements are split among the workers in n equal parts, of which the last may be shorter. Each worker's residual also
     includes the rounding error of its part's sum.
 
     Args:

@@ -6,7 +6,8 @@ It must share no code with `algorithm.py`. The trace has one list of events per 
     {"event": "apply", "round": k, "learning_rate": eta}           x <- rule(x, sum_i b_i g_i / sum_i b_i)
 
 The first "post" may have the lists "damped" and "factored". An entry [i, a, m, n] says that parameter i is a matrix
-[m, n] that starts at element a. Parameters in neither list are not damped and not compressed.
+[m, n] that starts at element a. Parameters in neither list are not damped and not compressed to low rank. The
+other formats compress all gradients as one vector, with one residual for each of the K + 1 slots of the pipeline.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from pushreduce.algorithms.oracles.compressed import CompressedMean, Projected
 from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vector, orthonormal, reject
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 
@@ -51,7 +53,16 @@ def replay(
             reject(rank, rounds[-1] if rounds else {}, "rank 0 applies other rounds")
     rule, first = copy.deepcopy(rule), events[0][0] if events[0] else {}
     damped = [_Damped(place, settings, seed) for place in first.get("damped", ())]
-    factored = [_Factored(place, settings, seed, len(events)) for place in first.get("factored", ())]
+    compression, num_slots = settings.chosen_compression, settings.pipeline_steps + 1
+    factored = [
+        Projected(place, compression.rank or 0, seed, len(events), num_slots)
+        for place in first.get("factored", ())
+    ]
+    is_elementwise = not compression.is_none and compression.rank is None and len(events) > 1
+    slots = [
+        CompressedMean(compression.name, [[0, len(x0)]], len(events), seed)
+        for _ in range(num_slots * is_elementwise)
+    ]
     models = [x0.astype(np.float64)]  # Indexed by the number of rounds applied.
     for number, event in enumerate(applied[0]):
         gradients, samples = np.zeros((len(events), len(x0))), np.zeros(len(events))
@@ -66,7 +77,12 @@ def replay(
                 )
         for sender in factored:
             gradients[:, sender.own] = sender.send(event["round"], gradients[:, sender.own], samples)
-        x = rule.update(models[-1], samples @ gradients / samples.sum(), event["learning_rate"])
+        total = (
+            len(events) * slots[event["round"] % num_slots].mean(gradients, samples)
+            if slots
+            else samples @ gradients
+        )
+        x = rule.update(models[-1], total / samples.sum(), event["learning_rate"])
         for matrix in damped:
             x[matrix.own] -= matrix.excess((x - models[-1])[matrix.own])
         models.append(x)
@@ -91,34 +107,6 @@ class _Damped:
         basis = orthonormal(update @ np.where(self._right.any(axis=0), self._right, self._first_right))
         self._right = update.T @ basis
         return ((1.0 - self._share) * basis @ basis.T @ update).ravel()
-
-
-class _Factored:
-    """Compresses one matrix for all workers, with explicit projections. `place` is its entry in the trace."""
-
-    def __init__(self, place: Sequence[int], settings: PipeSGDSettings, seed: int, num_workers: int) -> None:
-        index, first, rows, columns = place
-        self.own = slice(first, first + rows * columns)
-        self._residuals: Vector = np.zeros((num_workers, rows, columns))
-        assert settings.sent_rank is not None
-        right = np.random.default_rng([seed, index]).standard_normal((columns, settings.sent_rank))
-        self._first = [np.zeros((rows, settings.sent_rank)), right]
-        self._spans = [self._first] * (settings.pipeline_steps + 1)
-
-    def send(self, round_number: int, gradients: Vector, samples: Vector) -> Vector:
-        """Compresses `gradients` [n, rows x columns] with error feedback. `samples` [n] weights their mean."""
-        slot = round_number % len(self._spans)
-        left, right = (
-            orthonormal(np.where(span.any(axis=0), span, first))
-            for span, first in zip(self._spans[slot], self._first, strict=True)
-        )
-        matrices = gradients.reshape(self._residuals.shape) + self._residuals
-        mean = np.tensordot(samples / samples.sum(), matrices, axes=1)
-        self._spans[slot] = [mean @ right, mean.T @ left]
-        residuals = matrices - left @ (left.T @ matrices)
-        residuals -= residuals @ right @ right.T
-        self._residuals = np.where(samples[:, None, None] > 0, residuals, self._residuals)
-        return (matrices - residuals).reshape(gradients.shape)
 
 
 def _read(
