@@ -41,7 +41,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     buffer. All ranks start from the model and optimizer state of rank 0. `param_groups`, `state`, `defaults` and all
     other public attributes are those of the wrapped optimizer, so learning-rate schedulers work as usual.
 
-    Under all-reduce SGD, the gradients are averaged when `backward()` ends, as under DDP. Under the other algorithms,
+    Under all-reduce SGD, the gradients are averaged during `backward()`, as under DDP. Under the other algorithms,
     `.grad` holds this rank's own gradients until `step()`, and an overflow that `GradScaler` finds skips the step on
     this
     rank only. Under most algorithms the ranks' weights differ during training, so evaluate and save inside

@@ -1,7 +1,7 @@
 """SGD-AR, synchronous all-reduce SGD, which averages the gradients of all workers before every step.
 
-A post-accumulate-gradient hook starts a gradient's all-reduce as soon as `backward()` has computed it, so communication
-overlaps the rest of the backward pass. The communicator may fuse the gradients that are ready at the same time.
+A post-accumulate-gradient hook starts the all-reduce of a bucket of gradients as soon as `backward()` has computed them
+(`buckets.py`), so communication overlaps the rest of the backward pass.
 
 The mean is taken over samples: sum_i b_i g_i / sum_i b_i, where b_i is the number of samples of rank i in this round,
 or 0 if its data has run out. The hook does not know b_i yet, so it sends g_i unweighted. This is correct up to a factor
@@ -24,11 +24,12 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from pushreduce.algorithms.allreduce.buckets import GradientBuckets
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.waiting import Wait, Waits
-from pushreduce.algorithms.components.averaged_gradients import Contributions, dense_gradient
+from pushreduce.algorithms.components.averaged_gradients import Contributions
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.half_precision import RoundedGradients, is_large
@@ -44,14 +45,13 @@ _NUM_COUNTS = 5
 class AllReduceSGD(Algorithm):
     """One worker of synchronous all-reduce SGD.
 
-    It stores one extra set of gradients, or three with a 16-bit wire format.
+    In addition to the gradients, it stores one model size for the buckets. A step in which the ranks' batch sizes differ
+    briefly needs another one, unless the loop passes `loss_divisor`.
 
     A backward pass inside `accumulating()` sends nothing. If the last pass of a step is inside it too, `step()` sends
-    the
-    gradients. A loop must work that way if it changes the gradients before `step()` (its own clipping,
+    the gradients. A loop must work that way if it changes the gradients before `step()` (its own clipping,
     `GradScaler.unscale_`), or if it may omit `step()` on one rank. An omitted gradient does not count, and the other
-    ranks
-    wait for that rank's next one.
+    ranks wait for that rank's next one.
 
     Args:
         settings: the wire format of the gradients. By default, they are not rounded.
@@ -76,25 +76,17 @@ class AllReduceSGD(Algorithm):
         # All ranks are in the same round, so any difference in learning rates separates the replicas permanently.
         learning_rate_check = LearningRateCheck(communicator.rank, tolerance=1e-6, patience_steps=1)
         self._contributions = Contributions(self._trainable, optimizer, learning_rate_check)
-        self._averages: list[torch.Tensor | None] = [None] * len(self._trainable)
-        self._names = [self._name(f"gradient.{index}") for index in range(len(self._trainable))]
-        self._handles: dict[int, Handle] = {}
+        self._own: list[torch.Tensor | None] = []
+        """This rank's own gradients, from when the means replace them in `.grad` until the end of the round."""
+        self._wire_dtype = settings.wire_dtype if settings else "full"
+        self._is_compressed = False
         self._rounded: dict[int, RoundedGradients] = {}
-        self._wire_dtype = wire_dtype = settings.wire_dtype if settings else "full"
-        if wire_dtype != "full" and communicator.size > 1:
-            may_overflow = self.updater.tolerates_non_finite
-            self._rounded = {
-                index: RoundedGradients(communicator, wire_dtype, parameter, may_overflow=may_overflow)
-                for index, parameter in enumerate(self._trainable)
-                if is_large(parameter, self._trainable)
-            }
+        self._buckets = GradientBuckets(communicator, self._trainable, self._name("gradients"), self.stats)
         self._accumulating = False
         self._loss_divisor = 0  # D of the current step, or 0 if there is none.
         self._round = 0
         self._own_sums: dict[int, torch.Tensor] = {}
         """`_sum_of_own()` of the last two steps, for accelerators, where a non-finite value is detected a step late."""
-        self._versions: dict[int, int] = {}
-        """The version counters of the gradients in flight, by parameter index."""
         self._hooks: list[RemovableHandle] = []
         if communicator.size > 1:  # A single rank's gradients are already the mean.
             self._hooks = [
@@ -134,17 +126,15 @@ class AllReduceSGD(Algorithm):
         """Raises RuntimeError if a gradient has changed since it was sent, because the other ranks would miss the
         change.
         """
-        for index, version in self._versions.items():
-            parameter = self._trainable[index]
-            if parameter.grad is None or parameter.grad._version != version:
-                raise RuntimeError(
-                    f"the gradient of {self._trainable_set.name(parameter)} was changed between backward(), which "
-                    "sends it, and step(): give max_grad_norm or the GradScaler to the algorithm, or "
-                    "wrap backward() in `with algorithm.accumulating():`"
-                )
+        if (parameter := self._buckets.changed()) is not None:
+            raise RuntimeError(
+                f"the gradient of {self._trainable_set.name(parameter)} was changed between backward(), which "
+                "sends it, and step(): give max_grad_norm or the GradScaler to the algorithm, or "
+                "wrap backward() in `with algorithm.accumulating():`"
+            )
 
     def _finish(self) -> Waits[None]:
-        if self._handles:
+        if self.is_in_flight:
             raise RuntimeError("gradients are in flight: call step() before finish()")
         if self.communicator.size == 1:
             self._end_round(0, 0, stop_wanted=self._stop_wanted)
@@ -158,74 +148,62 @@ class AllReduceSGD(Algorithm):
             all_finishing = self._complete_round(counters, 0)
 
     def _gradient_ready(self, index: int) -> None:
-        """Sends one gradient. A hook calls it inside `backward()`, once per parameter."""
+        """Adds one gradient to its bucket. A hook calls it inside `backward()`, once per parameter."""
         if self._accumulating:
             return
-        if index in self._handles:
+        if index in self._buckets.ready:
             raise RuntimeError(
                 "backward() ran twice before step(): wrap all but the last in `with algorithm.accumulating():`. If "
                 "a step may be skipped, wrap them all, or give the GradScaler to the algorithm"
             )
+        self._send_early(index)
+
+    def _send_early(self, index: int) -> None:
         # `_timed` is too slow for code that runs once per parameter and step.
         clock = self.communicator.clock
         start = clock.now()
-        self._post(index)
-        gradient = self._trainable[index].grad
-        self._versions[index] = gradient._version if gradient is not None else 0
+        self._buckets.add(index)
         if self.device_timer is None:  # A GPU keeps computing meanwhile.
             self.stats.communication_seconds += clock.now() - start
 
-    def _post(self, index: int, *, is_missing: bool = False) -> None:
-        gradient = dense_gradient(self._trainable[index])
-        average = self._averages[index]
-        if average is None or average.shape != gradient.shape or average.dtype != gradient.dtype:
-            self._averages[index] = average = torch.empty_like(gradient)
-        name, num_bytes = self._names[index], gradient.nbytes
-        if (rounded := self._rounded.get(index)) is None:
-            self._handles[index] = self.communicator.average_async(gradient, name, out=average)
-        else:
-            num_bytes = rounded.num_bytes
-            own = None if is_missing else gradient
-            self._handles[index] = rounded.average_async(own, name, out=average)
-        self.stats.messages += 1
-        self.stats.bytes_sent += num_bytes
-
     def _begin_round(self, num_samples: int, *, finishing: bool = False) -> Handle:
         """Sends this rank's control counters and gradients. Returns the handle of the counters' all-reduce."""
-        handle = self._post_counters(num_samples, finishing=finishing)
+        handle = self._post_counters(self._counters(num_samples, finishing=finishing))
         self._post_gradients()
         return handle
 
-    def _post_counters(self, num_samples: int, *, finishing: bool = False) -> Handle:
+    def _counters(self, num_samples: int, *, finishing: bool) -> list[float]:
+        divisor = self._loss_divisor if num_samples > 0 else 0
+        counts = [num_samples**2, num_samples > 0, finishing, self._stop_wanted, divisor]
+        return [*counts, *self._contributions.own(num_samples)]
+
+    def _post_counters(self, counters: list[float]) -> Handle:
         with self._timed("communication_seconds"):
-            divisor = self._loss_divisor if num_samples > 0 else 0
-            counts = [num_samples**2, num_samples > 0, finishing, self._stop_wanted, divisor]
-            counters = torch.tensor(
-                [*counts, *self._contributions.own(num_samples)], dtype=torch.float64, device="cpu"
-            )
-            return self.communicator.average_async(counters, self._name("tally"))
+            own = torch.tensor(counters, dtype=torch.float64, device="cpu")
+            return self.communicator.average_async(own, self._name("tally"))
+
+    def _sums_of(self, counters: Handle) -> torch.Tensor:
+        with self._timed("blocked_seconds"):
+            return self._wait(counters) * self.communicator.size
 
     def _post_gradients(self) -> None:
         with self._timed("communication_seconds"):
-            for index, parameter in enumerate(self._trainable):
-                is_missing = parameter.grad is None
-                if is_missing:
-                    parameter.grad = torch.zeros_like(parameter)
-                if index not in self._handles:
-                    self._post(index, is_missing=is_missing)
+            self._buckets.send_remaining()
 
     def _complete_round(self, counters: Handle, num_samples: int) -> bool:
         """Waits for the means and applies the same update on every rank. Returns whether all ranks were finishing."""
-        samples, num_finishing, num_stopping = self._place_means(counters, num_samples)
+        samples, num_finishing, num_stopping = self._place_means(self._sums_of(counters), num_samples)
         self._end_round(num_samples, samples, stop_wanted=num_stopping > 0)
         return num_finishing == self.communicator.size
 
-    def _place_means(self, counters: Handle, num_samples: int) -> tuple[int, int, int]:
-        """Puts the mean gradients in `.grad`. Returns the numbers of samples, finishing ranks and stop requests."""
-        self._versions.clear()
+    def _place_means(self, sums: torch.Tensor, num_samples: int) -> tuple[int, int, int]:
+        """Puts the mean gradients in `.grad`. Returns the numbers of samples, finishing ranks and stop requests.
+
+        Args:
+            sums: the sums of all ranks' control counters.
+        """
         with self._timed("blocked_seconds"):
-            sums = self._wait(counters) * self.communicator.size
-            averages = [self._handles.pop(index).wait() for index in range(len(self._trainable))]
+            averages = self._buckets.receive(self._wait)
         counts, contributions = sums.split([_NUM_COUNTS, self._contributions.num_elements])
         squares, num_contributing, num_finishing, num_stopping, divisors = map(round, counts.tolist())
         samples = round(contributions[-1].item())
@@ -242,8 +220,7 @@ class AllReduceSGD(Algorithm):
                 self._correct_for_unequal_samples(averages, num_samples, samples)
             elif 0 < num_contributing < self.communicator.size:
                 torch._foreach_mul_(averages, self.communicator.size / num_contributing)
-            for index, parameter in enumerate(self._trainable):
-                self._averages[index] = parameter.grad  # The next round's mean reuses this memory.
+            self._own = [parameter.grad for parameter in self._trainable]
             self._contributions.place(averages, contributions, num_samples)
             if self.parameters.device.type == "cuda":
                 self._own_sums[self._step_number] = self._sum_of_own()
@@ -256,6 +233,7 @@ class AllReduceSGD(Algorithm):
         """
         if samples > 0:
             self._local_update()
+        self._own = []
         facts: dict[str, Any] = (
             {"rounded": self._rounded_elements()} if self._rounded and self._round == 0 else {}
         )
@@ -278,12 +256,7 @@ class AllReduceSGD(Algorithm):
     ) -> None:
         """Adds the mean of (n b_i / sum_j b_j - 1) g_i, which is the sample-weighted mean minus the plain mean."""
         factor = self.communicator.size * num_samples / samples - 1.0
-        handles = [
-            self.communicator.average_async(factor * parameter.grad, self._name(f"correction.{index}"))
-            for index, parameter in enumerate(self._trainable)
-            if parameter.grad is not None
-        ]
-        torch._foreach_add_(averages, [handle.wait() for handle in handles])
+        torch._foreach_add_(averages, self._buckets.mean_of_scaled(factor))
 
     @property
     def _step_number(self) -> int:
@@ -309,7 +282,7 @@ class AllReduceSGD(Algorithm):
 
     def _sum_of_own(self) -> torch.Tensor:
         """Returns `sum_of` this rank's own gradients, after they have been swapped with the means."""
-        return sum_of([own for own in self._averages if own is not None])
+        return sum_of([own for own in self._own if own is not None] or [torch.zeros(1, device="cpu")])
 
     @contextmanager
     def _parameters_averaged(self) -> Iterator[None]:
@@ -318,7 +291,7 @@ class AllReduceSGD(Algorithm):
     @property
     def is_in_flight(self) -> bool:
         """Whether gradients have been sent for which `step()` has not been called yet."""
-        return bool(self._handles)
+        return bool(self._buckets.ready) or self._buckets.is_in_flight
 
     def refuse_in_flight(self) -> None:
         if self.is_in_flight:

@@ -3,15 +3,32 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Protocol
+
+
+class Gathered(Protocol):
+    """An all-gather of bytes in flight."""
+
+    def done(self) -> bool:
+        """Returns whether `wait` would return at once."""
+
+    def wait(self) -> list[bytes]:
+        """Returns every rank's bytes in rank order. Call it once."""
 
 
 class EarlyAverage(ABC):
     """Lets code between `backward()` and `step()`, such as clipping, see the mean gradient of all ranks."""
 
     averages_early: bool
-    """False with a single rank or rounded gradients, and once ranks have differed in backward passes or samples."""
+    """False with a single rank or compressed gradients, and once ranks have differed in backward passes or samples."""
     is_averaged: bool
     """Whether `.grad` holds the mean over ranks."""
+    gather_async: Callable[[str, bytes], Gathered] | None = None
+    """Starts a named all-gather that is faster than a small all-reduce. Set it on all ranks or on none."""
+
+    def after_accumulating(self, index: int) -> None:  # noqa: B027  # Sending early is optional.
+        """Call it when a backward pass that `average_gradients` will follow has added to a parameter's `.grad`."""
 
     @abstractmethod
     def average_gradients(self) -> None:

@@ -29,12 +29,13 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import CoordinationError, RankEndedError, TimeLimitError
 from pushreduce.communication.interface.side_channel import Gathering
 from pushreduce.integrations.collectives import messages
+from pushreduce.integrations.collectives.direct import open_direct_messages
 from pushreduce.integrations.collectives.messages import Header, Position, Status
 
 RESTART = "the restart after weights or a state were loaded"
 """The one call that a rank may make alone. The others join it at their next step or call."""
 
-_MAX_INLINE_BYTES, _MAX_TEXT_BYTES = 400, 160
+_MAX_INLINE_BYTES, _MAX_DIRECT_BYTES, _MAX_TEXT_BYTES = 400, 1 << 19, 160
 _REPORT_PROGRESS_SECONDS = 5.0
 _SHORTEST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.02, 0.5
 
@@ -96,6 +97,7 @@ class Coordinator:
         self._seconds_between_steps: deque[float] = deque(maxlen=4)
         self._usual_seconds = 0.0
         self._channel = communicator.open_side_channel()
+        self.direct = open_direct_messages(communicator, self._channel)
         self._channel.publish(self._own_status, self._in_background)
         communicator.at_end(self._missed_call)
 
@@ -156,11 +158,12 @@ class Coordinator:
         """
         data, deserialise = self.communicator.serialise(value), self.communicator.deserialise
         inline = data if len(data) <= _MAX_INLINE_BYTES else None
-        description = _shortened(detail or name + messages.call_site())
+        is_direct = inline is None and self.direct is not None and len(data) <= _MAX_DIRECT_BYTES
+        texts = _shortened(name), _shortened(detail or name + messages.call_site())
         with self.lock, without_autograd():
             while True:
-                own = Header(_shortened(name), description, self._position.steps, frozenset(drains), inline)
-                headers = self._exchange(own)
+                own = Header(*texts, self._position.steps, frozenset(drains), inline, is_direct)
+                headers = self._exchange(own, data)
                 names = {header.name for header in headers}
                 if len(names) == 1 or name == RESTART:
                     break
@@ -172,7 +175,10 @@ class Coordinator:
                 return [deserialise(each) for each in self.communicator.allgather(data)]
         return [deserialise(header.value or b"") for header in headers]
 
-    def _exchange(self, own: Header) -> list[Header]:
+    def _exchange(self, own: Header, data: bytes) -> list[Header]:
+        """Returns all ranks' headers, completed by the values that were sent directly."""
+        if self.direct is not None and own.is_sent_directly:
+            self.direct.send_to_all("value", data)
         gathering = self._channel.gather_async(self.communicator.serialise(tuple(own)))
         self._position = self._position._replace(num_calls=self._position.num_calls + 1)
         is_restart = own.name == RESTART
@@ -186,7 +192,14 @@ class Coordinator:
             raise messages.left_alone(rank, own.description, "another rank has ended") from error
         finally:
             self._activity = None
-        return self._headers(gathering)
+        headers = self._headers(gathering)
+        senders = [rank for rank, header in enumerate(headers) if header.is_sent_directly]
+        if self.direct is not None and senders:
+            for sender, value in zip(
+                senders, self.direct.receive_async("value", senders).wait(), strict=True
+            ):
+                headers[sender] = headers[sender]._replace(value=value)
+        return headers
 
     def _headers(self, gathering: Gathering) -> list[Header]:
         return [Header(*self.communicator.deserialise(each)) for each in gathering.result()]

@@ -64,6 +64,8 @@ class Header(NamedTuple):
     """The numbers of the algorithms that the call drains."""
     value: bytes | None
     """The serialised value. It is None if the value is too large, in which case a second message carries it."""
+    is_sent_directly: bool = False
+    """Whether that second message has been sent together with the header. Otherwise an all-gather follows."""
 
 
 def call_site() -> str:

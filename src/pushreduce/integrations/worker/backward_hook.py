@@ -1,8 +1,9 @@
-"""Calls a function when `backward()` has ended, as DDP does to average gradients."""
+"""Reports each gradient that `backward()` has computed, and the end of the pass, as DDP does to average gradients."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import torch
 from torch.autograd import Variable
@@ -17,6 +18,8 @@ class BackwardHook:
     Args:
         order: If a pass reaches the parameters of several hooks, their `at_end` runs in this order on all ranks.
         before_gradient: Called before a gradient changes. If it returns True, `at_end` is called in any case.
+        after_gradient: Called with a parameter's index once the pass has added to its `.grad`, and the script's own
+            hooks have run. With re-entrant activation checkpointing, that may happen several times.
         at_end: Called before `backward()` returns, if the pass has added to `.grad`.
     """
 
@@ -25,24 +28,34 @@ class BackwardHook:
         parameters: Sequence[torch.Tensor],
         order: int,
         before_gradient: Callable[[], bool],
+        after_gradient: Callable[[int], None],
         at_end: Callable[[], None],
     ) -> None:
         self._order, self._at_end = order, at_end
         self._pass = -1
 
-        def before(_: torch.Tensor) -> None:
+        def before(index: int, _: torch.Tensor) -> None:
+            # A hook that the script has registered later may still change the gradient, so this one moves to the end.
+            hooks, key = self._handles[index].hooks_dict_ref(), self._handles[index].id
+            if hooks is not None and len(hooks) > 1:
+                hooks[key] = hooks.pop(key)
             if before_gradient():
                 self._touch()
 
-        self._handles = [each.register_hook(before) for each in parameters]
-        self._handles += [each.register_post_accumulate_grad_hook(self._touch) for each in parameters]
+        def after(index: int, _: torch.Tensor) -> None:
+            self._touch()
+            after_gradient(index)
+
+        numbered = list(enumerate(parameters))
+        self._handles = [each.register_post_accumulate_grad_hook(partial(after, i)) for i, each in numbered]
+        self._handles += [each.register_hook(partial(before, i)) for i, each in numbered]
 
     def remove(self) -> None:
         for handle in self._handles:
             handle.remove()
         _touched.pop(self, None)
 
-    def _touch(self, _: torch.Tensor | None = None) -> None:
+    def _touch(self) -> None:
         number = torch._C._current_graph_task_id()
         if number != self._pass:
             self._pass = number

@@ -63,7 +63,7 @@ class PassiveDDP(DistributedDataParallel):
     def register_comm_hook(self, *_: Any, **__: Any) -> NoReturn:
         raise UsageError(
             "DDP's communication hooks have no effect, because DistributedOptimizer does the communication: remove "
-            "the hook, and use an algorithm's setting such as wire_dtype"
+            "the hook, and use an algorithm's setting such as compression"
         )
 
     def _build_params_for_reducer(self) -> tuple[list[nn.Parameter], list[bool]]:

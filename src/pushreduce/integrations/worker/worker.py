@@ -128,8 +128,10 @@ class Worker:
             if early is None or not (early.averages_early and communicator.can_wait_in_backward):
                 self._clipping = DeferredClipping(algorithm)
             else:
-                before = early.before_accumulating
-                self._hook = BackwardHook(flat.parameters, algorithm.number, before, self._after_backward)
+                calls = early.before_accumulating, self._after_gradient, self._after_backward
+                self._hook = BackwardHook(flat.parameters, algorithm.number, *calls)
+            if early is not None and self.coordinator.direct is not None:
+                early.gather_async = self.coordinator.direct.gather_async
         self.updates = Updates(algorithm, self.drift, is_averaged_in_backward=self._hook is not None)
 
     def _stop(self) -> None:
@@ -197,6 +199,10 @@ class Worker:
             yield
         finally:
             self._syncs_after_backward = before
+
+    def _after_gradient(self, index: int) -> None:
+        if self._syncs_after_backward and not self.is_in_consensus and self.early_average is not None:
+            self.early_average.after_accumulating(index)
 
     def _after_backward(self) -> None:
         if self._syncs_after_backward:

@@ -1,0 +1,35 @@
+"""Groups gradients into buckets, each of which is one all-reduce. It needs no torch, so a cost model can use it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+_LARGEST_BYTES = 25 << 20  # This is the default of PyTorch DDP.
+_SMALLEST_BYTES = 64 << 10
+_MIN_BUCKETS = 4
+"""A smaller model is still split into about this many buckets, because a single one would overlap with nothing."""
+_FIRST_SHARE = 1 / 8
+"""The first bucket is smaller than the others, so that the link starts early."""
+
+
+def split_into_buckets(
+    parameter_bytes: Sequence[int], chosen: Iterable[int] | None = None
+) -> list[list[int]]:
+    """Returns each bucket's parameter indices. The last parameters are in the first bucket, as in a backward pass.
+
+    Args:
+        parameter_bytes: the size of each parameter of the model, in forward order.
+        chosen: the indices of the parameters to group. By default, these are all of them.
+    """
+    full = min(max(sum(parameter_bytes) / _MIN_BUCKETS, _SMALLEST_BYTES), _LARGEST_BYTES)
+    buckets: list[list[int]] = []
+    filled = 0
+    for index in sorted(range(len(parameter_bytes)) if chosen is None else chosen, reverse=True):
+        # A very large gradient, such as an embedding's, must not hold back the ones that are ready before it.
+        is_large = parameter_bytes[index] >= full
+        if not buckets or filled >= full * (_FIRST_SHARE if is_large or len(buckets) == 1 else 1):
+            buckets.append([])
+            filled = 0
+        buckets[-1].append(index)
+        filled += parameter_bytes[index]
+    return [bucket[::-1] for bucket in buckets]

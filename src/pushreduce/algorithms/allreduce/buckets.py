@@ -1,0 +1,211 @@
+"""Averages gradients in a few flat buckets, each of which is sent as soon as `backward()` has filled it.
+
+A gradient is copied once, into its bucket, which is averaged in place. The means are views of the buckets. `.grad`
+itself is never in flight, so a rank still has its own gradient afterwards, and it can send a bucket a second time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import accumulate
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
+from pushreduce.algorithms.base.progress import Stats
+from pushreduce.algorithms.components.averaged_gradients import dense_gradient
+from pushreduce.communication.interface.communicator import Communicator, Handle
+
+Wait = Callable[[Handle], torch.Tensor]
+_MAX_CHANGED_ROUNDS = 2
+
+
+class Bucket:
+    """The gradients of some parameters of one dtype, which are averaged together.
+
+    Args:
+        indices: the positions of the bucket's parameters in `parameters`.
+    """
+
+    def __init__(
+        self,
+        communicator: Communicator,
+        name: str,
+        parameters: Sequence[nn.Parameter],
+        indices: Sequence[int],
+    ) -> None:
+        self._communicator, self._name, self.indices = communicator, name, indices
+        self.parameters = own = [parameters[index] for index in indices]
+        *offsets, self._num_elements = accumulate((each.numel() for each in own), initial=0)
+        self._layouts = [(each.size(), each.stride(), at) for each, at in zip(own, offsets, strict=True)]
+        self._dtype, self._device = own[0].dtype, own[0].device
+        self._buffers: list[torch.Tensor] = []
+        self._sent: list[tuple[torch.Tensor | None, int]] = []
+        self.handle: Handle | None = None
+        self.num_ready = 0
+        self.num_changed_rounds = 0
+        """The number of consecutive rounds in which a gradient changed after it had been sent."""
+
+    def fits(self) -> bool:
+        """Returns whether the parameters still have the shapes, the dtype and the device of the bucket."""
+        return all(
+            (each.shape, each.dtype, each.device) == (size, self._dtype, self._device)
+            for each, (size, _, _) in zip(self.parameters, self._layouts, strict=True)
+        )
+
+    def send(self) -> int:
+        """Starts averaging the gradients, with zeros for the missing ones. Returns the number of bytes."""
+        gradients = [None if each.grad is None else dense_gradient(each) for each in self.parameters]
+        with torch.inference_mode(False), torch.no_grad():
+            self.handle, num_bytes = self._start(gradients)
+        self._sent = [(each, _version_of(each)) for each in gradients]
+        return num_bytes
+
+    def changed(self) -> nn.Parameter | None:
+        """Returns a parameter whose gradient is no longer the one that is in flight, or None."""
+        for parameter, (gradient, version) in zip(self.parameters, self._sent, strict=False):
+            if parameter.grad is not gradient or _version_of(gradient) != version:
+                return parameter
+        return None
+
+    def receive(self, wait: Wait) -> list[torch.Tensor]:
+        """Waits for the all-reduce, and returns one mean per parameter."""
+        assert self.handle is not None
+        mean = wait(self.handle)
+        self.handle, self._sent, self.num_ready = None, [], 0
+        return self._means_in(mean)
+
+    def average_scaled(self, factor: float) -> Callable[[], list[torch.Tensor]]:
+        """Starts an uncompressed all-reduce of `factor` times the gradients. Returns a function that waits for it."""
+        flat = torch.empty(self._num_elements, dtype=self._dtype, device=self._device)
+        self._pack([each.grad for each in self.parameters], flat)
+        handle = self._communicator.average_async(flat.mul_(factor), f"{self._name}.scaled", out=flat)
+        return lambda: self._views(handle.wait())
+
+    def _start(self, gradients: Sequence[torch.Tensor | None]) -> tuple[Handle, int]:
+        buffer = self._unused_buffer()
+        self._pack(gradients, buffer)
+        return self._communicator.average_async(buffer, self._name, out=buffer), buffer.nbytes
+
+    def _means_in(self, mean: torch.Tensor) -> list[torch.Tensor]:
+        return self._views(mean)
+
+    def _pack(self, gradients: Sequence[torch.Tensor | None], flat: torch.Tensor) -> None:
+        pairs = list(zip(self._views(flat), gradients, strict=True))
+        if missing := [view for view, gradient in pairs if gradient is None]:
+            torch._foreach_zero_(missing)
+        if present := [(view, gradient) for view, gradient in pairs if gradient is not None]:
+            torch._foreach_copy_([view for view, _ in present], [gradient for _, gradient in present])
+
+    def _views(self, flat: torch.Tensor) -> list[torch.Tensor]:
+        """Returns a view per parameter, in its memory format. `.data` gives each a version counter of its own."""
+        start = flat.storage_offset()
+        return [flat.as_strided(size, stride, start + offset).data for size, stride, offset in self._layouts]
+
+    def _unused_buffer(self) -> torch.Tensor:
+        """Returns a buffer in which no earlier mean is still in use.
+
+        After `zero_grad(set_to_none=False)`, this rank's next gradients accumulate in the last mean's buffer, so two
+        buffers take turns. A mean that a script has kept for itself stays intact as well.
+        """
+        # The two expected references are the buffer and the temporary storage object of this query.
+        is_used = [torch._C._storage_Use_Count(each.untyped_storage()._cdata) > 2 for each in self._buffers]
+        if all(is_used):
+            buffer = torch.empty(self._num_elements, dtype=self._dtype, device=self._device)
+        else:
+            buffer = self._buffers[is_used.index(False)]
+        self._buffers = [
+            *[each for each, used in zip(self._buffers, is_used, strict=True) if used][-1:],
+            buffer,
+        ]
+        return buffer
+
+
+class GradientBuckets:
+    """All buckets of one rank. In each round, every rank sends every bucket once, in any order.
+
+    Args:
+        name: the prefix of the all-reduces' names.
+        stats: counts the messages and their bytes.
+    """
+
+    def __init__(
+        self, communicator: Communicator, parameters: Sequence[nn.Parameter], name: str, stats: Stats
+    ) -> None:
+        self._stats = stats
+        sizes = [each.nbytes for each in parameters]
+        self._buckets: list[Bucket] = []
+        for dtype in dict.fromkeys(each.dtype for each in parameters):
+            chosen = [index for index, each in enumerate(parameters) if each.dtype == dtype]
+            for indices in split_into_buckets(sizes, chosen):
+                self._buckets.append(Bucket(communicator, f"{name}.{indices[0]}", parameters, indices))
+        self._bucket_of = {index: bucket for bucket in self._buckets for index in bucket.indices}
+        self.ready: set[int] = set()
+        """The indices of the parameters whose gradients have been added in this round."""
+
+    @property
+    def is_in_flight(self) -> bool:
+        return any(bucket.handle is not None for bucket in self._buckets)
+
+    def fit(self) -> bool:
+        """Returns whether all parameters still have the shapes, dtypes and device of the buckets."""
+        return all(bucket.fits() for bucket in self._buckets)
+
+    def add(self, index: int) -> None:
+        """Notes that a parameter's gradient is ready, and sends its bucket if that is now full."""
+        if index in self.ready:
+            return
+        self.ready.add(index)
+        bucket = self._bucket_of[index]
+        bucket.num_ready += 1
+        # A layer that several re-entrant checkpoints share would make its bucket go twice in every round.
+        is_reliable = bucket.num_changed_rounds < _MAX_CHANGED_ROUNDS
+        if (
+            bucket.num_ready == len(bucket.indices)
+            and is_reliable
+            and bucket.handle is None
+            and bucket.fits()
+        ):
+            self._send(bucket)
+
+    def send_remaining(self) -> None:
+        """Sends the buckets that are not in flight yet."""
+        for bucket in self._buckets:
+            if bucket.handle is None:
+                self._send(bucket)
+
+    def changed(self) -> nn.Parameter | None:
+        """Returns a parameter whose gradient has changed since it was sent, or None. Call it once per round."""
+        found = None
+        for bucket in self._buckets:
+            if (parameter := bucket.changed()) is not None:
+                bucket.num_changed_rounds += 1
+                found = parameter
+            elif bucket.handle is not None:
+                bucket.num_changed_rounds = 0
+        return found
+
+    def receive(self, wait: Wait) -> list[torch.Tensor]:
+        """Ends the round, and returns the mean of each parameter's gradient. All buckets must have been sent."""
+        self.ready.clear()
+        return self._in_order([bucket.receive(wait) for bucket in self._buckets])
+
+    def mean_of_scaled(self, factor: float) -> list[torch.Tensor]:
+        """Returns the uncompressed means of each rank's `factor` times its gradients, in new memory. It blocks."""
+        waits = [bucket.average_scaled(factor) for bucket in self._buckets]
+        return self._in_order([wait() for wait in waits])
+
+    def _send(self, bucket: Bucket) -> None:
+        self._stats.bytes_sent += bucket.send()
+        self._stats.messages += 1
+
+    def _in_order(self, by_bucket: Sequence[Sequence[torch.Tensor]]) -> list[torch.Tensor]:
+        by_index: dict[int, torch.Tensor] = {}
+        for bucket, tensors in zip(self._buckets, by_bucket, strict=True):
+            by_index.update(zip(bucket.indices, tensors, strict=True))
+        return [by_index[index] for index in range(len(by_index))]
+
+
+def _version_of(gradient: torch.Tensor | None) -> int:
+    return 0 if gradient is None or gradient.is_inference() else gradient._version
