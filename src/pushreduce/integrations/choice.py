@@ -14,6 +14,7 @@ import torch
 
 from pushreduce import algorithms
 from pushreduce.algorithms.base.spec import AlgorithmSpec
+from pushreduce.compression.setting import compression_named
 from pushreduce.settings import file, section
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import SettingsError, is_hidden
@@ -40,6 +41,10 @@ def settings_of(algorithm: str, given: dict[str, Any]) -> Any:
         word = {torch.bfloat16: "bfloat16", torch.float16: "float16"}.get(dtype)
         remedy = f'wire_dtype="{word}"' if word else '"full", "bfloat16" or "float16"'
         raise SettingsError(f"wire_dtype must be a string, but is {dtype}: pass {remedy}")
+    if not isinstance(value := given.get("compression"), str | None):  # Horovod's keyword takes a class.
+        raise SettingsError(
+            f'compression must be a string, but is {value!r}: pass one such as "none", "float16", "bfloat16" or "2bit"'
+        )
     with keyword_spelling(algorithm):
         made = file.dataclass_from_values(spec.settings, given)
         section.check(made)
@@ -65,11 +70,19 @@ def _as_keywords(message: str, spec: AlgorithmSpec) -> str:
         name, word = match[1].replace("-", "_"), match[2] or ""
         if name not in _keywords(spec):
             return match[0]
-        if word in choices:
+        if word in choices or (name == "compression" and _names_a_compression(word)):
             return f'{name}="{word}"'
         return f"{name}={word}" if word[:1].isdigit() else f"{name} {word}".rstrip()
 
-    return re.sub(r"--([a-z][a-z0-9-]*)(?: (\w[\w-]*))?", rewrite, message)
+    return re.sub(r"--([a-z][a-z0-9-]*)(?: (\w[\w-]*(?::[\w.-]*\w)?))?", rewrite, message)
+
+
+def _names_a_compression(word: str) -> bool:
+    try:
+        compression_named(word)
+    except SettingsError:
+        return False
+    return True
 
 
 def refusing_named_parameters(constructor: Callable[P, None]) -> Callable[P, None]:

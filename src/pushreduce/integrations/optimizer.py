@@ -75,7 +75,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             a gradient ends all ranks with an error.
         communicator: The ranks that train together. If it is None, all ranks that `init()` connected take part.
         **settings: The algorithm's settings, named like its command-line flags, with underscores. Several algorithms
-            share the following ones. `staleness` is the number of steps that training may continue while a message is
+            share the following ones. `compression` is the format of messages, such as "bfloat16", "2bit",
+            "topk:0.03" or "lowrank:4". `staleness` is the number of steps that training may continue while a message is
             in flight. `compression_rank` is the rank of the low-rank approximation that is sent.
             `allreduce_warmup_steps` is the number of initial steps that average over all workers. `residual` ("late" or
             "feedback") says whether the part of a gradient that compression leaves out is applied one step late or is

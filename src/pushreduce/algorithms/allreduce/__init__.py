@@ -16,9 +16,9 @@ SPEC = AlgorithmSpec(
     is_baseline=True,
     payload_description="the gradients, by an all-reduce in every step",
     traffic_model_sizes=2.0,
-    payload_model_sizes=lambda settings, shapes: settings.wire_share,
-    # A 16-bit wire format needs one model size for the residual and another for the messages in flight.
-    memory_model_sizes=lambda settings: 1.0 + 2.0 * (settings.wire_dtype != "full"),
+    payload_model_sizes=lambda settings, shapes: settings.chosen_compression.share_of(shapes),
+    # The buckets take one model size, and the residual of compression takes another.
+    memory_model_sizes=lambda settings: 1.0 + settings.is_compressed,
     exact="the steps equal those of one machine with the global batch",
     straggler="all workers wait for it in every step",
     choose_when="the backward pass hides the communication, or the accuracy must match that of one machine",

@@ -8,8 +8,8 @@ or 0 if its data has run out. The hook does not know b_i yet, so it sends g_i un
 if all contributing ranks have the same b_i. Otherwise a second all-reduce corrects the mean. That is unnecessary if the
 loop divides every rank's summed loss by the same number D (`loss_divisor`), because the hook then sends b_i g_i / D.
 
-With a 16-bit `wire_dtype`, large gradients are rounded, and the rounding error is added to the next gradient (error
-feedback: Seide et al. 2014, Karimireddy et al. 2019). Small gradients keep full precision, because they can be fused.
+With `compression`, what a message leaves out is added to the next gradient (error feedback: Seide et al. 2014,
+Karimireddy et al. 2019). Small gradients keep full precision.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.half_precision import RoundedGradients, is_large
+from pushreduce.compression.compressors import load_states, states_of
+from pushreduce.compression.setting import SIXTEEN_BITS, Compression
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -45,8 +46,9 @@ _NUM_COUNTS = 5
 class AllReduceSGD(Algorithm):
     """One worker of synchronous all-reduce SGD.
 
-    In addition to the gradients, it stores one model size for the buckets. A step in which the ranks' batch sizes differ
-    briefly needs another one, unless the loop passes `loss_divisor`.
+    In addition to the gradients, it stores one model size for the buckets. Compression adds one for the residual, and
+    keeps both in at least float32. A step briefly needs one more if the batch sizes differ and there is no
+    `loss_divisor`, or if a rank without gradients has to set its residual aside.
 
     A backward pass inside `accumulating()` sends nothing. If the last pass of a step is inside it too, `step()` sends
     the gradients. A loop must work that way if it changes the gradients before `step()` (its own clipping,
@@ -54,12 +56,13 @@ class AllReduceSGD(Algorithm):
     ranks wait for that rank's next one.
 
     Args:
-        settings: the wire format of the gradients. By default, they are not rounded.
+        settings: the compression of the gradients. By default, they are not compressed.
 
     See `Algorithm` for the other arguments.
     """
 
     replicas_are_identical = True
+    _overlaps_if_compressed = True
 
     def __init__(
         self,
@@ -78,10 +81,19 @@ class AllReduceSGD(Algorithm):
         self._contributions = Contributions(self._trainable, optimizer, learning_rate_check)
         self._own: list[torch.Tensor | None] = []
         """This rank's own gradients, from when the means replace them in `.grad` until the end of the round."""
-        self._wire_dtype = settings.wire_dtype if settings else "full"
-        self._is_compressed = False
-        self._rounded: dict[int, RoundedGradients] = {}
-        self._buckets = GradientBuckets(communicator, self._trainable, self._name("gradients"), self.stats)
+        self._compression = (
+            settings.chosen_compression if settings and communicator.size > 1 else Compression()
+        )
+        self._buckets = GradientBuckets(
+            communicator,
+            self._trainable,
+            self._name("gradients"),
+            self.stats,
+            self._compression,
+            seed=seed,
+            may_overflow=self.updater.tolerates_non_finite,
+            overlaps=self._compression.is_none or self._overlaps_if_compressed,
+        )
         self._accumulating = False
         self._loss_divisor = 0  # D of the current step, or 0 if there is none.
         self._round = 0
@@ -169,7 +181,8 @@ class AllReduceSGD(Algorithm):
     def _begin_round(self, num_samples: int, *, finishing: bool = False) -> Handle:
         """Sends this rank's control counters and gradients. Returns the handle of the counters' all-reduce."""
         handle = self._post_counters(self._counters(num_samples, finishing=finishing))
-        self._post_gradients()
+        if num_samples > 0:  # Otherwise the counters must first show that the zeros are needed.
+            self._post_gradients()
         return handle
 
     def _counters(self, num_samples: int, *, finishing: bool) -> list[float]:
@@ -202,12 +215,21 @@ class AllReduceSGD(Algorithm):
         Args:
             sums: the sums of all ranks' control counters.
         """
-        with self._timed("blocked_seconds"):
-            averages = self._buckets.receive(self._wait)
         counts, contributions = sums.split([_NUM_COUNTS, self._contributions.num_elements])
         squares, num_contributing, num_finishing, num_stopping, divisors = map(round, counts.tolist())
         samples = round(contributions[-1].item())
+        if samples == 0:
+            self._buckets.forget_ready()
+            return samples, num_finishing, num_stopping
+        self._post_gradients()
+        with self._timed("blocked_seconds"):
+            averages = self._buckets.receive(self._wait)
         with self._timed("communication_seconds"), torch.no_grad():
+            if self._buckets.compressors:
+                unused = [
+                    index for index, total in enumerate(contributions[: len(averages)].tolist()) if not total
+                ]
+                self._buckets.keep_in_residuals({index: averages[index] for index in unused})
             if divisors > 0:
                 if num_samples > 0 and divisors != num_contributing * self._loss_divisor:
                     raise ValueError(
@@ -234,9 +256,9 @@ class AllReduceSGD(Algorithm):
         if samples > 0:
             self._local_update()
         self._own = []
-        facts: dict[str, Any] = (
-            {"rounded": self._rounded_elements()} if self._rounded and self._round == 0 else {}
-        )
+        facts: dict[str, Any] = {}
+        if self._buckets.compressors and self._round == 0:
+            facts["pieces"] = self._compressed_pieces()
         if self._loss_divisor > 0 and num_samples > 0:
             facts["loss_divisor"] = self._loss_divisor
         self._record(
@@ -246,10 +268,13 @@ class AllReduceSGD(Algorithm):
         self.progress.agreed_samples += samples
         self.progress.stop_requested = self.progress.stop_requested or stop_wanted
 
-    def _rounded_elements(self) -> list[list[int]]:
-        """Returns the [start, end) range of each rounded gradient within the flattened gradients."""
-        ends = list(accumulate((parameter.numel() for parameter in self._trainable), initial=0))
-        return [ends[index : index + 2] for index in self._rounded]
+    def _compressed_pieces(self) -> list[list[list[int]]]:
+        """Returns [first element among all gradients, index, *shape] for each parameter of each compressed bucket."""
+        starts = list(accumulate((parameter.numel() for parameter in self._trainable), initial=0))
+        return [
+            [[starts[index], index, *self._trainable[index].shape] for index in indices]
+            for indices in self._buckets.compressed_indices
+        ]
 
     def _correct_for_unequal_samples(
         self, averages: list[torch.Tensor], num_samples: int, samples: int
@@ -276,7 +301,7 @@ class AllReduceSGD(Algorithm):
         whose = f"on rank {', '.join(map(str, ranks))}" if ranks else "as a sum over the ranks"
         if is_late and not ranks:
             whose += ", or its update overflowed"
-        if self._wire_dtype == "float16" and not ranks:
+        if self._compression.name == "float16" and not ranks:
             whose += ", or does not fit float16 (--wire-dtype bfloat16 has a larger range)"
         raise FloatingPointError(f"the gradient at step {step} is not finite {whose}")
 
@@ -300,19 +325,20 @@ class AllReduceSGD(Algorithm):
     def _state(self) -> dict[str, Any]:
         return {
             "round": self._round,
-            "rests": {index: each.residual for index, each in self._rounded.items()},
+            "compression": self._compression.name,
+            **states_of(self._buckets.compressors),
         }
 
     def _restore(self, state: dict[str, Any]) -> None:
+        # A run may leave a 16-bit format for full precision, which drops no more than one gradient's rounding error.
+        # A state without the key is from a release that had no other formats.
+        if self._buckets.compressors or state.get("compression", "bfloat16") not in SIXTEEN_BITS:
+            load_states(self._buckets.compressors, state)
         self._round = state["round"]
-        for index, residual in state["rests"].items():  # There are none if the run used full precision.
-            if index in self._rounded:
-                self._rounded[index].residual.copy_(residual)
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)
-        for rounded in self._rounded.values():
-            rounded.residual.zero_()
+        load_states(self._buckets.compressors, {})
 
     def close(self) -> None:
         super().close()

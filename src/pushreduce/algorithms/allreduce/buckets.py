@@ -6,19 +6,26 @@ itself is never in flight, so a rank still has its own gradient afterwards, and 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate
 
 import torch
 from torch import nn
 
 from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
+from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.algorithms.components.averaged_gradients import dense_gradient
 from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.compression.compressors import Compressor, compressor_for
+from pushreduce.compression.setting import Compression
 
 Wait = Callable[[Handle], torch.Tensor]
 _MAX_CHANGED_ROUNDS = 2
+_LARGE = 0.1
+"""The fraction of the mean parameter size from which a gradient is rounded, quantised or sparsified. The smaller ones,
+such as biases, are less than a tenth of the model together, and their scales may differ widely within one block.
+"""
 
 
 class Bucket:
@@ -26,6 +33,7 @@ class Bucket:
 
     Args:
         indices: the positions of the bucket's parameters in `parameters`.
+        compressor: the compressor of exactly these parameters, or None to send them as they are.
     """
 
     def __init__(
@@ -34,8 +42,10 @@ class Bucket:
         name: str,
         parameters: Sequence[nn.Parameter],
         indices: Sequence[int],
+        compressor: Compressor | None,
     ) -> None:
         self._communicator, self._name, self.indices = communicator, name, indices
+        self.compressor = compressor
         self.parameters = own = [parameters[index] for index in indices]
         *offsets, self._num_elements = accumulate((each.numel() for each in own), initial=0)
         self._layouts = [(each.size(), each.stride(), at) for each, at in zip(own, offsets, strict=True)]
@@ -73,8 +83,8 @@ class Bucket:
         """Waits for the all-reduce, and returns one mean per parameter."""
         assert self.handle is not None
         mean = wait(self.handle)
-        self.handle, self._sent, self.num_ready = None, [], 0
-        return self._means_in(mean)
+        self.handle, self._sent = None, []
+        return self._views(mean.to(self._dtype))  # A compressor widens 16-bit types.
 
     def average_scaled(self, factor: float) -> Callable[[], list[torch.Tensor]]:
         """Starts an uncompressed all-reduce of `factor` times the gradients. Returns a function that waits for it."""
@@ -85,11 +95,11 @@ class Bucket:
 
     def _start(self, gradients: Sequence[torch.Tensor | None]) -> tuple[Handle, int]:
         buffer = self._unused_buffer()
+        if self.compressor is not None:
+            values = {i: each for i, each in zip(self.indices, gradients, strict=True) if each is not None}
+            return self.compressor.average_async(values, self._name, out=buffer), self.compressor.num_bytes
         self._pack(gradients, buffer)
         return self._communicator.average_async(buffer, self._name, out=buffer), buffer.nbytes
-
-    def _means_in(self, mean: torch.Tensor) -> list[torch.Tensor]:
-        return self._views(mean)
 
     def _pack(self, gradients: Sequence[torch.Tensor | None], flat: torch.Tensor) -> None:
         pairs = list(zip(self._views(flat), gradients, strict=True))
@@ -112,7 +122,8 @@ class Bucket:
         # The two expected references are the buffer and the temporary storage object of this query.
         is_used = [torch._C._storage_Use_Count(each.untyped_storage()._cdata) > 2 for each in self._buffers]
         if all(is_used):
-            buffer = torch.empty(self._num_elements, dtype=self._dtype, device=self._device)
+            dtype = self._dtype if self.compressor is None else self.compressor.dtype
+            buffer = torch.empty(self._num_elements, dtype=dtype, device=self._device)
         else:
             buffer = self._buffers[is_used.index(False)]
         self._buffers = [
@@ -123,23 +134,51 @@ class Bucket:
 
 
 class GradientBuckets:
-    """All buckets of one rank. In each round, every rank sends every bucket once, in any order.
+    """All buckets of one rank. In a round with gradients, every rank sends every bucket once, in any order.
 
     Args:
         name: the prefix of the all-reduces' names.
         stats: counts the messages and their bytes.
+        compression: the format of the large gradients. A compressed bucket must not be sent twice in a round.
+        seed, may_overflow: see `compressor_for`.
+        overlaps: whether buckets are sent during the backward pass. If not, splitting them only costs round trips.
     """
 
     def __init__(
-        self, communicator: Communicator, parameters: Sequence[nn.Parameter], name: str, stats: Stats
+        self,
+        communicator: Communicator,
+        parameters: Sequence[nn.Parameter],
+        name: str,
+        stats: Stats,
+        compression: Compression,
+        *,
+        seed: int,
+        may_overflow: bool,
+        overlaps: bool,
     ) -> None:
-        self._stats = stats
+        self._stats, self._may_overflow = stats, may_overflow
         sizes = [each.nbytes for each in parameters]
+        # Low-rank compression leaves small parameters uncompressed by itself, in the same message.
+        smallest = 0.0 if compression.rank else _LARGE * sum(each.numel() for each in parameters) / len(sizes)
+        groups: dict[tuple[torch.dtype, bool], list[int]] = {}
+        for index, parameter in enumerate(parameters):
+            is_compressed = not compression.is_none and parameter.numel() >= smallest
+            groups.setdefault((parameter.dtype, is_compressed), []).append(index)
         self._buckets: list[Bucket] = []
-        for dtype in dict.fromkeys(each.dtype for each in parameters):
-            chosen = [index for index, each in enumerate(parameters) if each.dtype == dtype]
-            for indices in split_into_buckets(sizes, chosen):
-                self._buckets.append(Bucket(communicator, f"{name}.{indices[0]}", parameters, indices))
+        for (_, is_compressed), group in groups.items():
+            for indices in split_into_buckets(sizes, group) if overlaps else [group]:
+                compressor = None
+                if is_compressed:
+                    own = {index: parameters[index] for index in indices}
+                    compressor = compressor_for(
+                        communicator, compression, own, seed=seed, may_overflow=may_overflow
+                    )
+                self._buckets.append(
+                    Bucket(communicator, f"{name}.{indices[0]}", parameters, indices, compressor)
+                )
+        self.compressors = [each.compressor for each in self._buckets if each.compressor is not None]
+        self.compressed_indices = [each.indices for each in self._buckets if each.compressor is not None]
+        """The parameter indices of each compressor."""
         self._bucket_of = {index: bucket for bucket in self._buckets for index in bucket.indices}
         self.ready: set[int] = set()
         """The indices of the parameters whose gradients have been added in this round."""
@@ -186,10 +225,29 @@ class GradientBuckets:
                 bucket.num_changed_rounds = 0
         return found
 
+    def forget_ready(self) -> None:
+        """Ends a round in which no bucket has been sent."""
+        self.ready.clear()
+        for bucket in self._buckets:
+            bucket.num_ready = 0
+
     def receive(self, wait: Wait) -> list[torch.Tensor]:
         """Ends the round, and returns the mean of each parameter's gradient. All buckets must have been sent."""
-        self.ready.clear()
-        return self._in_order([bucket.receive(wait) for bucket in self._buckets])
+        self.forget_ready()
+        means = self._in_order([bucket.receive(wait) for bucket in self._buckets])
+        if self._may_overflow and self.compressors:  # One bucket's overflow makes the ranks skip all of them.
+            is_finite = sum_of(means).isfinite()
+            for compressor in self.compressors:
+                compressor.feedback.reset_unless(is_finite)
+        return means
+
+    def keep_in_residuals(self, means: Mapping[int, torch.Tensor]) -> None:
+        """Takes back means that no update will use. Quantised zeros need not be zero if their block has other values."""
+        for compressor in self.compressors:
+            own = {index: mean for index, mean in means.items() if index in compressor.feedback.residuals}
+            if self._may_overflow:
+                own = {index: mean.nan_to_num(0.0, 0.0, 0.0) for index, mean in own.items()}
+            compressor.feedback.add(own)
 
     def mean_of_scaled(self, factor: float) -> list[torch.Tensor]:
         """Returns the uncompressed means of each rank's `factor` times its gradients, in new memory. It blocks."""

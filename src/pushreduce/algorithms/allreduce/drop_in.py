@@ -54,9 +54,11 @@ _NUM_EXACT_ROUNDS = 4
 class DropInAllReduce(AllReduceSGD, EarlyAverage):
     """All-reduce SGD that averages during `backward()`. The arguments are those of `AllReduceSGD`.
 
-    It needs as much memory as `AllReduceSGD` does: one model size for the buckets, in addition to the gradients. The
-    rank's own gradients are kept until `step()`. Compressed gradients are sent only in `step()`, without overlap.
+    In addition to the gradients, it stores one model size for the buckets, and one more for the residual of
+    compression. Compressed gradients are sent only in `step()`, so they do not overlap with the backward pass.
     """
+
+    _overlaps_if_compressed = False
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
@@ -64,7 +66,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             hook.remove()
         self._votes = self.communicator.size > 1
         # A residual is added to the next gradient, so it must not come from a scaled or overflowed one.
-        self.averages_early = self._votes and not self._is_compressed
+        self.averages_early = self._votes and self._compression.is_none
         self.is_averaged = False
         self._placed: list[tuple[int, int]] = []
         self._placed_sample = torch.empty(0, device="cpu")
@@ -138,9 +140,12 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         elif holds_mean and previous is not None:
             own = with_sample(own, previous.wait())
         poll = self._begin_poll(own, num_samples)
-        if not holds_mean:
+        if num_samples > 0 and not holds_mean and self._compression.is_none:
             self._post_gradients()
         votes = self._read_votes(poll)
+        if num_samples > 0 and not self._compression.is_none:
+            self._weight_by_samples(votes, num_samples)
+            self._post_gradients()
         self._copy_changed_buffers(votes)  # After the update, a broadcast would wait for a GPU to compute it.
         if is_regular(votes):
             if self._votes_late:
@@ -151,6 +156,16 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         if self._have_diverged:
             self._have_diverged = False
             self._take_state_of_rank_0()
+
+    def _weight_by_samples(self, votes: list[Vote], num_samples: int) -> None:
+        """Weights unequal batches before they are sent, because correcting the mean takes an uncompressed all-reduce."""
+        sizes = {round(each.num_samples) for each in votes} - {0}
+        if len(sizes) > 1 and self._loss_divisor == 0:
+            self._loss_divisor = max(sizes)
+            with torch.no_grad():
+                for gradient in self._gradients():
+                    gradient.mul_(num_samples / self._loss_divisor)
+            self._own_counters = self._counters(num_samples, finishing=False)
 
     def _copy_changed_buffers(self, votes: list[Vote]) -> None:
         can_copy = all(each.steps and each.buffer_layout == votes[0].buffer_layout for each in votes)
@@ -205,7 +220,6 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
                         "backward() inside `with optimizer.no_sync():`"
                     )
                 self._restore_own(scale=scale)
-            self._post_gradients()
         if any(each.averages for each in votes):  # Those ranks will send again in their own step().
             self._settle(votes)
             self._discard_round()
@@ -221,7 +235,6 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         while True:
             self._contributions.withdraw()
             poll = self._begin_poll(Vote(), 0, finishing=True)
-            self._post_gradients()
             with self._timed("blocked_seconds"):
                 yield Wait(poll.done)
             votes = self._read_votes(poll)
@@ -257,6 +270,8 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         self._own = []
 
     def _discard_round(self) -> None:
+        """Completes the all-reduces that any rank may have started, and ignores their means."""
+        self._post_gradients()
         with self._timed("blocked_seconds"):
             self._buckets.receive(self._wait)
 
@@ -264,6 +279,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
         """Sends what the votes call for, and returns the sums of the control counters. All ranks call it once a round."""
         if any(each.sent_too_early for each in votes):
             self._discard_round()
+        if not is_regular(votes) and any(each.averages or each.num_samples for each in votes):
             self._post_gradients()
         if all(each.counters == votes[0].counters for each in votes):
             return (

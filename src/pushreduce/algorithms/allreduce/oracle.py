@@ -5,19 +5,23 @@ It must share no code with `algorithm.py`. The trace has one list of events per 
     {"event": "round", "round": k, "num_samples": b, "learning_rate": eta}  b = 0 means that it contributes nothing
 
 An event may have "loss_divisor": D, which is the same on all ranks. Then b g / D is sent instead of g, which affects
-the rounding.
+the compression.
 
-If gradients are rounded, the first round has "rounded": [[a, b], ...], where each pair means the elements a to b - 1.
+If gradients are compressed, the first round has "pieces": a list for each message, with [a, index, *shape] for each of
+its parameters, whose elements begin at a. A trace of an earlier release has "rounded": [[a, b], ...] instead, where each
+pair means a message with the elements a to b - 1.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from math import prod
 
 import numpy as np
 
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
+from pushreduce.algorithms.oracles.compressed import CompressedMean
 from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vector, reject, rounded_mean
 
 
@@ -31,7 +35,9 @@ def replay(
     seed: int,
 ) -> Vector:
     """Replays a run's trace. See `replay_allreduce` and `AlgorithmSpec.oracle`."""
-    return replay_allreduce(x0, events, gradient, rule, wire_dtype=settings.wire_dtype)
+    return replay_allreduce(
+        x0, events, gradient, rule, compression=settings.chosen_compression.name, seed=seed
+    )
 
 
 def replay_allreduce(
@@ -41,16 +47,18 @@ def replay_allreduce(
     rule: Rule,
     *,
     wire_dtype: str = "full",
+    compression: str | None = None,
+    seed: int = 0,
 ) -> Vector:
     """Replays a trace of SGD-AR, in which every worker applies x <- rule(x, sum_i b_i g_i / sum_i b_i).
 
     A rank uses its next mini-batch in each round to which it contributes. A round without contributions changes
-    nothing.
-    If gradients are rounded, a worker adds its residual (see `rounded_mean`) to its next gradient.
+    nothing. If gradients are compressed, a worker adds its residual (see `CompressedMean`) to its next gradient.
 
     Args:
         x0, events, gradient, rule: see `oracles/global_view.py`.
-        wire_dtype: the wire format of large gradients.
+        wire_dtype: the 16-bit format of the compressed gradients, if `compression` is None.
+        compression, seed: see `CompressedMean`.
 
     Returns:
         The workers' final parameters, float64 [n, d]. All rows are equal.
@@ -62,7 +70,7 @@ def replay_allreduce(
     x, rule = x0.astype(np.float64), copy.deepcopy(rule)
     num_steps = [0] * len(events)
     num_rounds = max(len(trace) for trace in events)
-    wire = _Wire(wire_dtype, events[0][0].get("rounded", []) if events[0] else [], len(events), len(x))
+    wire = _Wire(compression or wire_dtype, events[0][0] if events[0] else {}, len(events), seed)
     for k in range(num_rounds):
         gradients, samples, learning_rates = np.zeros((len(events), len(x))), np.zeros(len(events)), []
         divisor = max(trace[k].get("loss_divisor", 0) for trace in events if k < len(trace))
@@ -90,14 +98,31 @@ def replay_allreduce(
     return np.tile(x, (len(events), 1))
 
 
-class _Wire:
-    """Computes the mean over samples of gradients that are rounded within `ranges` [[a, b], ...]."""
+class _RoundedMean:
+    """The counterpart of `CompressedMean` for the traces of earlier releases, which also rounded a rank's own part."""
 
-    def __init__(
-        self, wire_dtype: str, ranges: Sequence[Sequence[int]], num_workers: int, num_elements: int
-    ) -> None:
-        self._wire_dtype, self._ranges = wire_dtype, [slice(*each) for each in ranges]
-        self._residuals = np.zeros((num_workers, num_elements))
+    def __init__(self, wire_dtype: str, num_workers: int, num_elements: int) -> None:
+        self._wire_dtype, self._residuals = wire_dtype, np.zeros((num_workers, num_elements))
+
+    def mean(self, values: Vector, weights: Vector) -> Vector:
+        waiting = np.where(weights[:, None] > 0, 0.0, self._residuals)
+        mean, residuals = rounded_mean(values + self._residuals - waiting, self._wire_dtype)
+        self._residuals = residuals + waiting
+        return mean
+
+
+class _Wire:
+    """Computes the mean over samples of gradients that are compressed as the trace's first event says."""
+
+    def __init__(self, compression: str, first: Event, num_workers: int, seed: int) -> None:
+        self._pieces: list[tuple[Vector, Callable[[Vector, Vector], Vector]]] = [
+            (np.arange(a, b), _RoundedMean(compression, num_workers, b - a).mean)
+            for a, b in first.get("rounded", [])
+        ]
+        for piece in first.get("pieces", []):
+            elements = np.concatenate([np.arange(a, a + prod(shape)) for a, _, *shape in piece])
+            compressed = CompressedMean(compression, [each[1:] for each in piece], num_workers, seed)
+            self._pieces.append((elements, compressed.mean))
 
     def mean(self, gradients: Vector, samples: Vector, loss_divisor: int) -> Vector:
         """Returns the mean of `gradients` [n, d], weighted by `samples` [n]. With a divisor, they are sent weighted."""
@@ -105,15 +130,12 @@ class _Wire:
         if loss_divisor > 0:
             gradients = gradients * samples[:, None] / loss_divisor
         contributing = samples[samples > 0]
-        for own in self._ranges:
-            waiting = np.where(samples[:, None] > 0, 0.0, self._residuals[:, own])
-            sending = gradients[:, own] + self._residuals[:, own] - waiting
-            sent, residuals = rounded_mean(sending, self._wire_dtype)
-            self._residuals[:, own] = residuals + waiting
+        for own, compressed_mean in self._pieces:
+            sent = compressed_mean(gradients[:, own], (samples > 0).astype(np.float64))
             if loss_divisor > 0:
                 mean[own] = sent * len(samples) * loss_divisor / samples.sum()
             elif (contributing == contributing[0]).all():
                 mean[own] = sent * len(samples) / len(contributing)
-            else:  # A second all-reduce, which is not rounded, corrects the weights.
+            else:  # A second all-reduce, which is not compressed, corrects the weights.
                 mean[own] += sent - gradients[:, own].mean(axis=0)
         return mean

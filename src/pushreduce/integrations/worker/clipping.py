@@ -1,6 +1,6 @@
 """Defers `clip_grad_norm_` for algorithms that compute the mean gradient only later, inside `step()`.
 
-Under DDP that function clips the mean gradient. Pipe-SGD, PowerSGD and all-reduce SGD with rounded gradients also
+Under DDP that function clips the mean gradient. Pipe-SGD, PowerSGD and all-reduce SGD with compressed gradients also
 update with a mean gradient. A call on exactly their parameters therefore leaves this rank's gradients unchanged, and
 sets the limit for the mean instead.
 """
