@@ -415,7 +415,11 @@ def test_trainers_evaluate_in_inference_mode(ranks, name, settings):
         ("lasgd", {"tau_mx": 1}, "lasgd has no setting tau_mx: did you mean tau_max?"),
         ("sgp", {"tau_max": 1}, "tau_max has an effect only with lasgd, not with sgp"),
         ("sgp", {"graph": "ring", "num_peers": 2}, 'num_peers has an effect only with graph="exponential"'),
-        ("allreduce", {"quick": True}, "allreduce has no setting quick: its settings are wire_dtype"),
+        (
+            "allreduce",
+            {"quick": True},
+            "allreduce has no setting quick: its settings are compression, wire_dtype",
+        ),
         ("lasgd", {"samples_per_step": 0}, "samples_per_step is 0"),
     ],
 )

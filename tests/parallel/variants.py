@@ -91,10 +91,12 @@ SCHEDULES = {
     "lasgd": [
         LASGDSettings(tau_max=0),
         LASGDSettings(tau_max=5),
+        LASGDSettings(tau_max=2, compression="4bit"),
         LASGDSettings(tau_max=4, gradient_point=0.3, wire_dtype="float16"),
         LASGDSettings(tau_max=2, elastic_alpha=0.5, elastic_beta=0.7),
     ],
     "localsgd": [LocalSGDSettings(local_steps=3, wire_dtype="bfloat16"), DILOCO_ROUNDED],
+    "pipesgd": [PipeSGDSettings(compression="2bit:hadamard")],
     "sgp": [
         SGPSettings(num_peers=2),
         SGPSettings(two_peer_rounds=5),
@@ -114,7 +116,7 @@ SCHEDULES = {
         SGPSettings(tau=1, slot_patience_seconds=0.001, num_peers=2),
     ],
 }
-"""Settings that change which ranks exchange messages or wait. Only the comparison with the oracle uses them."""
+"""Settings that change what is sent or which ranks wait. Only the comparison with the oracle uses them."""
 
 UNBOUNDED_STALENESS = {EASGD, EASGD_SHARED, ADPSGD, ADPSGD_BLOCKING, SERVERS, PREDUCE, PREDUCE_BLOCKING}
 """Settings that put no bound on how many steps one rank may be ahead of another."""

@@ -71,11 +71,14 @@ class ErrorFeedback:
                 shaped.copy_(saved[index].reshape(shaped.shape))
 
 
-def refuse_lost_residuals(saved: Tensors, feedbacks: Sequence[ErrorFeedback], remedy: str) -> None:
+def refuse_lost_residuals(
+    saved: Tensors, feedbacks: Sequence[ErrorFeedback], remedy: str, when: str = "now"
+) -> None:
     """Raises ValueError if a saved residual belongs to none of `feedbacks`. All ranks come to the same result."""
     if saved.keys() - {index for each in feedbacks for index in each.residuals}:
         raise ValueError(
-            f"the state holds residuals of gradients that would now be sent uncompressed: {remedy}, or start a new run"
+            f"the state holds residuals of gradients that would be sent uncompressed {when}: {remedy}, or "
+            "start a new run"
         )
 
 

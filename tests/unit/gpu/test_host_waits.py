@@ -32,6 +32,8 @@ VARIANTS = [
     ("localsgd", {"local_steps": 2, "outer": "slowmo", "allreduce_warmup_steps": 6}),
     ("localsgd", {"local_steps": 2, "staleness": 1, "num_fragments": 2, "wire_dtype": "bfloat16"}),
     ("pipesgd", {"staleness": 2, "compression_rank": 2}),
+    ("pipesgd", {"compression": "bfloat16"}),
+    ("lasgd", {"compression": "lowrank:2"}),
     ("powersgd", {"residual": "feedback"}),
     ("easgd", {"communication_period": 1}),
     ("easgd", {"communication_period": 2, "centre_update": "synchronous"}),

@@ -235,6 +235,7 @@ OTHER_VALUES = {
     "num_peers": 2,
     "biased": True,
     "wire_dtype": "bfloat16",
+    "compression": "bfloat16",
     "slot_patience_seconds": 0.5,
     "servers": 2,
     "staleness_bound": 3,

@@ -206,7 +206,7 @@ class WeightAveraging(Algorithm):
         self.stats.bytes_sent += num_bytes
 
     def _synchronise(self) -> bool:
-        """Waits for the oldest mean and applies it. Returns whether it was uncompressed and all ranks were finishing."""
+        """Waits for the oldest mean and applies it. Returns whether it was exact and all ranks were finishing."""
         self._wait_for_mean()
         return self._receive_mean()
 

@@ -45,11 +45,12 @@ def replay(
     """Replays a trace of Local SGD with the outer optimizer that the settings select.
 
     Round t covers the elements a to b - 1 on all ranks, and with P fragments, P consecutive rounds cover all elements.
-    On
-    these elements, a round computes z = mean_i(s_i), then y <- outer(y, z) once for all workers, and then
-    x_i <- y + (x_i - s_i). In a compressed round, z = y + the `CompressedMean` of s_i - y. Any other round adds the mean
-    of the residuals to z. If only residuals arrive, they amend the previous outer step. A trace without "parameters" is
-    from commit 0a30a58, which subtracted each residual from its s_i.
+    On these elements, a round computes z = mean_i(s_i), then y <- outer(y, z) once for all workers, and then
+    x_i <- y + (x_i - s_i).
+
+    In a compressed round, z = y + the `CompressedMean` of s_i - y. Any other round adds the mean of the residuals to z.
+    If only residuals arrive, they amend the previous outer step. A trace without "parameters" is from commit 0a30a58,
+    which subtracted each residual from its s_i.
 
     Args:
         x0, events, gradient, rule: see `oracles/global_view.py`. Every worker gets a copy of the rule.

@@ -282,8 +282,8 @@ class PowerSGD(GradientAveraging):
                 "every worker holds its own error-feedback residual: resume with --residual feedback, or start a "
                 "new run"
             )
-        remedy = f"resume with a lower rank than --compression-rank {self.settings.matrix_rank}"
-        refuse_lost_residuals(residuals, [self._low_rank.feedback], remedy)
+        when = f"at --compression-rank {self.settings.matrix_rank}"
+        refuse_lost_residuals(residuals, [self._low_rank.feedback], "resume with a lower rank", when)
         super()._restore(state)
         self._low_rank.restore(residuals, state["rights"])
 

@@ -1,0 +1,136 @@
+"""Algorithms with coarse compression, on a model that has several blocks and matrices."""
+
+from __future__ import annotations
+
+import copy
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import parameters_to_vector
+
+from pushreduce import algorithms
+from pushreduce.algorithms.oracles.global_view import SGD
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.integrations.choice import settings_of
+
+DILOCO = {"local_steps": 2, "outer": "nesterov", "outer_lr": 0.7, "outer_momentum": 0.9}
+CASES = [
+    ("lasgd", {"compression": "2bit:hadamard", "gradient_point": 0.7}),
+    ("lasgd", {"compression": "lowrank:2"}),
+    ("localsgd", {"compression": "1bit", "local_steps": 3}),
+    ("localsgd", {"compression": "4bit", "local_steps": 2, "outer": "slowmo"}),
+    ("localsgd", {"compression": "topk:0.03", **DILOCO}),
+    ("localsgd", {"compression": "lowrank:2", **DILOCO, "staleness": 1, "num_fragments": 2}),
+    ("localsgd", {"compression": "lowrank:2", "local_steps": 5, "num_fragments": 5}),
+    ("pipesgd", {"compression": "2bit", "staleness": 2}),
+    ("pipesgd", {"compression": "8bit:hadamard"}),
+    ("pipesgd", {"compression": "topk:0.03"}),
+    ("pipesgd", {"compression": "lowrank:2"}),
+]
+each_case = pytest.mark.parametrize(("name", "options"), CASES, ids=str)
+
+
+def new_model():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(30, 20), nn.Linear(20, 12)).double()
+
+
+def vector(model):
+    return parameters_to_vector(model.parameters()).detach().numpy().copy()
+
+
+def gradient(rank, step, x):
+    return x + np.random.default_rng([rank, step]).standard_normal(len(x))
+
+
+def build(communicator, name, options, **shared):
+    model = new_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    return algorithms.build(
+        name, model, optimizer, communicator, settings_of(name, options), seed=3, **shared
+    )
+
+
+def train(algorithm, steps):
+    rank, parameters = algorithm.communicator.rank, list(algorithm.model.parameters())
+    for step in steps:
+        parts = torch.from_numpy(gradient(rank, step, vector(algorithm.model))).split(
+            [p.numel() for p in parameters]
+        )
+        algorithm.optimizer.zero_grad()
+        sum(parameter.flatten() @ part for parameter, part in zip(parameters, parts, strict=True)).backward()
+        algorithm.step(1 + (rank + step) % 3)
+    algorithm.finish()
+
+
+@each_case
+def test_equals_its_oracle(name, options):
+    """The ranks have different batch sizes and numbers of steps, and training continues after a `finish()`."""
+
+    def body(communicator):
+        events = []
+        algorithm = build(communicator, name, options, recorder=events.append)
+        train(algorithm, range(11))
+        train(algorithm, range(11, 20 + 2 * communicator.rank))
+        return vector(algorithm.model), events
+
+    finals, traces = zip(*SimulatedCluster(3).run(body), strict=True)
+    replay = algorithms.load(algorithms.spec(name).oracle)
+    expected = replay(vector(new_model()), traces, gradient, SGD(), settings_of(name, options), seed=3)
+    np.testing.assert_allclose(finals, expected, rtol=0, atol=1e-10)
+    assert np.ptp(finals, axis=0).max() < 1e-14
+
+
+@each_case
+def test_a_resumed_run_is_bitwise_equal(name, options):
+    def body(communicator):
+        first, resumed = (build(communicator, name, options) for _ in range(2))
+        train(first, range(11))
+        resumed.model.load_state_dict(first.model.state_dict())
+        resumed.load_state_dict(copy.deepcopy(first.state_dict()))
+        for algorithm in (first, resumed):
+            train(algorithm, range(11, 22))
+        assert np.array_equal(vector(first.model), vector(resumed.model))
+
+    SimulatedCluster(2).run(body)
+
+
+def test_pipesgd_carries_its_residual_to_other_settings_or_refuses():
+    def total(algorithm):
+        state = algorithm.state_dict()
+        return state["rests"].get(0, 0) + sum(
+            each["rests"][0] / (each["weight"] or 1) for each in state["slots"]
+        )
+
+    def body(communicator):
+        previous = build(communicator, "pipesgd", {"compression": "lowrank:2"})
+        train(previous, range(4))
+        for options in (
+            {"compression": "2bit", "staleness": 2},
+            {"compression": "topk:0.03"},
+            {"compression": "1bit"},
+        ):
+            algorithm = build(communicator, "pipesgd", options)
+            algorithm.load_state_dict(previous.state_dict())
+            assert total(previous).any()
+            torch.testing.assert_close(total(algorithm), total(previous), rtol=0, atol=1e-14)
+            train(previous := algorithm, range(4))
+        with pytest.raises(ValueError, match="resume with the run's own --compression,"):
+            build(communicator, "pipesgd", {}).load_state_dict(previous.state_dict())
+
+    SimulatedCluster(2).run(body)
+
+
+def test_pipesgd_skips_a_gradient_that_is_not_finite_without_touching_its_residual():
+    def run(communicator, overflows):
+        algorithm = build(communicator, "pipesgd", {"compression": "2bit"}, skip_non_finite=True)
+        train(algorithm, range(3))
+        for parameter in algorithm.model.parameters():
+            parameter.grad = torch.full_like(parameter, torch.inf if communicator.rank else 1.0)
+        algorithm.step(1) if overflows or communicator.rank == 0 else algorithm.skip_step()
+        train(algorithm, range(3, 6))
+        return vector(algorithm.model)
+
+    assert all(SimulatedCluster(2).run(lambda each: np.array_equal(run(each, True), run(each, False))))
