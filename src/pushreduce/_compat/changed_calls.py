@@ -34,7 +34,7 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "algorithms.families.weight_averaging:WeightAveraging._go_on": "_after_local_step",
     "algorithms.families.weight_averaging:WeightAveraging._under_way": "_in_flight",
     "algorithms.pipesgd.payloads:LowRankSlots.rests": "residuals",
-    "algorithms.pipesgd.payloads:LowRankSlots.stacks": "rounded_averages:stacks",
+    "algorithms.pipesgd.payloads:LowRankSlots.stacks": "compression:stacks",
     "communication.interface.host_copy:HostCopy.is_under_way": "is_in_flight",
     "communication.runtime.health.exit_barrier:ExitBarrier.call": "report_blocked",
     "communication.runtime.health.exit_barrier:ExitBarrier.call_off": "report_unblocked",

@@ -91,12 +91,16 @@ class ElementwisePayload:
         self._finite = algorithm.new_finite_check()
         self.contributions = Contributions(self._parameters, algorithm.optimizer)
         self.num_elements = self.contributions.num_elements
-        self.compressor = compressor_for(algorithm.communicator, compression, dict(enumerate(self._parameters)))
+        self.compressor = compressor_for(
+            algorithm.communicator, compression, dict(enumerate(self._parameters))
+        )
         self._mean = self.compressor.new_mean()
 
     def write(self, num_samples: int, payload: torch.Tensor, contributions: torch.Tensor) -> None:
         """Writes the `Contributions` and checks the gradients. See `GradientPayload.write`."""
-        contributions.copy_(torch.tensor(self.contributions.own(num_samples), dtype=payload.dtype, device="cpu"))
+        contributions.copy_(
+            torch.tensor(self.contributions.own(num_samples), dtype=payload.dtype, device="cpu")
+        )
         gradients = list(own_gradients(self._parameters, num_samples).values())
         if gradients and not self._algorithm.updater.tolerates_non_finite:
             self._algorithm.check_finite(self._finite, gradients)
