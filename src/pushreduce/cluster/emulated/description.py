@@ -16,6 +16,9 @@ def describe(cluster: Cluster) -> str:
         f"cluster {cluster.name}: hosts {first} ({cluster.address(first)}) to {last} ({cluster.address(last)}), "
         f"{slots} each, links {cluster.rate} each way, ssh by {way}"
     ]
+    if cluster.delay_by is not None:
+        jitter = f", give or take up to {cluster.jitter_ms:g} ms" if cluster.jitter_ms else ""
+        lines.append(f"  round trip between hosts: {cluster.delay_ms:g} ms{jitter}, by {cluster.delay_by}")
     built = cluster.rate if cluster.rate == "unlimited" else plan.rate_of(plan.bits_per_second(cluster.rate))
     if changed := [f"{host} {link.rate}" for host, link in present.items() if link.rate != built]:
         lines.append(f"  changed links: {', '.join(changed)}")
@@ -32,8 +35,9 @@ def describe(cluster: Cluster) -> str:
     if cluster.has_fair_links:
         lines.append("  links are shared evenly, and buffers are small")
     if cluster.time_stretch != 1:
+        delays = ", and round trips multiplied by it" if cluster.delay_by is not None else ""
         lines.append(
-            f"  time is stretched by {cluster.time_stretch:g}: link rates are divided by that factor"
+            f"  time is stretched by {cluster.time_stretch:g}: link rates are divided by that factor{delays}"
         )
     lines += [
         f"  horovodrun, Open MPI: {cluster.directory / 'hostfile'}",

@@ -7,6 +7,7 @@ their names derive from the cluster's name, so they can be found even if the bui
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import re
 import shutil
@@ -17,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from pushreduce.cluster.emulated import fair_links, plan
+from pushreduce.cluster.emulated import delay, fair_links, plan
 from pushreduce.cluster.emulated.plan import Cluster, UserError
 
 GRACE_SECONDS = 3.0
@@ -64,6 +65,8 @@ def build(cluster: Cluster, start_ssh: Callable[[Cluster], None]) -> None:
         if cluster.has_fair_links:
             for command in fair_links.commands(cluster):
                 call(command)
+        if cluster.delay_by is not None:
+            _start_delay_lines(cluster)
         _start_holders(cluster)
         start_ssh(cluster)
         (cluster.directory / "ready").touch()
@@ -105,6 +108,55 @@ def _make_disks(cluster: Cluster) -> None:
             cluster.disk(host).mkdir(exist_ok=True)
     except OSError as error:
         raise UserError(f"--private-disks {parent}: {error.strerror}: choose another directory") from error
+
+
+def choose_delay() -> str:
+    """Returns `netem` if the kernel has it, and otherwise `wirefilter`.
+
+    Raises:
+        UserError: if there is neither.
+    """
+    with suppress(SystemRefusalError):
+        call(["unshare", "--net", "tc", "qdisc", "add", "dev", "lo", "root", "netem"])
+        return "netem"
+    if shutil.which("wirefilter") is None:
+        raise UserError(
+            "--delay needs netem, which this kernel lacks, or wirefilter: install the package vde-wirefilter "
+            "(vde2 on older systems), or the kernel module sch_netem"
+        )
+    return "wirefilter"
+
+
+def permits_real_time() -> bool:
+    """Returns whether a process can get a real-time priority. Many containers refuse that."""
+    with suppress(SystemRefusalError, FileNotFoundError):
+        call([*delay.REAL_TIME, "true"])
+        return True
+    return False
+
+
+def _start_delay_lines(cluster: Cluster) -> None:
+    priority = delay.REAL_TIME if permits_real_time() else []
+    for host in cluster.hosts:
+        for command in delay.splice_commands(cluster, host):
+            call(command)
+        if cluster.delay_by == "wirefilter":
+            path, text = delay.plug_file(cluster, host)
+            path.write_text(text)
+            call([*priority, *delay.wirefilter_command(cluster, host)])
+
+
+def check_delay_lines(cluster: Cluster) -> None:
+    """Refuses a cluster in which a wirefilter has exited, because its host can no longer send."""
+    if cluster.delay_by != "wirefilter":
+        return
+    devices = json.loads(call(["ip", "-j", "-n", cluster.switch, "link", "show"]))
+    connected = {device["ifname"] for device in devices if "LOWER_UP" in device["flags"]}
+    for host in cluster.hosts:
+        if not connected.issuperset(delay.taps(cluster, host)):
+            raise UserError(
+                f"the wirefilter of {host} has exited: run `down` and `up` with --name {cluster.name}"
+            )
 
 
 def _start_holders(cluster: Cluster) -> None:
@@ -160,12 +212,13 @@ def find(name: str) -> Cluster:
 
 
 def is_whole(name: str) -> bool:
-    """Returns whether the cluster was completed and all its hosts still exist."""
+    """Returns whether the cluster was completed and all its hosts and delay lines still exist."""
     try:
         cluster = find(name)
         for host in cluster.hosts:
             holder_pid(cluster, host)
-    except UserError:
+        check_delay_lines(cluster)
+    except (UserError, SystemRefusalError):
         return False
     return True
 
