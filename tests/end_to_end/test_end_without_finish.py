@@ -130,6 +130,12 @@ MISTAKES = {
         "if pushreduce.rank() == 0:\n    time.sleep(100)\ntrain()\n",
         "rank 1 has waited more than 2 s .* raise {variable}",
     ),
+    "long work between backward() and step()": (
+        'optimizer = pushreduce.DistributedOptimizer(optimizer.wrapped, model, "allreduce")\n'
+        "model(torch.ones(10)).sum().backward()\n"
+        "if pushreduce.rank() == 0:\n    time.sleep(100)\noptimizer.step()\n",
+        "rank 1 has waited more than 2 s .* raise {variable}",
+    ),
     "long work before a call": (
         "if pushreduce.rank() == 0:\n    time.sleep(100)\npushreduce.barrier()\n",
         r"rank 1 has waited more than 2 s in barrier\(\) .* raise {variable}",

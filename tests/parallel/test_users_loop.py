@@ -120,10 +120,12 @@ def clear(algorithm, scaler):
     algorithm.optimizer.zero_grad()
 
 
-@pytest.mark.parametrize("change", [clip, clear])
-def test_a_gradient_that_is_changed_in_flight_is_refused(change):
-    """`unscale_` leaves no trace that is cheap to detect, so only simulated clusters notice it."""
+def unscale(algorithm, scaler):
+    scaler.unscale_(algorithm.optimizer)
 
+
+@pytest.mark.parametrize("change", [clip, clear, unscale])
+def test_a_gradient_that_is_changed_in_flight_is_refused(change):
     def body(communicator):
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
         algorithm = make(communicator, "allreduce")

@@ -208,6 +208,19 @@ def logging_changes_nothing_under_other_algorithms(side):
 
 
 @only_pushreduce
+def compression_reaches_the_algorithm(side):
+    num_bytes = []
+    for compression in ("none", "bfloat16"):
+        trainer = make_trainer(
+            side, settings={"algorithm": "allreduce", "compression": compression}, max_epochs=1
+        )
+        trainer.fit(module := Classifier(), loaders()[0])
+        assert_same_on_all_ranks(module)
+        num_bytes.append(trainer.optimizers[0].algorithm.stats.bytes_sent)
+    assert 0 < num_bytes[1] < 0.7 * num_bytes[0]
+
+
+@only_pushreduce
 def sync_batchnorm_uses_all_ranks_batches(side):
     class Compare(L.Callback):
         def on_train_batch_end(self, trainer, module, *_):

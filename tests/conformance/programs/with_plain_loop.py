@@ -175,9 +175,7 @@ def an_unusual_model(side):
     run = Setup(side, model, sgd(model))
     run.train(range(5))
     if not side.is_ddp:  # There is one average per step, despite three backward passes.
-        assert run.optimizer.algorithm.stats.messages == 5 * len(
-            run.optimizer.algorithm.parameters.parameters
-        )
+        assert run.optimizer.algorithm.stats.messages == 5
     safetensors.torch.save_model(model, side.folder / f"{RANK}.safetensors")
     dist.barrier()
     return safetensors.torch.load_file(side.folder / "0.safetensors")

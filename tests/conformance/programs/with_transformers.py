@@ -407,6 +407,24 @@ def accelerate_clips_the_mean_gradient_of_pipesgd(side):
     assert_equal(*results)
 
 
+@only_pushreduce
+def compression_reaches_the_algorithm(side):
+    num_bytes = []
+    for compression in ("none", "bfloat16"):
+        loop = Loop(side.folder, "allreduce", compression=compression)
+        loop.epoch()
+        assert_same_on_all_ranks(loop.net)
+        hf.reset_accelerate()
+        options = {"settings": {"compression": compression}, "max_steps": 2, "save_strategy": "no"}
+        trainer = hf.trainer_of(side.folder, "allreduce", hf.llama(), **options)
+        trainer.train()
+        assert_same_on_all_ranks(trainer.model)
+        num_bytes.append(
+            [each.algorithm.stats.bytes_sent for each in (loop.own, trainer.optimizer.optimizer)]
+        )
+    assert all(0 < compressed < 0.7 * full for full, compressed in zip(*num_bytes, strict=True))
+
+
 if __name__ == "__main__":
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()

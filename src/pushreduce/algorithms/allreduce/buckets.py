@@ -21,7 +21,7 @@ from pushreduce.compression.compressors import Compressor, compressor_for
 from pushreduce.compression.setting import Compression
 
 Wait = Callable[[Handle], torch.Tensor]
-_MAX_CHANGED_ROUNDS = 2
+_MAX_CHANGED_ROUNDS, _NUM_SAMPLED_ELEMENTS = 2, 1024
 _LARGE = 0.1
 """The fraction of the mean parameter size from which a gradient is rounded, quantised or sparsified. The smaller ones,
 such as biases, are less than a tenth of the model together, and their scales may differ widely within one block.
@@ -52,6 +52,7 @@ class Bucket:
         self._dtype, self._device = own[0].dtype, own[0].device
         self._buffers: list[torch.Tensor] = []
         self._sent: list[tuple[torch.Tensor | None, int]] = []
+        self._sent_sample = b""
         self.handle: Handle | None = None
         self.num_ready = 0
         self.num_changed_rounds = 0
@@ -70,6 +71,7 @@ class Bucket:
         with torch.inference_mode(False), torch.no_grad():
             self.handle, num_bytes = self._start(gradients)
         self._sent = [(each, _version_of(each)) for each in gradients]
+        self._sent_sample = _sample_of(gradients[0])
         return num_bytes
 
     def changed(self) -> nn.Parameter | None:
@@ -77,6 +79,8 @@ class Bucket:
         for parameter, (gradient, version) in zip(self.parameters, self._sent, strict=False):
             if parameter.grad is not gradient or _version_of(gradient) != version:
                 return parameter
+        if self._sent and _sample_of(self._sent[0][0]) != self._sent_sample:
+            return self.parameters[0]
         return None
 
     def receive(self, wait: Wait) -> list[torch.Tensor]:
@@ -263,6 +267,18 @@ class GradientBuckets:
         for bucket, tensors in zip(self._buckets, by_bucket, strict=True):
             by_index.update(zip(bucket.indices, tensors, strict=True))
         return [by_index[index] for index in range(len(by_index))]
+
+
+def _sample_of(gradient: torch.Tensor | None) -> bytes:
+    """Returns a few elements, because `GradScaler.unscale_` changes no version. A GPU's are not worth a wait."""
+    if (
+        gradient is None
+        or gradient.device.type != "cpu"
+        or not torch.ops.aten.is_non_overlapping_and_dense(gradient)
+    ):
+        return b""
+    first = gradient.detach().as_strided((min(gradient.numel(), _NUM_SAMPLED_ELEMENTS),), (1,))
+    return first.double().numpy().tobytes()
 
 
 def _version_of(gradient: torch.Tensor | None) -> int:
