@@ -29,8 +29,6 @@ from pushreduce.integrations.choice import settings_of
 HERE = Path(__file__).parent
 SIZES = {"20M": (256, 9), "124M": (768, 12), "1B": (2048, 18)}
 """The width and the number of layers of each model. The smallest one only checks that the benchmark runs."""
-SHARED_SIZES = ("1B",)
-"""The sizes at which the weights and gradients take no memory of their own."""
 SYSTEMS = [*algorithms.specs(), "osgp", "diloco", "lasgd+bfloat16", "lasgd+2bit"]
 NEED_MPI = ("adpsgd", "preduce", "easgd", "parameter-server")
 NUM_HOSTS, TOLERANCE = 2, 1.1
@@ -53,11 +51,18 @@ def documented_copies(system: str) -> float:
     return algorithms.spec(algorithm).memory_model_sizes(settings_of(algorithm, settings))
 
 
+def num_own_copies(system: str, size: str) -> int:
+    """Returns how many of the weights and the gradients are ordinary tensors. See `memory_rank.Tensors`."""
+    if size != "1B":
+        return 2
+    return int(algorithm_of(system)[0] == "powersgd")  # It frees the gradients to reuse their memory.
+
+
 def obstacle(system: str, size: str, backend: str, available_bytes: float) -> str:
     """Returns why a case cannot be measured, or an empty string."""
     if backend != "mpi" and algorithm_of(system)[0] in NEED_MPI:
         return "needs MPI"
-    copies = TOLERANCE * documented_copies(system) + (0 if size in SHARED_SIZES else 2)
+    copies = TOLERANCE * documented_copies(system) + num_own_copies(system, size)
     num_bytes = NUM_HOSTS * (copies * 4 * sum(map(prod, shapes_of(size))) + PROCESS_BYTES)
     return "does not fit" if num_bytes + RESERVE_BYTES > available_bytes else ""
 
@@ -72,7 +77,10 @@ def measure(hostfile: Path, size: str, backend: str, systems: Sequence[str]) -> 
             left.append(system)
     variables = {**RETURN_FREED_MEMORY, "PUSHREDUCE_BACKEND": backend}
     while left:
-        job = {"shapes": shapes_of(size), "are_shared": size in SHARED_SIZES, "systems": list(left)}
+        job = {
+            "shapes": shapes_of(size),
+            "systems": {system: num_own_copies(system, size) for system in left},
+        }
         try:
             for (row,) in rank_jobs.measure(hostfile, "experiments.real_size.memory_rank", job, variables):
                 left.remove(row["system"])

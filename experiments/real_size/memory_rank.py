@@ -71,16 +71,17 @@ class Tensors:
     """The source of a model's weights and gradients.
 
     Args:
-        are_shared: whether they take no memory of their own. Otherwise they are ordinary tensors.
+        num_own_copies: 2 if both are ordinary tensors, 1 if only the gradients are, and 0 if neither has memory of its
+            own.
     """
 
-    def __init__(self, shapes: list[list[int]], *, are_shared: bool) -> None:
+    def __init__(self, shapes: list[list[int]], num_own_copies: int) -> None:
         self._shapes = shapes
         self._ends = list(accumulate(map(prod, shapes), initial=0))
         self.num_elements = self._ends[-1]
-        self.num_own_copies = 0 if are_shared else 2
+        self.num_own_copies = num_own_copies
         self._initial, self._flat, self._gradients = (
-            shared_zeros(self.num_elements) if are_shared else None for _ in range(3)
+            shared_zeros(self.num_elements) if num_own_copies < needed else None for needed in (2, 2, 1)
         )
 
     def new_model(self) -> nn.ParameterList:
@@ -153,9 +154,9 @@ def main() -> None:
     )  # If the kernel has to end a process, it picks a rank.
     threading.Thread(target=_protect_machine, daemon=True).start()
     pushreduce.init(process_group=False)
-    tensors = Tensors(rank.job["shapes"], are_shared=rank.job["are_shared"])
-    for system in rank.job["systems"]:
-        train(system, Tensors([[64, 64], [64]], are_shared=False))  # This loads the system's code.
+    for system, num_own_copies in rank.job["systems"].items():
+        train(system, Tensors([[64, 64], [64]], 2))  # This loads the system's code.
+        tensors = Tensors(rank.job["shapes"], num_own_copies)
         rank.report([{"system": system, "copies": max(rank.allgather(extra_copies(system, tensors)))}])
 
 

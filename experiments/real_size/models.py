@@ -15,12 +15,14 @@ class Model:
     title: str
     """The name of the model and of its optimizer."""
     batch: str
-    """A description of one host's batch."""
+    """A description of one host's batch, with {} in place of its size."""
+    batch_size: int
+    """The default size, with which a step on one core takes 1.2 to 1.4 times as long as an all-reduce at 1 Gbit/s."""
     build: Callable[[], nn.Module]
     optimizer: Callable[[Iterable[nn.Parameter]], torch.optim.Optimizer]
     loss: Callable[[nn.Module, torch.Tensor], torch.Tensor]
-    inputs: Callable[[], torch.Tensor]
-    """Returns a batch with which a step on one core takes 1.2 to 1.4 times as long as an all-reduce at 1 Gbit/s."""
+    inputs: Callable[[int], torch.Tensor]
+    """Returns a batch of the given size."""
     small_inputs: Callable[[], torch.Tensor]
     """Returns a batch for untimed steps, which gives every parameter a gradient at little cost."""
     rounds_per_block: int
@@ -58,31 +60,34 @@ _ADAMW = partial(torch.optim.AdamW, lr=1e-6, fused=True)  # Transformers' traine
 MODELS = {
     "resnet50": Model(
         "ResNet-50, SGD",
-        "4 images of 224 x 224 pixels",
+        "{} images of 224 x 224 pixels",
+        4,
         _resnet50,
         _SGD,
         _classification_loss,
-        partial(torch.randn, 4, 3, 224, 224),
+        lambda size: torch.randn(size, 3, 224, 224),
         partial(torch.randn, 2, 3, 64, 64),
         rounds_per_block=2,
     ),
     "gpt2": Model(
         "GPT-2, AdamW",
-        "1 sequence of 384 tokens",
+        "one sequence of {} tokens",
+        384,
         _gpt2,
         _ADAMW,
         _language_loss,
-        partial(torch.randint, 50257, (1, 384)),
+        lambda size: torch.randint(50257, (1, size)),
         partial(torch.randint, 50257, (1, 2)),
         rounds_per_block=5,
     ),
     "tiny": Model(
         "Two layers, SGD",
-        "512 vectors",
+        "{} vectors",
+        512,
         _tiny,
         _SGD,
         _classification_loss,
-        partial(torch.randn, 512, 256),
+        lambda size: torch.randn(size, 256),
         partial(torch.randn, 2, 256),
         rounds_per_block=2,
     ),

@@ -41,6 +41,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--model", choices=MODELS, default="resnet50")
+    parser.add_argument("--batch-size", type=int, help="images or tokens per host (default: see models.py)")
     parser.add_argument("--hosts", type=int, default=2)
     parser.add_argument("--rate", type=int, default=1000, metavar="MBIT", help="the links' rate in Mbit/s")
     parser.add_argument("--delay", type=int, default=0, metavar="MS", help="the round-trip time")
@@ -68,8 +69,11 @@ def check(arguments: argparse.Namespace) -> None:
     """Raises ValueError for a mistake that would otherwise end the run after minutes."""
     if arguments.rounds_per_block is None:
         arguments.rounds_per_block = MODELS[arguments.model].rounds_per_block
-    if arguments.hosts < 2 or min(arguments.rounds, arguments.rounds_per_block, arguments.rate) < 1:
-        raise ValueError("give at least 2 hosts, and at least 1 as --rounds, --rounds-per-block and --rate")
+    if arguments.batch_size is None:
+        arguments.batch_size = MODELS[arguments.model].batch_size
+    for name, least in {"hosts": 2, "batch_size": 1, "rate": 1, "rounds": 1, "rounds_per_block": 1}.items():
+        if (value := getattr(arguments, name)) < least:
+            raise ValueError(f"--{name.replace('_', '-')} is {value}: give at least {least}")
     if "torchft" in arguments.systems and find_spec("torchft") is None:
         raise ValueError(
             "torchft is not installed: leave it out of --systems, or run pip install torchft==0.2.0 "
@@ -86,6 +90,7 @@ def measure(arguments: argparse.Namespace) -> None:
     path, commit = arguments.output / "steps.csv", find_commit()
     case = {
         "model": arguments.model,
+        "batch_size": arguments.batch_size,
         "hosts": arguments.hosts,
         "hosts_per_core": math.ceil(arguments.hosts / len(os.sched_getaffinity(0))),
         "rate_mbit": arguments.rate,
@@ -147,7 +152,7 @@ def _table_of(rows: Sequence[Row]) -> str:
         if system in measured
     ]
     headings = ["System", *(f"{MODELS[model].title}, {BACKENDS[backend]}" for model, backend in columns)]
-    notes = "".join(_note_on(own, hosts, rate) for own in _grouped(rows, ["model"]))
+    notes = "".join(_note_on(own, hosts, rate) for own in _grouped(rows, ["model", "batch_size"]))
     return f"{caption}\n\n{markdown_table(headings, lines)}\n{notes}"
 
 
@@ -155,10 +160,11 @@ def _note_on(rows: Sequence[Row], hosts: int, rate_mbit: int) -> str:
     """Returns a list item that says how well a model's transfer fits into its step."""
     model, num_parameters = MODELS[rows[0]["model"]], int(rows[0]["num_parameters"])
     alone = statistics.median(float(row["alone_seconds"]) for row in rows)
+    batch = model.batch.format(rows[0]["batch_size"])
     payload_share = 1448 / 1514  # The rest of an Ethernet frame is headers.
     transfer = 2 * (hosts - 1) / hosts * 32 * num_parameters / (rate_mbit * 1e6 * payload_share)
     return (
-        f"- {model.title}: {num_parameters / 1e6:.0f} M parameters and {model.batch} per host. The single machine's "
+        f"- {model.title}: {num_parameters / 1e6:.0f} M parameters and {batch} per host. The single machine's "
         f"step takes {alone:.2f} s, which is {alone / transfer:.2f} times the {transfer:.2f} s that the link needs "
         "for a float32 all-reduce.\n"
     )

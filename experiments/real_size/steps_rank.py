@@ -87,7 +87,7 @@ class Benchmark:
         own = copy.deepcopy(self._model)  # No system hooks into this copy.
         self._single = Trainer(kind, own, kind.optimizer(own.parameters()))
         torch.manual_seed(1 + rank.number)
-        self._inputs, self._small_inputs = kind.inputs(), kind.small_inputs()
+        self._inputs, self._small_inputs = kind.inputs(self._job["batch_size"]), kind.small_inputs()
         self._rate_mbit = None
         self._single.step(self._inputs)
         # Later collections, between the systems, then skip the millions of objects of the libraries.
