@@ -50,7 +50,8 @@ class WireSettings(SharedSection):
         if len(set(chosen.values())) > 1:
             first, *_, last = chosen
             raise SettingsError(
-                f"{first} and {last} choose different formats for the same messages: keep only one of them"
+                f"{first} and {last} choose different formats for the same messages: keep only one of them "
+                "(a saved setting is undone by its default, such as --wire-dtype full)"
             )
         return next(iter(chosen.values()), Compression())
 
