@@ -17,6 +17,8 @@ from pushreduce.integrations.choice import settings_of
 
 DILOCO = {"local_steps": 2, "outer": "nesterov", "outer_lr": 0.7, "outer_momentum": 0.9}
 CASES = [
+    ("allreduce", {"compression": "2bit"}),
+    ("allreduce", {"compression": "lowrank:2"}),
     ("lasgd", {"compression": "2bit:hadamard", "gradient_point": 0.7}),
     ("lasgd", {"compression": "lowrank:2"}),
     ("localsgd", {"compression": "1bit", "local_steps": 3}),

@@ -40,7 +40,7 @@ class CompressedMean:
             if self._is_low_rank and int(rank) * (rows + columns) < rows * columns:
                 self._matrices.append(Projected([index, first, rows, columns], int(rank), seed, num_workers))
             first += rows * columns
-        self._residuals = np.zeros((num_workers, first))
+        self._residuals: Vector = np.zeros((num_workers, first))
         self._weights = np.zeros(num_workers)  # The latest positive weights, which the residuals include.
 
     def mean(self, values: Vector, weights: Vector) -> Vector:
@@ -115,7 +115,7 @@ def compressed_mean(x: Vector, compression: str) -> tuple[Vector, Vector]:
     sent = np.stack([decoded(each, compression) for each in x])
     if compression.startswith("topk"):
         return sent.mean(axis=0), x - sent
-    owned = _owners(*x.shape, compression), np.arange(x.shape[1])
+    owned = _owners(len(x), x.shape[1], compression), np.arange(x.shape[1])
     sent[owned] = x[owned]
     total, errors = sent.sum(axis=0), x - sent
     mean = decoded(total / len(x), compression)
