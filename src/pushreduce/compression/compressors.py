@@ -107,7 +107,9 @@ class ElementwiseCompressor(Compressor):
         return CombinedHandle([handle], complete)
 
     def state_dict(self) -> dict[str, Any]:
-        return {**super().state_dict(), "weight": self._weight}
+        """Returns each residual as a vector in its parameter's memory order, as stored states have it."""
+        parts = self._residual.split([each.numel() for each in self._parameters.values()])
+        return {"rests": dict(zip(self._parameters, parts, strict=True)), "weight": self._weight}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)

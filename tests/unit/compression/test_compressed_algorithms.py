@@ -102,7 +102,7 @@ def test_a_resumed_run_is_bitwise_equal(name, options):
 def test_pipesgd_carries_its_residual_to_other_settings_or_refuses():
     def total(algorithm):
         state = algorithm.state_dict()
-        return state["rests"].get(0, 0) + sum(
+        return state["rests"].get(0, torch.zeros(1)).flatten() + sum(
             each["rests"][0] / (each["weight"] or 1) for each in state["slots"]
         )
 

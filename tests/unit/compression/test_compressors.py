@@ -32,7 +32,7 @@ def average(compressor, values):
 
 
 def residuals_of(compressor):
-    return {i: each.reshape(PARAMETERS[i].shape) for i, each in compressor.state_dict()["rests"].items()}
+    return {i: each.reshape(PARAMETERS[i].shape) for i, each in compressor.feedback.residuals.items()}
 
 
 @pytest.mark.parametrize("name", FORMATS)
