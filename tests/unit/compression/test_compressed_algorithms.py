@@ -17,6 +17,8 @@ from pushreduce.integrations.choice import settings_of
 
 DILOCO = {"local_steps": 2, "outer": "nesterov", "outer_lr": 0.7, "outer_momentum": 0.9}
 CASES = [
+    ("allreduce", {"compression": "2bit"}),
+    ("allreduce", {"compression": "lowrank:2"}),
     ("lasgd", {"compression": "2bit:hadamard", "gradient_point": 0.7}),
     ("lasgd", {"compression": "lowrank:2"}),
     ("localsgd", {"compression": "1bit", "local_steps": 3}),
@@ -100,7 +102,7 @@ def test_a_resumed_run_is_bitwise_equal(name, options):
 def test_pipesgd_carries_its_residual_to_other_settings_or_refuses():
     def total(algorithm):
         state = algorithm.state_dict()
-        return state["rests"].get(0, 0) + sum(
+        return state["rests"].get(0, torch.zeros(1)).flatten() + sum(
             each["rests"][0] / (each["weight"] or 1) for each in state["slots"]
         )
 
