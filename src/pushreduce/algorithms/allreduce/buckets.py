@@ -246,7 +246,7 @@ class GradientBuckets:
         return means
 
     def keep_in_residuals(self, means: Mapping[int, torch.Tensor]) -> None:
-        """Takes back means that no update will use. Quantised zeros need not be zero if their block has other values."""
+        """Takes back means that no update will use. Zeros may not stay zero in a block with other values."""
         for compressor in self.compressors:
             own = {index: mean for index, mean in means.items() if index in compressor.feedback.residuals}
             if self._may_overflow:

@@ -158,7 +158,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             self._take_state_of_rank_0()
 
     def _weight_by_samples(self, votes: list[Vote], num_samples: int) -> None:
-        """Weights unequal batches before they are sent, because correcting the mean takes an uncompressed all-reduce."""
+        """Weights unequal batches before they are sent, because a later correction would be uncompressed."""
         sizes = {round(each.num_samples) for each in votes} - {0}
         if len(sizes) > 1 and self._loss_divisor == 0:
             self._loss_divisor = max(sizes)
@@ -208,18 +208,18 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
 
     def _average_again(self, votes: list[Vote], own: Vote) -> None:
         """Completes a step in which the gradients have to be sent, because no valid early mean exists."""
-        if own.holds_mean:
-            # Otherwise all ranks hold the mean, and keeping it keeps their edits.
-            if irregularity(votes) and (
-                any(each.averages or (each.num_samples and not each.holds_mean) for each in votes)
-                or not any(each.is_edited for each in votes)
-            ):
-                if (scale := self._scale()) is None:
-                    raise UsageError(
-                        f"{irregularity(votes)}, and the mean gradient was edited before that was known: put "
-                        "backward() inside `with optimizer.no_sync():`"
-                    )
-                self._restore_own(scale=scale)
+        # In the other cases all ranks hold the mean, and keeping it keeps their edits.
+        needs_own = irregularity(votes) and (
+            any(each.averages or (each.num_samples and not each.holds_mean) for each in votes)
+            or not any(each.is_edited for each in votes)
+        )
+        if own.holds_mean and needs_own:
+            if (scale := self._scale()) is None:
+                raise UsageError(
+                    f"{irregularity(votes)}, and the mean gradient was edited before that was known: put "
+                    "backward() inside `with optimizer.no_sync():`"
+                )
+            self._restore_own(scale=scale)
         if any(each.averages for each in votes):  # Those ranks will send again in their own step().
             self._settle(votes)
             self._discard_round()
@@ -276,7 +276,7 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
             self._buckets.receive(self._wait)
 
     def _settle(self, votes: list[Vote]) -> torch.Tensor:
-        """Sends what the votes call for, and returns the sums of the control counters. All ranks call it once a round."""
+        """Sends what the votes call for, and returns the sums of the control counters. It is collective."""
         if any(each.sent_too_early for each in votes):
             self._discard_round()
         if not is_regular(votes) and any(each.averages or each.num_samples for each in votes):

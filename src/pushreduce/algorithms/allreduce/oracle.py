@@ -8,8 +8,8 @@ An event may have "loss_divisor": D, which is the same on all ranks. Then b g / 
 the compression.
 
 If gradients are compressed, the first round has "pieces": a list for each message, with [a, index, *shape] for each of
-its parameters, whose elements begin at a. A trace of an earlier release has "rounded": [[a, b], ...] instead, where each
-pair means a message with the elements a to b - 1.
+its parameters, whose elements begin at a. A trace of an earlier release has "rounded": [[a, b], ...] instead, where
+each pair means a message with the elements a to b - 1.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ class EarlyAverage(ABC):
     gather_async: Callable[[str, bytes], Gathered] | None = None
     """Starts a named all-gather that is faster than a small all-reduce. Set it on all ranks or on none."""
 
-    def after_accumulating(self, index: int) -> None:  # noqa: B027  # Sending early is optional.
+    def after_accumulating(self, index: int) -> None:
         """Call it when a backward pass that `average_gradients` will follow has added to a parameter's `.grad`."""
 
     @abstractmethod
