@@ -201,7 +201,9 @@ class Worker:
             self._syncs_after_backward = before
 
     def _after_gradient(self, index: int) -> None:
-        if self._syncs_after_backward and not self.is_in_consensus and self.early_average is not None:
+        # A loaded state restarts the algorithm when the pass ends, which would discard what has been sent.
+        may_send = self._syncs_after_backward and not self.is_in_consensus and self.loaded is None
+        if may_send and self.early_average is not None:
             self.early_average.after_accumulating(index)
 
     def _after_backward(self) -> None:
