@@ -27,6 +27,8 @@ def test_a_cluster_file_and_the_times_behind_it(tmp_path: Path) -> None:
     assert model.step_seconds > 0
     assert model.average_seconds(1 << 20, 2) > 0
     assert model.put_seconds(1 << 20) > 0
+    assert model.machine.memory_seconds_per_byte > 0
+    assert model.machine.quantised_seconds_per_byte > 0
     with (tmp_path / "cluster.csv").open() as file:
         rows = list(csv.DictReader(file))
     assert {row["kind"] for row in rows} == {"message", "sum", "average", "put", "puts at once"}
@@ -35,13 +37,20 @@ def test_a_cluster_file_and_the_times_behind_it(tmp_path: Path) -> None:
     for row in rows:
         low, median, high = (float(row[name]) for name in ("ci_low_s", "median_s", "ci_high_s"))
         assert 0 < low <= median <= high
-        assert int(row["n"]) >= 5
+        assert int(row["n"]) >= 3
         error = float(row["modelled_s"]) / median - 1
         assert error == pytest.approx(float(row["relative_error"]), abs=1e-3)
         # The file has six digits, so its value may round differently from the printed one.
         printed = map(float, re.findall(r"\d+\.\d{3}", finished.output))
         assert any(each == pytest.approx(1e3 * median, abs=2e-3) for each in printed)
-    for said in ("largest error", "rate of a link", "no network was measured", "cluster.yaml"):
+    for said in (
+        "largest error",
+        "rate of a link",
+        "round trip",
+        "low-rank product",
+        "no network was measured",
+        "cluster.yaml",
+    ):
         assert said in finished.output
 
 

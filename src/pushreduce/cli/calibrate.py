@@ -5,8 +5,9 @@
 
 Start it like a training job, with the same hosts and ranks, on machines that are otherwise idle. It measures the
 compute time of a step, unless you give it. It also times messages, Horovod all-reduces and one-sided puts of several
-sizes. It then fits a cluster model and prints how well the model explains each measurement. The measured times are
-written to a CSV file next to the cluster file. The exit code is 2 after a mistake in the options.
+sizes, which give the links' rate and round-trip time, and the speed of arithmetic on the training device. It then fits
+a cluster model and prints how well the model explains each measurement. The measured times are written to a CSV file
+next to the cluster file. The exit code is 2 after a mistake in the options.
 """
 
 from __future__ import annotations

@@ -8,13 +8,14 @@ can write the file by hand. This is a minimal cluster.yaml:
 
     num_hosts: 4
     link_bits_per_second: 1e9  # the bandwidth of each host's link
-    latency_seconds: 1e-4      # the one-way time of a small message
+    round_trip_ms: 0.2         # the time that ping reports between two hosts
     step_seconds: 0.5          # the compute time of a step
+    device: gpu                # or cpu: it sets the speed of each algorithm's own arithmetic
 
 The prediction covers every algorithm on 2, 4, 8, ... ranks, and uncertainties in the file become 95 % intervals. The
-command prints tables of iteration time, exposed communication, accuracy and speed-up over all-reduce SGD (SGD-AR), and
-a recommendation with its reason. It writes the tables as .md and .csv files next to the plot. The exit code is 2 after
-a mistake in the options or the file.
+command prints tables of iteration time, exposed communication, arithmetic, accuracy and speed-up over all-reduce SGD
+(SGD-AR), and a recommendation with its reason. It writes the tables as .md and .csv files next to the plot. The exit
+code is 2 after a mistake in the options or the file.
 
 Accuracy is not predicted. It is taken from this project's experiments on small images with the same number of workers.
 Among the algorithms that kept the accuracy of SGD-AR there, the one that reaches it first is recommended. Any accuracy
@@ -28,7 +29,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from pushreduce.cli.entry import clean_exit
+from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
 from pushreduce.communication.simulated.cluster.model import ClusterModel, load_cluster_model
+from pushreduce.communication.simulated.cluster.shorthands import latency_seconds_of
+from pushreduce.compression.setting import compression_named
 from pushreduce.settings.command_line import Parser
 from pushreduce.simulation.accuracy import TOLERANCE, Accuracies
 from pushreduce.simulation.plan_report import BYTES_PER_ELEMENT, parameter_bytes_of, report_plan
@@ -57,6 +61,31 @@ def build_parser() -> Parser:
         type=float,
         metavar="X",
         help="The compute time of a step. It overrides step_seconds, which the cluster file may then omit.",
+    )
+    parser.add_argument(
+        "--round-trip-ms",
+        type=float,
+        metavar="MS",
+        help="The round-trip time between two hosts. It overrides that of the cluster file, which may then omit it.",
+    )
+    parser.add_argument(
+        "--compression",
+        nargs="+",
+        default=(),
+        metavar="FORMAT",
+        help="Also predict the algorithms with these values of the training option, such as 2bit or topk:0.03.",
+    )
+    parser.add_argument(
+        "--device",
+        choices=tuple(TYPICAL_MACHINES),
+        help="Charge each algorithm's arithmetic at the typical speed of this device. The default is the speed in the "
+        "cluster file, or else that of a GPU.",
+    )
+    parser.add_argument(
+        "--backend",
+        choices=("mpi", "torch"),
+        help="The backend that you will train on: mpi under mpirun, or torch under torchrun. The default is that of "
+        "the cluster file, or else mpi.",
     )
     parser.add_argument(
         "--max-workers",
@@ -125,15 +154,40 @@ def plan(arguments: argparse.Namespace) -> None:
         )
     if arguments.output.suffix != ".png":
         raise ValueError(f"--output {arguments.output}: give a name that ends in .png")
+    formats = dict.fromkeys(map(compression_named, vars(arguments).get("compression", ())))
     parameter_bytes = sizes_of_parameters(arguments)
 
     accuracies = Accuracies(is_skewed=arguments.shards == "dirichlet", tolerance=arguments.tolerance)
-    report_plan(model, parameter_bytes, counts, accuracies, seed=arguments.seed, output=arguments.output)
+    report_plan(
+        model,
+        parameter_bytes,
+        counts,
+        accuracies,
+        seed=arguments.seed,
+        output=arguments.output,
+        compressions=[each.name for each in formats if not each.is_none],
+    )
 
 
 def cluster_model(arguments: argparse.Namespace) -> ClusterModel:
-    """Returns the model in the cluster file, with the step time of the arguments if they give one."""
-    model = load_cluster_model(arguments.cluster, default_step_seconds=arguments.step_seconds)
+    """Returns the model in the cluster file, with the values that the arguments override."""
+    given = vars(
+        arguments
+    )  # A program may pass arguments that it has built itself, without the newer options.
+    round_trip_ms, device, backend = (given.get(name) for name in ("round_trip_ms", "device", "backend"))
+    latency = None if round_trip_ms is None else latency_seconds_of(round_trip_ms, "--round-trip-ms")
+    model = load_cluster_model(
+        arguments.cluster,
+        default_step_seconds=arguments.step_seconds,
+        default_latency_seconds=latency,
+        default_device="gpu",
+    )
+    model = replace(
+        model, backend=backend or model.backend, machine=TYPICAL_MACHINES[device] if device else model.machine
+    )
+    if latency is not None:
+        exact = replace(model.relative_uncertainty, latency_seconds=0.0)
+        model = replace(model, latency_seconds=latency, relative_uncertainty=exact)
     if arguments.step_seconds is not None:
         exact = replace(model.relative_uncertainty, step_seconds=0.0)
         model = replace(model, step_seconds=arguments.step_seconds, relative_uncertainty=exact)

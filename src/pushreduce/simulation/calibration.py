@@ -31,6 +31,8 @@ Kind = Literal["message", "sum", "average", "put", "puts at once", "in-host sum"
 
 _MODEL_ERROR = 0.02
 """A relative standard deviation added to every time, so that the least noisy measurements do not dominate the fit."""
+_LARGE_BYTES, _MOST_MODEL_ERROR = 1 << 20, 0.16
+"""From this size on, a time counts less the further it is below the largest size, down to this model error."""
 _LARGEST_UNCERTAINTY = 9.9  # This caps the relative uncertainty, which is huge for values near 0.
 _INSTANT_LINK_BITS_PER_SECOND = 1e30
 _NUM_SUMS_OF_A_NEGOTIATION = 2
@@ -69,7 +71,8 @@ class Sample:
                 return model.message_seconds(self.num_bytes)
             case "sum":
                 per_doubling = model.average_overhead_seconds_per_doubling / _NUM_SUMS_OF_A_NEGOTIATION
-                return per_doubling * math.log2(self.num_ranks)
+                num_latencies = model.num_small_latencies(model.host_of(self.num_ranks - 1) + 1)
+                return per_doubling * math.log2(self.num_ranks) + num_latencies * model.latency_seconds
             case "average":
                 return model.average_seconds(self.num_bytes, self.num_ranks)
             case "put" | "puts at once":
@@ -161,6 +164,8 @@ def fit(samples: Sequence[Sample], *, num_hosts: int, ranks_per_host: int, steps
     )
     names, columns = [], []
     for name in _FITTED:  # A link rate of 1 bit per second is also 1 second per bit.
+        if name == "average_overhead_seconds_per_doubling" and all(each.kind != "sum" for each in samples):
+            continue  # Only the sums tell it from the fixed overhead.
         only_this = _with_parameters(zero_model, {name: 1.0})
         column = np.array(
             [sample.predicted_seconds(only_this) - sample.predicted_seconds(zero_model) for sample in samples]
@@ -171,7 +176,8 @@ def fit(samples: Sequence[Sample], *, num_hosts: int, ranks_per_host: int, steps
     times = np.array([sample.median_seconds for sample in samples])
     if not np.all(times > 0.0):
         raise ValueError("a measured time is not positive: the clock is too coarse for this cluster")
-    deviations = np.array([_standard_deviation(sample) for sample in samples])
+    largest_bytes = max((sample.num_bytes for sample in samples), default=0)
+    deviations = np.array([_standard_deviation(sample, largest_bytes) for sample in samples])
     values, half_widths = _least_squares(
         np.stack(columns, axis=1) / deviations[:, None] if columns else np.empty((len(samples), 0)),
         times / deviations,
@@ -205,10 +211,14 @@ def _with_parameters(model: ClusterModel, numbers: Mapping[str, float]) -> Clust
     return replace(model, **numbers)  # type: ignore[arg-type] # All of these fields are floats.
 
 
-def _standard_deviation(sample: Sample) -> float:
+def _standard_deviation(sample: Sample, largest_bytes: int) -> float:
     """Returns the standard deviation of the difference between the measured median and the modelled time."""
     low, high = sample.interval_seconds
-    return math.hypot((high - low) / 2 / HALF_WIDTH_95, _MODEL_ERROR * sample.median_seconds)
+    error = _MODEL_ERROR
+    if sample.num_bytes >= _LARGE_BYTES:
+        # A model's transfers are larger than any sample, and the initial burst of a link distorts the smaller ones.
+        error = min(_MODEL_ERROR * largest_bytes / sample.num_bytes, _MOST_MODEL_ERROR)
+    return math.hypot((high - low) / 2 / HALF_WIDTH_95, error * sample.median_seconds)
 
 
 def _least_squares(

@@ -25,6 +25,17 @@ NUMBERS = (  # Each entry has a field, its label, a scale factor and a unit.
     ("step_seconds", "computation of a step", 1e3, "ms"),
     ("step_jitter", "  its relative standard deviation", 1e2, "%"),
 )
+_MACHINE_NUMBERS = (
+    ("memory_seconds_per_byte", "reading or writing memory", 1e9, "ms/MB"),
+    ("product_seconds_per_byte", "low-rank product", 1e9, "ms/MB"),
+    ("operation_seconds", "starting a tensor operation", 1e6, "us"),
+    ("network_seconds_per_byte", "computation lost to sending", 1e9, "ms/MB"),
+    ("background_share", "computation lost to a busy thread", 1e2, "%"),
+    ("half_precision_seconds_per_byte", "encoding and decoding 16 bits", 1e9, "ms/MB"),
+    ("quantised_seconds_per_byte", "  1 to 8 bits", 1e9, "ms/MB"),
+    ("rotated_seconds_per_byte", "  1 to 8 bits with a rotation", 1e9, "ms/MB"),
+    ("top_k_seconds_per_byte", "  top-k", 1e9, "ms/MB"),
+)
 
 
 def write(calibration: Calibration, path: Path) -> None:
@@ -86,6 +97,9 @@ def print_numbers(calibration: Calibration, path: Path, is_one_host: bool) -> No
         if field.startswith("step_") and uncertainty == 0.0:
             interval = "(given)"
         print(f"{name:40} {factor * value:10.4g} {unit:7} {interval}")
+    print(f"{'round trip between hosts':40} {2e3 * model.latency_seconds:10.4g} ms")
+    for field, name, factor, unit in _MACHINE_NUMBERS:
+        print(f"{name:40} {factor * getattr(model.machine, field):10.4g} {unit}")
     if model.rank_slowness is not None:
         factors = ", ".join(f"{factor:.2f}" for factor in model.rank_slowness)
         print(f"{'ranks compute at different speeds':40} {factors}")
@@ -102,8 +116,9 @@ def print_numbers(calibration: Calibration, path: Path, is_one_host: bool) -> No
         )
     if is_one_host:
         print("warning: all ranks are on one host and count as separate hosts, so no network was measured")
-    print(
-        "the extra overhead for each doubling of the ranks is estimated as the time of two small all-reduces, "
-        f"measured on up to {model.num_ranks} ranks"
-    )
+    if any(sample.kind == "sum" for sample in calibration.samples):
+        print(
+            "the extra overhead for each doubling of the ranks is estimated from two small all-reduces, "
+            f"measured on up to {model.num_ranks} ranks"
+        )
     print(f"\n{path}\n{path.with_suffix('.csv')}")

@@ -15,6 +15,7 @@ from pushreduce.communication.mpi.collectives.plain_mpi import PlainMPI
 from pushreduce.settings.section import BAD_INPUT
 from pushreduce.simulation import measurement
 from pushreduce.simulation.calibration import Calibration, StepTimes, fit, fit_steps
+from pushreduce.simulation.machine_measurement import measure_machine
 from pushreduce.training.device import choose_device
 from pushreduce.training.model import initial_model
 from pushreduce.training.schedule import build_optimizer
@@ -36,7 +37,7 @@ def measure_cluster(
         step: the compute time of a step, or the settings of a run whose step is to be measured.
         say: is called with the name of each measurement before it starts.
     """
-    device = torch.device("cpu") if isinstance(step, StepTimes) else choose_device("auto", communicator)
+    device = choose_device("auto", communicator)
     measurer = measurement.Measurer(
         communicator, PlainMPI(communicator), budget_seconds=budget_seconds, say=say, device=device
     )
@@ -47,7 +48,9 @@ def measure_cluster(
     calibration = fit(
         samples, num_hosts=measurer.num_hosts, ranks_per_host=measurer.ranks_per_host, steps=step
     )
-    return calibration, measurer.is_one_host
+    say("the speed of arithmetic")
+    machine = measure_machine(communicator, calibration.model, device, budget_seconds=budget_seconds)
+    return replace(calibration, model=replace(calibration.model, machine=machine)), measurer.is_one_host
 
 
 def build_step(settings: Settings, communicator: Communicator, device: torch.device) -> Callable[[], None]:
@@ -93,7 +96,7 @@ class Progress:
             measurement.PUT_BYTES,
             measurement.IN_HOST_BYTES,
         )
-        num_stages = 2 + sum(map(len, sizes))
+        num_stages = 3 + sum(map(len, sizes))
         self._bar = None
         if is_shown and sys.stderr.isatty():
             self._bar = tqdm(total=num_stages, bar_format="{l_bar}{bar}| {elapsed}{postfix}")

@@ -1,17 +1,15 @@
 """Times mailbox messages, both as a round trip between two hosts and while every host sends one.
 
-This module defines the sender and receiver of each round and the interval that is timed. The times include the vector
-arithmetic that SGP does for each message. `measurement.py` chooses the message sizes and the number of repetitions.
+This module defines the sender and receiver of each round and the interval that is timed. The times leave out an
+algorithm's arithmetic, which the planner charges separately. `measurement.py` chooses the sizes and the repetitions.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-import numpy as np
-
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.interface.mailbox import Mailbox, Message
+from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.simulation.repetition import READY_SECONDS
 
@@ -27,7 +25,6 @@ class Turns:
         self._mailbox: Mailbox = communicator.open_mailbox(
             TurnTopology(communicator.size, leaders), num_payload_bytes=num_bytes, num_slot_rounds=2
         )
-        self._vector = np.zeros(num_bytes // 4, np.float32)
         self.num_message_bytes = self._mailbox.num_message_bytes
         self.free = self._mailbox.free
 
@@ -73,20 +70,14 @@ class Turns:
         return (alone, at_once) if communicator.rank == first else None
 
     def _send(self, round_number: int) -> None:
-        """Sends half of the vector and keeps the other half, as an SGP round with one receiver does."""
         (to,) = self._mailbox.topology.out_neighbours(self._communicator.rank, round_number)
         self._mailbox.reserve(round_number, to)
-        sent = self._mailbox.outgoing(round_number, [to]).view(np.float32)
-        np.multiply(self._vector, np.float32(0.5), out=sent)
-        self._vector -= sent
+        self._mailbox.outgoing(round_number, [to])
         self._mailbox.send(round_number, [to], 0.5)
 
     def _receive(self, round_number: int) -> None:
         mailbox = self._mailbox
-        mailbox.wait(lambda: mailbox.num_rounds_received > round_number, round_number, self._apply)
-
-    def _apply(self, message: Message) -> None:
-        self._vector += message.payload.view(np.float32)
+        mailbox.wait(lambda: mailbox.num_rounds_received > round_number, round_number, lambda message: None)
 
 
 class TurnTopology(Topology):

@@ -22,7 +22,7 @@ from pushreduce.simulation.calibration import Kind, Sample
 from pushreduce.simulation.mailbox_turns import Turns
 from pushreduce.simulation.repetition import READY_SECONDS, Repetition
 
-AVERAGE_BYTES = (8, 1 << 20, 1 << 22, 1 << 24)
+AVERAGE_BYTES = (8, 1 << 20, 1 << 22, 1 << 24, 1 << 26)
 MESSAGE_BYTES = (8, 1 << 20, 1 << 22, 1 << 24)
 PUT_BYTES = (64, 1 << 20, 1 << 22, 1 << 24)
 """Medium sizes are left out, because a traffic shaper lets short bursts exceed its rate and MPI switches protocols.
@@ -30,6 +30,8 @@ PUT_BYTES = (64, 1 << 20, 1 << 22, 1 << 24)
 With all-reduces of 16 to 256 KiB in the fit, the predicted times for model-sized ones were 4 to 18 % too short.
 """
 IN_HOST_BYTES = (8, 1 << 14, 1 << 17, 1 << 20, 1 << 22)
+_DISTANT_LATENCY_SECONDS = 2e-3
+"""Beyond this latency, the software's share of a small all-reduce cannot be measured, and does not matter."""
 _NUM_WARM_UP_STEPS = 2
 _NUM_STEPS = (5, 200)
 _STEPS_SHARE = 0.2
@@ -97,6 +99,7 @@ class Measurer:
         self.ranks_per_host = 1 if self.is_one_host else ranks_per_host
         self.num_hosts = size // self.ranks_per_host
         self._leaders = range(0, size, self.ranks_per_host)
+        self._is_distant = False
 
     def messages(self) -> list[Sample]:
         """Times plain messages between the first ranks of neighbouring hosts, using each pair in turn."""
@@ -105,13 +108,20 @@ class Measurer:
             self._communicator.barrier()
             return self._plain.message_seconds(*self._neighbours(repetition), num_bytes)
 
-        return [
+        samples = [
             self._sample("message", num_bytes, 2, partial(one, num_bytes))
             for num_bytes in self._repetition.ladder("message", MESSAGE_BYTES)
         ]
+        self._is_distant = samples[0].median_seconds > _DISTANT_LATENCY_SECONDS
+        return samples
 
     def sums(self) -> list[Sample]:
-        """Times 8-byte all-reduces in plain MPI over all ranks, and over half of them if those span several hosts."""
+        """Times 8-byte all-reduces in plain MPI over all ranks, and over half of them if those span several hosts.
+
+        The result is empty if `messages` has found the hosts to be distant.
+        """
+        if self._is_distant:
+            return []
         size = self._communicator.size
         self._say("small all-reduces without Horovod")
         self._repetition.start("sum")

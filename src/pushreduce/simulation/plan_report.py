@@ -10,6 +10,7 @@ from tqdm import tqdm
 
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.settings.atomic_file import write_atomically
+from pushreduce.settings.error_text import listed
 from pushreduce.simulation.accuracy import Accuracies
 from pushreduce.simulation.planning import num_draws_of, predict
 from pushreduce.simulation.recommendation import recommend
@@ -25,12 +26,14 @@ def report_plan(
     *,
     seed: int,
     output: Path,
+    compressions: Sequence[str] = (),
 ) -> None:
     """Prints the tables and the recommendation, draws the plot `output`, and writes .md and .csv files next to it.
 
     Args:
         parameter_bytes: the size of each parameter tensor, in the order of the forward pass.
         counts: the numbers of ranks to predict.
+        compressions: see `predict`.
     """
     predictions = []
     work = sum(num_ranks * num_draws_of(num_ranks) for num_ranks in counts)
@@ -38,7 +41,9 @@ def report_plan(
         for num_ranks in counts:
             bar.set_description(f"{num_ranks} ranks")
             tick = partial(bar.update, num_ranks)
-            predictions += predict(model, parameter_bytes, num_ranks, seed=seed, tick=tick)
+            predictions += predict(
+                model, parameter_bytes, num_ranks, seed=seed, tick=tick, compressions=compressions
+            )
 
     # Importing matplotlib takes a second.
     from pushreduce.simulation.plan_view import draw, to_csv, to_markdown
@@ -47,9 +52,14 @@ def report_plan(
     ranks = f"{model.ranks_per_host} rank{'s'[: model.ranks_per_host > 1]} a host"
     title = (
         f"{num_megabytes:.3g} MB of weights, {1e3 * model.step_seconds:.3g} ms of computation a step, "
-        f"{model.link_bits_per_second / 1e9:.3g} Gbit/s, {ranks}"
+        f"{model.link_bits_per_second / 1e9:.3g} Gbit/s, {2e3 * model.latency_seconds:.3g} ms round trip, {ranks}"
     )
     recommendation = "".join(f"- {advice}\n" for advice in recommend(predictions, accuracies))
+    if compressions:
+        recommendation += (
+            f"- The rows with {listed(list(compressions), 'and')} show only the speed. The plan recommends no "
+            "format whose accuracy it does not know, so compare with --compression none on your own model.\n"
+        )
     text = f"{title}\n\n{to_markdown(predictions, accuracies)}\nRecommendation\n\n{recommendation}"
     print(text)
     write_atomically(output.with_suffix(".md"), text.encode())

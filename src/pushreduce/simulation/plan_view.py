@@ -17,7 +17,7 @@ from matplotlib.ticker import NullLocator, StrMethodFormatter
 
 from pushreduce.communication.simulated.cluster.timeline import Variant
 from pushreduce.simulation.accuracy import Accuracies
-from pushreduce.simulation.planning import Interval, Prediction, baseline, variants
+from pushreduce.simulation.planning import Interval, Prediction, baseline
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 
 CSV_FIELDS = (
@@ -34,13 +34,14 @@ CSV_FIELDS = (
     "speed_up_low",
     "speed_up_high",
     "accuracy",
+    "arithmetic_ms",
 )
 MARKS = {"kept": "✓", "lost": "✗", "open": "?", None: " "}
 """The symbol for each accuracy verdict of `accuracy.py`."""
 
 
 def to_markdown(predictions: Sequence[Prediction], accuracies: Accuracies) -> str:
-    """Returns tables of iteration time, exposed communication, accuracy and speed-up, with one row per variant."""
+    """Returns tables of iteration time, exposed communication, arithmetic, accuracy and speed-up, a row per variant."""
     name, data = baseline().name, "non-IID" if accuracies.is_skewed else "IID"
 
     def speed_up(each: Prediction) -> str:
@@ -51,6 +52,10 @@ def to_markdown(predictions: Sequence[Prediction], accuracies: Accuracies) -> st
         (
             "Exposed communication: time spent waiting per iteration (ms)",
             _table(predictions, lambda each: _milliseconds(each.exposed_seconds)),
+        ),
+        (
+            "Arithmetic: time per iteration for the algorithm's copies, products, encoding and sending (ms)",
+            _table(predictions, lambda each: f"{1e3 * each.arithmetic_seconds:.1f}"),
         ),
         (
             f"Top-1 accuracy minus {name}'s in percentage points, measured with small image classifiers on "
@@ -79,7 +84,8 @@ def to_csv(predictions: Sequence[Prediction], accuracies: Accuracies) -> str:
             for end in (interval.value, interval.low, interval.high)
         ]
         verdict = accuracies.verdict(each.variant, each.num_workers) or "not measured"
-        writer.writerow([each.variant.name, each.num_ranks, each.num_draws, *numbers, verdict])
+        arithmetic = f"{1e3 * each.arithmetic_seconds:.6g}"
+        writer.writerow([each.variant.name, each.num_ranks, each.num_draws, *numbers, verdict, arithmetic])
     return text.getvalue()
 
 
@@ -138,7 +144,7 @@ def _is_better(each: Prediction, accuracies: Accuracies) -> bool:
 
 
 def _variants(predictions: Sequence[Prediction]) -> list[Variant]:
-    return sorted({each.variant for each in predictions}, key=variants().index)
+    return sorted(dict.fromkeys(each.variant for each in predictions), key=lambda variant: variant.demand)
 
 
 def _accuracy_table(predictions: Sequence[Prediction], accuracies: Accuracies) -> str:

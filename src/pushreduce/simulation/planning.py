@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import cache
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,6 +24,7 @@ from pushreduce.communication.simulated.cluster.timeline import (
     draw_compute_seconds,
     host_compute_seconds,
 )
+from pushreduce.compression.cost_model import encoding_of
 
 NUM_WARM_UP, NUM_ITERATIONS = 20, 120
 _MAX_DRAWS, _MIN_DRAWS = 20, 5
@@ -43,6 +45,22 @@ def variants() -> list[Variant]:
     ]
     host_variants = [_with_host_workers(variant) for variant in rank_variants if variant.among_hosts]
     return sorted(rank_variants + host_variants, key=lambda variant: variant.demand)
+
+
+@cache  # The programs are closures, so only a cache makes the variants of two calls equal.
+def compressed_variants(compression: str) -> tuple[Variant, ...]:
+    """Returns the variants with a value of the setting `compression`, apart from those that `variants` lists."""
+    listed, found = variants(), []
+    for plain in listed:
+        if plain.with_compression is None or plain.worker_is_host:
+            continue
+        variant = plain.with_compression(compression)
+        if variant is not None and not any(
+            (each.compression, each.work) == (compression, variant.work) and each.name.startswith(plain.name)
+            for each in listed
+        ):
+            found.append(variant)
+    return tuple(found)
 
 
 def _with_host_workers(variant: Variant) -> Variant:
@@ -92,6 +110,8 @@ class Prediction:
     """The baseline's iteration time divided by this variant's."""
     local_steps: float
     """The mean number of steps that a worker takes between two averages. It is 1 if every step is averaged."""
+    arithmetic_seconds: float = 0.0
+    """The part of an iteration that the algorithm's own arithmetic and its background work take."""
 
 
 def rank_counts(model: ClusterModel, max_ranks: int) -> list[int]:
@@ -112,16 +132,21 @@ def num_draws_of(num_ranks: int) -> int:
     return max(_MIN_DRAWS, min(_MAX_DRAWS, _RANKS_TIMES_DRAWS // num_ranks))
 
 
-def variants_of(model: ClusterModel, num_ranks: int) -> list[Variant]:
-    """Returns the variants that apply to this cluster size.
+def variants_of(model: ClusterModel, num_ranks: int, compressions: Sequence[str] = ()) -> list[Variant]:
+    """Returns the variants that apply to this cluster size, also with each of `compressions`.
 
-    Hosts as workers need several hosts with several ranks each.
+    Hosts as workers need several hosts with several ranks each, and locked vectors need MPI.
     """
     has_host_workers = model.ranks_per_host > 1 and num_ranks > model.ranks_per_host
     return [
         each
-        for each in variants()
-        if (not each.worker_is_host or has_host_workers) and num_ranks >= each.min_workers
+        for each in (
+            *variants(),
+            *(variant for name in compressions for variant in compressed_variants(name)),
+        )
+        if (not each.worker_is_host or has_host_workers)
+        and num_ranks >= each.min_workers
+        and (not each.needs_locks or model.backend == "mpi")
     ]
 
 
@@ -132,6 +157,7 @@ def predict(
     *,
     seed: int,
     tick: Callable[[], object] = lambda: None,
+    compressions: Sequence[str] = (),
 ) -> list[Prediction]:
     """Predicts all variants for one number of ranks, on the same clusters sampled from the model's uncertainty.
 
@@ -140,19 +166,20 @@ def predict(
     Args:
         parameter_bytes: The size in bytes of each model parameter, in forward order.
         tick: A progress callback, which is called after every draw.
+        compressions: Values of the setting `compression` for further variants, in the standard spelling.
     """
-    chosen = variants_of(model, num_ranks)
+    chosen = variants_of(model, num_ranks, compressions)
     num_draws = num_draws_of(num_ranks)
-    # The first axis holds the iteration time, the exposed time and the local steps.
-    times = np.empty((3, num_draws, len(chosen)))
+    # The first axis holds the iteration time, the exposed time, the local steps and the arithmetic.
+    times = np.empty((4, num_draws, len(chosen)))
     for draw in range(num_draws):
         random = np.random.default_rng([seed, num_ranks, draw])
         drawn = model.drawn(random)
         compute = draw_compute_seconds(drawn, NUM_ITERATIONS, num_ranks, random)
         for index, variant in enumerate(chosen):
-            times[:, draw, index] = _simulate(variant, drawn, parameter_bytes, compute)
+            times[:, draw, index] = simulate_variant(variant, drawn, parameter_bytes, compute)
         tick()
-    iteration, exposed, local_steps = times
+    iteration, exposed, local_steps, arithmetic = times
     speed_up = iteration[:, [chosen.index(baseline())]] / iteration
     return [
         Prediction(
@@ -164,26 +191,36 @@ def predict(
             exposed_seconds=_interval(exposed[:, index], is_ratio=False),
             speed_up=_interval(speed_up[:, index], is_ratio=True),
             local_steps=float(local_steps[:, index].mean()),
+            arithmetic_seconds=float(arithmetic[:, index].mean()),
         )
         for index, variant in enumerate(chosen)
     ]
 
 
-def _simulate(
+def simulate_variant(
     variant: Variant, model: ClusterModel, parameter_bytes: Sequence[int], compute_seconds: Seconds
-) -> tuple[float, float, float]:
-    """Returns the iteration time and the exposed time in seconds, and the number of local steps per average."""
+) -> tuple[float, float, float, float]:
+    """Returns the iteration time, the exposed time, the local steps per average and the time of the arithmetic.
+
+    Args:
+        compute_seconds: The compute times [iterations, ranks], with more than `NUM_WARM_UP` + 1 iterations.
+    """
     worker_seconds = compute_seconds
     if variant.worker_is_host:
         worker_seconds = host_compute_seconds(model, compute_seconds, sum(parameter_bytes))
         model = model.leaders()
-    timeline = variant.program(model, parameter_bytes, worker_seconds)
+    encoding = encoding_of(variant.compression, parameter_bytes)
+    charge = variant.work.charge(
+        model, parameter_bytes, worker_seconds.shape[1], float(worker_seconds.mean()), encoding
+    )
+    timeline = variant.program(model, parameter_bytes, worker_seconds + charge.concurrent_seconds)
     # Waiting within a host also counts as exposed time.
     in_host = float(worker_seconds.mean() - compute_seconds.mean())
     return (
-        timeline.iteration_seconds(NUM_WARM_UP),
+        timeline.iteration_seconds(NUM_WARM_UP) + charge.serial_seconds,
         timeline.mean_blocked_seconds(NUM_WARM_UP) + in_host,
         timeline.local_steps(),
+        charge.concurrent_seconds + charge.serial_seconds,
     )
 
 

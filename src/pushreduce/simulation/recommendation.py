@@ -80,7 +80,9 @@ def recommend(predictions: Sequence[Prediction], accuracies: Accuracies) -> list
     """
     by_num_ranks: dict[int, list[Prediction]] = {}
     for each in predictions:
-        by_num_ranks.setdefault(each.num_ranks, []).append(each)
+        # Compression is always faster on a slow link, so without evidence it is not even suggested for a trial.
+        if each.variant.compression == "none" or Accuracies().of(each.variant):
+            by_num_ranks.setdefault(each.num_ranks, []).append(each)
     # The baseline is chosen for one of two reasons: no variant is faster, or the faster ones may lose accuracy.
     choices = [
         (choose(same_size, accuracies), bool(_faster(same_size))) for same_size in by_num_ranks.values()

@@ -18,6 +18,8 @@ READY_SECONDS = 5e-3
 _ALWAYS_MEASURED_BYTES = 1 << 20
 """Sizes up to this one are measured even if the budget is too small for them."""
 _NUM_REPETITIONS = (5, 25)
+_NUM_SLOW_REPETITIONS, _SLOW_SECONDS = 3, 0.2
+"""An operation that takes this long, as on a distant link, varies little and needs fewer repetitions."""
 # The first all-reduces under a new name need a full negotiation, and every slot and buffer must be touched once.
 _NUM_WARM_UPS = 2
 _SHARES: dict[Kind, float] = {
@@ -46,15 +48,19 @@ class Repetition:
     def ladder(self, kind: Kind, sizes: Sequence[int]) -> Iterator[int]:
         """Yields the sizes in ascending order until the budget for this kind of measurement runs out."""
         self.start(kind)
+        fixed_seconds = 0.0
         for index, num_bytes in enumerate(sizes):
             self._num_sizes_left = len(sizes) - index
             if num_bytes > _ALWAYS_MEASURED_BYTES:
                 growth = num_bytes / sizes[index - 1]
-                fewest_seconds = (_NUM_WARM_UPS + _NUM_REPETITIONS[0]) * growth * self._repetition_seconds
-                if self._from_rank_0(self._seconds_left() < fewest_seconds):
+                # The time of the smallest size is mostly round trips, which do not grow with the size.
+                seconds = fixed_seconds + growth * max(0.0, self._repetition_seconds - fixed_seconds)
+                if self._from_rank_0(self._seconds_left() < (_NUM_WARM_UPS + _fewest(seconds)) * seconds):
                     return
             self._say(f"{kind}s of {format_bytes(num_bytes)}")
             yield num_bytes
+            if index == 0:
+                fixed_seconds = self._repetition_seconds
 
     def start(self, kind: Kind) -> None:
         """Starts the budget for this kind of measurement. `ladder` calls this itself."""
@@ -76,7 +82,7 @@ class Repetition:
         start = clock.now()
         found = [one(_NUM_WARM_UPS)]
         self._repetition_seconds = clock.now() - start
-        fewest, most = _NUM_REPETITIONS
+        fewest, most = _fewest(self._repetition_seconds), _NUM_REPETITIONS[1]
         affordable = self._seconds_left() / self._num_sizes_left / max(self._repetition_seconds, 1e-9)
         num_repetitions = self._from_rank_0(int(min(most, max(fewest, affordable))))
         found += [one(_NUM_WARM_UPS + repetition) for repetition in range(1, num_repetitions)]
@@ -85,6 +91,11 @@ class Repetition:
     def _from_rank_0(self, value: T) -> T:
         """Returns rank 0's `value`, so that all ranks make the same decision even if their clocks disagree."""
         return self._communicator.allgather(value)[0]
+
+
+def _fewest(seconds: float) -> int:
+    """Returns the smallest number of repetitions of an operation that takes `seconds`."""
+    return _NUM_SLOW_REPETITIONS if seconds > _SLOW_SECONDS else _NUM_REPETITIONS[0]
 
 
 def format_bytes(num_bytes: int) -> str:

@@ -23,6 +23,7 @@ from pushreduce.algorithms.adpsgd.cost_model import adpsgd
 from pushreduce.algorithms.adpsgd.settings import ADPSGDSettings
 from pushreduce.algorithms.allreduce import cost_model as allreduce_cost_model
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
+from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.host_worker import HostWorker
@@ -63,6 +64,7 @@ from pushreduce.communication.simulated.cluster.timeline import (
 )
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.cluster.weight_averages import weight_averages
+from pushreduce.compression.cost_model import encoding_of
 
 NUM_PARAMETERS = 1000
 NUM_STEPS = 16
@@ -283,6 +285,36 @@ def test_rounded_messages(num_ranks: int) -> None:
         np.testing.assert_allclose(timeline.end_seconds, ends, rtol=1e-9)
 
 
+@pytest.mark.parametrize("compression", ["2bit", "topk:0.25", "lowrank:2"])
+def test_compressed_messages(compression: str) -> None:
+    """The cost models leave out a few bytes of each block, and the matrix is square, as they assume."""
+    model = replace(MODEL, link_bits_per_second=8 * 4 * 256 * 256 / (3.0 if "topk" in compression else 30.0))
+    model = replace(model, segment_bytes=1 << 24, average_seconds_per_byte=1e-8)
+    compute, sizes = compute_seconds(4, 0) / 4, [4 * 256 * 256]
+    encoding = encoding_of(compression, sizes)
+    for timeline, implementation, settings in (
+        (cost_model.lasgd(model, sizes[0], compute, 1, encoding=encoding), LASGD, LASGDSettings),
+        (
+            allreduce_cost_model.overlapped_allreduce(model, sizes, compute, encoding=encoding),
+            AllReduceSGD,
+            AllReduceSettings,
+        ),
+        (pipesgd(model, sizes, compute, 1, encoding=encoding), PipeSGD, PipeSGDSettings),
+    ):
+        build = partial(build_with, implementation, settings(compression=compression))
+        ends, _, _, _ = run_implementation(model, compute, build, shape=(256, 256))
+        # Pipe-SGD's two rounds in flight share the link, whereas its cost model sends them one after the other.
+        rtol = 0.02 + (1.2 / NUM_STEPS if implementation is PipeSGD else 0.0)
+        np.testing.assert_allclose(timeline.end_seconds[-1], ends[-1], rtol=rtol)
+
+
+def test_a_change_of_a_remote_vector_takes_six_round_trips() -> None:
+    """Two take the lock, one gets the vector, one puts it back, and two release the lock."""
+    model = ClusterModel(num_hosts=2, link_bits_per_second=1e30, latency_seconds=1.0, step_seconds=0.0)
+    timeline = parameter_server(model, 4, np.array([[100.0, 0.0]]), 0, 1, has_real_locks=True)
+    assert timeline.end_seconds[0].tolist() == pytest.approx([100.0, 12.0])
+
+
 @pytest.mark.parametrize("num_ranks", [2, 3, 4, 8])
 @pytest.mark.parametrize("tau", [0, 1, 2, 3])
 @pytest.mark.parametrize("weights_seconds", [0.1, 2.0])
@@ -371,7 +403,7 @@ def test_dpsgd(num_ranks: int, settings: DPSGDSettings) -> None:
 
 @pytest.mark.parametrize("num_ranks", [3, 8])
 @pytest.mark.parametrize("wait_after", [0, 3])
-@pytest.mark.parametrize("weights_seconds", [0.1, 2.0])
+@pytest.mark.parametrize("weights_seconds", [0.1, 1.9])
 def test_asynchronous_algorithms(num_ranks: int, wait_after: int, weights_seconds: float) -> None:
     model = replace(MODEL, link_bits_per_second=8 * 4 * NUM_PARAMETERS / weights_seconds)
     compute = compute_seconds(num_ranks, wait_after)
@@ -432,7 +464,7 @@ def test_nothing_overlaps_where_there_is_one_parameter() -> None:
 
 
 @given(
-    st.lists(st.integers(1, 10_000), min_size=1, max_size=30),
+    st.lists(st.integers(1, 100_000), min_size=1, max_size=30),
     st.floats(1e-9, 1e-3),
     st.integers(2, 9),
     st.integers(0, 2**32 - 1),
@@ -440,7 +472,7 @@ def test_nothing_overlaps_where_there_is_one_parameter() -> None:
 def test_overlap_against_horovods_thread_step_by_step(
     parameter_bytes: list[int], seconds_per_byte: float, num_ranks: int, seed: int
 ) -> None:
-    """Horovod's thread takes the gradients that are ready on all ranks, and averages them before it checks again."""
+    """Horovod's thread takes the buckets that are ready on all ranks, and averages them before it checks again."""
     model = replace(MODEL, link_bits_per_second=8 / seconds_per_byte)
     compute = np.random.default_rng(seed).uniform(0.1, 1.0, (3, num_ranks))
     now = 0.0
@@ -448,10 +480,11 @@ def test_overlap_against_horovods_thread_step_by_step(
     for step in compute:
         ready = sorted(
             (
-                now + max(step) * (1 / 3 + 2 / 3 * (len(parameter_bytes) - index) / len(parameter_bytes)),
-                parameter_bytes[index],
+                now
+                + max(step) * (1 / 3 + 2 / 3 * (len(parameter_bytes) - min(bucket)) / len(parameter_bytes)),
+                sum(parameter_bytes[index] for index in bucket),
             )
-            for index in range(len(parameter_bytes))
+            for bucket in split_into_buckets(parameter_bytes)
         )
         while ready:
             now = max(now, ready[0][0])

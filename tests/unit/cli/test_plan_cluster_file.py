@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from pushreduce.cli import plan
+from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.settings.section import SettingsError
 
 EXAMPLE = re.findall(r"^    (\w+: .*)$", plan.build_parser().format_help(), flags=re.MULTILINE)
-MODEL = ClusterModel(num_hosts=4, link_bits_per_second=1e9, latency_seconds=1e-4, step_seconds=0.5)
+MODEL = ClusterModel(
+    num_hosts=4,
+    link_bits_per_second=1e9,
+    latency_seconds=1e-4,
+    step_seconds=0.5,
+    machine=TYPICAL_MACHINES["gpu"],
+)
+WITHOUT_DELAY = "num_hosts: 4\nlink_bits_per_second: 1e9\nstep_seconds: 0.5\n"
 
 
 def model_of(file: Path, *options: str) -> ClusterModel:
@@ -28,6 +37,47 @@ def test_the_example_of_the_help_is_a_cluster_file(tmp_path: Path) -> None:
 def test_the_option_supplies_a_missing_step_time(tmp_path: Path) -> None:
     (tmp_path / "cluster.yaml").write_text("\n".join(line for line in EXAMPLE if "step_seconds" not in line))
     assert model_of(tmp_path / "cluster.yaml", "--step-seconds", "0.5") == MODEL
+
+
+@pytest.mark.parametrize(
+    ("line", "options"),
+    [
+        ("latency_seconds: 0.025", []),
+        ("round_trip_ms: 50", []),
+        ("Round-Trip-MS: '50'", []),
+        ("", ["--round-trip-ms", "50"]),
+        ("round_trip_ms: 2\nrelative_uncertainty: {latency_seconds: 0.5}", ["--round-trip-ms", "50"]),
+    ],
+)
+def test_each_way_to_give_a_round_trip(line: str, options: list[str], tmp_path: Path) -> None:
+    (tmp_path / "cluster.yaml").write_text(WITHOUT_DELAY + line)
+    assert model_of(tmp_path / "cluster.yaml", *options) == replace(MODEL, latency_seconds=0.025)
+
+
+def test_a_device_fills_in_the_figures_that_the_file_omits(tmp_path: Path) -> None:
+    file = tmp_path / "cluster.yaml"
+    file.write_text(WITHOUT_DELAY + "round_trip_ms: 1\ndevice: CPU\nmachine: {operation_seconds: 0.25}")
+    assert model_of(file).machine == replace(TYPICAL_MACHINES["cpu"], operation_seconds=0.25)
+    chosen = model_of(file, "--device", "gpu", "--backend", "torch")
+    assert (chosen.machine, chosen.backend) == (TYPICAL_MACHINES["gpu"], "torch")
+
+
+@pytest.mark.parametrize(
+    ("line", "options", "message"),
+    [
+        ("round_trip_ms: 50\nlatency_seconds: 0.025", [], "describe the same delay: remove one"),
+        ("round_trip_ms: 50ms", [], "round_trip_ms is '50ms': give the milliseconds .* without a unit"),
+        ("round_trip_ms: -1", [], "round_trip_ms is -1: give the milliseconds"),
+        ("", ["--round-trip-ms", "-1"], "--round-trip-ms is -1.0: give the milliseconds"),
+        ("round_trip_ms: 1\ndevice: [tpu]", [], r"device is \['tpu'\]: choose gpu or cpu"),
+    ],
+)
+def test_mistakes_in_the_round_trip_and_the_device(
+    line: str, options: list[str], message: str, tmp_path: Path
+) -> None:
+    (tmp_path / "cluster.yaml").write_text(WITHOUT_DELAY + line)
+    with pytest.raises(SettingsError, match=message):
+        model_of(tmp_path / "cluster.yaml", *options)
 
 
 def test_errors_name_all_missing_keys_and_point_to_the_example(tmp_path: Path) -> None:

@@ -135,6 +135,18 @@ def test_parameters_stay_non_negative_if_all_reduces_are_faster_than_the_links()
     assert 1e9 < calibration.model.link_bits_per_second < 1.3e9
 
 
+def test_the_largest_sizes_decide_the_rate() -> None:
+    """A link that passes its first 128 KiB at once makes a transfer of 1 MiB look 14 % faster than it is."""
+    model = replace(MODEL, ranks_per_host=1, average_seconds_per_byte=0.0, put_seconds_per_byte=0.0)
+    burst_seconds = 8 * (1 << 17) / model.link_bits_per_second
+    samples = [
+        replace(each, seconds=(each.median_seconds - burst_seconds * (each.num_bytes >= 1 << 20),))
+        for each in samples_of(model)
+        if not 1 << 10 < each.num_bytes < 1 << 20
+    ]
+    assert fitted(model, samples).model.link_bits_per_second == pytest.approx(1e9, rel=0.02)
+
+
 def test_unmeasured_parameters_stay_zero() -> None:
     alone = replace(MODEL, ranks_per_host=1)
     model = fitted(alone, samples_of(alone)).model

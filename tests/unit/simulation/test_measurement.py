@@ -48,6 +48,10 @@ class VirtualMPI:
 
     def sum_seconds(self, num_ranks: int) -> float | None:
         seconds = self._model.average_overhead_seconds_per_doubling / 2 * math.log2(num_ranks)
+        num_messages = {2: 1, 3: 3, 4: 2}[
+            self._model.host_of(num_ranks - 1) + 1
+        ]  # The third host needs a partner.
+        seconds += num_messages * self._model.latency_seconds
         return seconds if self._communicator.rank == 0 else None
 
     def host_sum_seconds(self, num_bytes: int) -> float | None:
@@ -115,6 +119,16 @@ def test_the_budget_decides_how_large_messages_become() -> None:
         took.append(seconds)
     assert 1 << 20 <= largest[0] < 1 << 22 <= largest[1]
     assert 0.2 * 30.0 < took[1] < 1.2 * 30.0
+
+
+def test_a_distant_link_is_calibrated_within_the_budget() -> None:
+    far = replace(MODEL, num_hosts=2, latency_seconds=0.075, average_overhead_seconds_per_doubling=0.0)
+    calibration, seconds = calibrated(far, budget_seconds=60.0)
+    assert seconds < 1.1 * 60.0  # This is simulated time.
+    assert calibration.model.latency_seconds == pytest.approx(0.075, rel=1e-4)
+    assert calibration.model.link_bits_per_second == pytest.approx(1e9, rel=1e-4)
+    # Round trips must not be mistaken for a slow link, on which large messages would not fit the budget.
+    assert max(each.num_bytes for each in calibration.samples if each.kind == "average") >= 1 << 24
 
 
 def test_noise_is_seen_as_uncertainty() -> None:

@@ -18,6 +18,7 @@ from pushreduce.simulation.planning import (
     Interval,
     Prediction,
     baseline,
+    compressed_variants,
     num_draws_of,
     predict,
     rank_counts,
@@ -128,6 +129,34 @@ def test_recommended_options_are_valid_training_options(variant: planning.Varian
     assert (settings.worker == "host") == variant.worker_is_host
 
 
+@pytest.mark.parametrize("compression", ["float16", "bfloat16", "2bit:hadamard", "topk:0.03", "lowrank:8"])
+def test_compressed_variants_are_valid_and_new(compression: str) -> None:
+    found = compressed_variants(compression)
+    for variant in found:
+        parse(variant.options.split())
+    names = [each.name for each in (*variants(), *found)]
+    assert len(set(names)) == len(names)
+    assert f"SGD-AR, {compression}" in names
+    assert (f"SGP, {compression}" in names) == compression.endswith("float16")
+    assert "Pipe-SGD(1), damped, lowrank:8" not in names  # It is listed as "rank 8", with its accuracy.
+
+
+def test_formats_without_a_measured_accuracy_are_shown_but_never_advised() -> None:
+    slow = replace(MODEL, link_bits_per_second=2e7)
+    predictions = predict(slow, SIZES, 2, seed=0, compressions=["1bit"])
+    assert by_name(predictions)["SGD-AR, 1bit"].speed_up.low > 5
+    for accuracies in (Accuracies(), Accuracies(is_skewed=True), Accuracies(tolerance=0.0)):
+        advice = " ".join(recommend(predictions, accuracies))
+        assert "1bit" not in advice
+        assert "bfloat16" not in advice
+
+
+def test_the_torch_backend_has_no_algorithms_that_need_locks() -> None:
+    on_mpi, on_torch = (planning.variants_of(replace(MODEL, backend=name), 4) for name in ("mpi", "torch"))
+    missing = {each.options.split()[1] for each in on_mpi if each not in on_torch}
+    assert missing == {"adpsgd", "easgd", "parameter-server", "preduce"}
+
+
 def test_names_and_programs_are_unique() -> None:
     assert len({each.name for each in variants()}) == len(variants())
     assert variants()[1] == baseline()
@@ -146,9 +175,11 @@ def test_tables_hold_every_prediction(tmp_path: Path) -> None:
         assert float(row["iteration_ms"]) == pytest.approx(1e3 * each.iteration_seconds.value, rel=1e-5)
         assert float(row["speed_up_high"]) == pytest.approx(each.speed_up.high, rel=1e-5)
     markdown = to_markdown(predictions, Accuracies())
-    iterations, exposed, accuracies, speed_ups = (part.splitlines() for part in markdown.split("\n\n")[1::2])
+    iterations, exposed, arithmetic, accuracies, speed_ups = (
+        part.splitlines() for part in markdown.split("\n\n")[1::2]
+    )
     assert len({line.count("|") for line in accuracies if line.startswith("|")}) == 1
-    for table in (iterations, exposed, speed_ups):
+    for table in (iterations, exposed, arithmetic, speed_ups):
         table_rows = [line for line in table if line.startswith("|")]
         assert len({line.count("|") for line in table_rows}) == 1
         assert [cell.strip() for cell in table_rows[0].split("|")[1:-1]] == ["ranks", "2", "4"]

@@ -8,10 +8,17 @@ from pushreduce.algorithms.adpsgd.partners import is_passive, partner_of
 from pushreduce.communication.simulated.cluster.locked_vectors import Target, asynchronous_exchanges
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Program, Seconds, Timeline, Variant
+from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ, Work
 
 
 def adpsgd(
-    model: ClusterModel, num_model_bytes: int, compute_seconds: Seconds, exchange_steps: int, seed: int = 0
+    model: ClusterModel,
+    num_model_bytes: int,
+    compute_seconds: Seconds,
+    exchange_steps: int,
+    seed: int = 0,
+    *,
+    has_real_locks: bool = False,
 ) -> Timeline:
     """Returns the timeline of AD-PSGD. An active worker updates a passive worker's vector, and a passive worker its
     own.
@@ -21,6 +28,7 @@ def adpsgd(
         compute_seconds: the compute times [iterations, workers].
         exchange_steps: the staleness.
         seed: the seed from which partners are drawn.
+        has_real_locks: see `Vectors`.
     """
     num_workers = compute_seconds.shape[1]
 
@@ -28,13 +36,27 @@ def adpsgd(
         owner = rank if is_passive(rank) else partner_of(rank, exchange, num_workers, seed)
         return ((owner, num_model_bytes),)
 
-    return asynchronous_exchanges(model, compute_seconds, targets, period=1, wait_after=exchange_steps)
+    return asynchronous_exchanges(
+        model, compute_seconds, targets, period=1, wait_after=exchange_steps, has_real_locks=has_real_locks
+    )
 
 
 def _program(exchange_steps: int) -> Program:
     return lambda model, parameter_bytes, compute: adpsgd(
-        model, sum(parameter_bytes), compute, exchange_steps
+        model, sum(parameter_bytes), compute, exchange_steps, has_real_locks=True
     )
 
 
-VARIANTS = (Variant("AD-PSGD", "--algorithm adpsgd", _program(1), demand=45.0, among_hosts=True),)
+# The change under the lock takes about as many passes as the snapshot and the update together.
+_WORK = Work(passes=2 * (COPY + 2 * ADD) + READ, num_peers=1, overlap=1.0)
+VARIANTS = (
+    Variant(
+        "AD-PSGD",
+        "--algorithm adpsgd",
+        _program(1),
+        demand=45.0,
+        among_hosts=True,
+        work=_WORK,
+        needs_locks=True,
+    ),
+)

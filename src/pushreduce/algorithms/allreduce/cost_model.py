@@ -7,12 +7,16 @@ all-reduce comes from `communication/simulated/cluster/model.py`, and the caller
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
+from functools import cache
 
 import numpy as np
 
+from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
+from pushreduce.communication.simulated.cluster.encoding import FLOAT32, HALF_PRECISION, Encoding
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import FORWARD_SHARE, Seconds, Timeline, Variant
+from pushreduce.communication.simulated.cluster.work import ADD, COPY, Work
+from pushreduce.compression.cost_model import compressible, in_bfloat16
 
 
 def allreduce(
@@ -35,7 +39,12 @@ def allreduce(
     num_workers = compute_seconds.shape[1]
     seconds = model.average_seconds(sum(parameter_bytes), num_workers, is_rounded=is_rounded)
     if has_counters:
-        seconds += _counters_seconds(model, len(parameter_bytes), num_workers)
+        counters = _counters_seconds(model, len(parameter_bytes), num_workers)
+        seconds = (
+            max(seconds, model.negotiation_seconds(num_workers) + counters)
+            if is_rounded
+            else seconds + counters
+        )
     return _synchronous_timeline(compute_seconds, compute_seconds.max(axis=1) + seconds)
 
 
@@ -46,34 +55,32 @@ def overlapped_allreduce(
     *,
     has_counters: bool = True,
     is_rounded: bool = False,
+    encoding: Encoding = FLOAT32,
 ) -> Timeline:
     """Returns the timeline of SGD-AR when gradients are sent during the backward pass, as in PyTorch DDP.
 
-    The forward pass takes the share of a step that `training/compute/emulated_compute.py` gives it. In the remaining
-    time,
-    the gradients become ready at equal intervals, from the last parameter to the first. Whenever the link is idle, it
-    averages all gradients that are ready on every rank, and later gradients wait for the next cycle. The model assumes
-    that
-    rounded gradients are fused too, and that the two stages of their all-reduce run one after the other.
+    The forward pass takes `FORWARD_SHARE` of a step. In the remaining time, the gradients become ready at equal
+    intervals, from the last parameter to the first. Whenever the link is idle, it averages all buckets that are
+    complete on every rank, and later ones wait for the next cycle.
 
-    See `allreduce` for the arguments.
+    See `allreduce` for the arguments. `is_rounded` stands for an `encoding` in 16 bits.
     """
-    num_workers = compute_seconds.shape[1]
-    num_parameters = len(parameter_bytes)
-    sums = np.concatenate(([0], np.cumsum(parameter_bytes[::-1], dtype=np.int64)))
-    ready_shares = FORWARD_SHARE + (1 - FORWARD_SHARE) * np.arange(1, num_parameters + 1) / num_parameters
-    known: dict[int, float] = {}  # Caches the duration of an all-reduce by its size, because few sizes occur.
-
-    def average_seconds(num_bytes: int) -> float:
-        if num_bytes not in known:
-            known[num_bytes] = model.average_seconds(num_bytes, num_workers, is_rounded=is_rounded)
-        return known[num_bytes]
+    encoding = HALF_PRECISION if is_rounded else encoding
+    num_workers, num_parameters = compute_seconds.shape[1], len(parameter_bytes)
+    buckets = split_into_buckets(parameter_bytes)
+    sums = np.cumsum(
+        [0, *(sum(parameter_bytes[index] for index in bucket) for bucket in buckets)], dtype=np.int64
+    )
+    ready_shares = FORWARD_SHARE + (1 - FORWARD_SHARE) * np.cumsum(list(map(len, buckets))) / num_parameters
+    # With a codec, the latencies of consecutive buckets overlap, so only those of the last one count.
+    seconds_of = encoding.busy_seconds if encoding.codec and num_workers > 1 else encoding.average_seconds
+    average_seconds = cache(lambda num_bytes: seconds_of(model, num_bytes, num_workers))
 
     # All ranks start an iteration together, so a gradient is ready everywhere once it is ready on the slowest rank. The
     # iterations are independent, so each pass of the loop handles the k-th all-reduce of every iteration.
     slowest = compute_seconds.max(axis=1)
     now, num_sent = np.zeros(len(slowest)), np.zeros(len(slowest), np.int64)
-    while len(left := np.flatnonzero(num_sent < num_parameters)):
+    while len(left := np.flatnonzero(num_sent < len(buckets))):
         first = num_sent[left]
         begin = np.maximum(now[left], ready_shares[first] * slowest[left])
         is_timed = slowest[left] > 0  # Without compute time, all gradients are ready at once.
@@ -83,8 +90,12 @@ def overlapped_allreduce(
         num_bytes = sums[num_ready] - sums[first]
         now[left] = begin + [average_seconds(each) for each in num_bytes.tolist()]
         num_sent[left] = num_ready
-    if has_counters:  # The counters are sent with the last gradients.
-        now += _counters_seconds(model, num_parameters, num_workers)
+    counters = _counters_seconds(model, num_parameters, num_workers) if has_counters else 0.0
+    if encoding.codec is None:
+        now += counters  # They are sent with the last gradients.
+    else:
+        counted = slowest + model.negotiation_seconds(num_workers) + counters if has_counters else 0.0
+        now = np.maximum(now + encoding.idle_seconds(model, num_workers), counted)
     return _synchronous_timeline(compute_seconds, now)
 
 
@@ -104,13 +115,21 @@ def _synchronous_timeline(compute_seconds: Seconds, iteration_seconds: Seconds) 
     return Timeline(compute_seconds, ends)
 
 
+def _program(
+    model: ClusterModel, parameter_bytes: Sequence[int], compute: Seconds, encoding: Encoding
+) -> Timeline:
+    return overlapped_allreduce(model, parameter_bytes, compute, encoding=encoding)
+
+
+# Each gradient is copied into its bucket, or added to its residual, by a hook in the backward pass.
+_WORK = Work(passes=COPY, operations_per_parameter=2, is_serial=False, overlap=1 - FORWARD_SHARE)
+_SGD_AR = compressible(
+    "SGD-AR", "--algorithm allreduce", _program, demand=0.0, work=_WORK, added_passes=ADD - COPY
+)
 VARIANTS = (
-    Variant("SGD-AR, no overlap", "", allreduce, demand=-1.0),
-    Variant("SGD-AR", "--algorithm allreduce", overlapped_allreduce, demand=0.0),
     Variant(
-        "SGD-AR, bfloat16",
-        "--algorithm allreduce --wire-dtype bfloat16",
-        partial(overlapped_allreduce, is_rounded=True),
-        demand=1.0,
+        "SGD-AR, no overlap", "", allreduce, demand=-1.0, work=Work(passes=COPY, operations_per_parameter=2)
     ),
+    _SGD_AR,
+    in_bfloat16(_SGD_AR),
 )

@@ -8,13 +8,18 @@ If whole hosts are the workers (`--worker host`), pass `model.leaders()` and `ho
 
 from __future__ import annotations
 
+import math
 from collections import Counter
+from dataclasses import replace
 
 import numpy as np
 
+from pushreduce.communication.simulated.cluster.encoding import FLOAT32, Encoding
 from pushreduce.communication.simulated.cluster.model import ClusterModel
-from pushreduce.communication.simulated.cluster.timeline import Program, Seconds, Timeline, Variant
+from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline, Variant
 from pushreduce.communication.simulated.cluster.weight_averages import CONTROL_COUNTER_BYTES, weights_seconds
+from pushreduce.communication.simulated.cluster.work import ADD, COPY, Work
+from pushreduce.compression.cost_model import EncodedProgram, compressible, in_bfloat16
 
 
 def lasgd(
@@ -24,6 +29,7 @@ def lasgd(
     tau_max: int,
     *,
     is_rounded: bool = False,
+    encoding: Encoding = FLOAT32,
 ) -> Timeline:
     """Returns the timeline of LASGD, whose workers take local steps while an all-reduce of the weights is in flight.
 
@@ -34,12 +40,12 @@ def lasgd(
         num_model_bytes: the size of the weights.
         compute_seconds: the compute times [iterations, workers]. A worker that has taken all its steps still takes part
             in the all-reduces, as it does in `finish()`.
-        is_rounded: whether the weights are sent in bfloat16 or float16.
+        is_rounded, encoding: see `weights_seconds`.
     """
     num_iterations, num_workers = compute_seconds.shape
     num_bytes = num_model_bytes + CONTROL_COUNTER_BYTES
-    # The first all-reduce is never rounded.
-    average_seconds = weights_seconds(model, num_bytes, num_workers, is_rounded=False)
+    # The first all-reduce is never compressed.
+    average_seconds = weights_seconds(model, num_bytes, num_workers)
     ends = np.empty_like(compute_seconds)
     steps_per_average: Counter[int] = Counter()
     ends[0] = compute_seconds[0]  # The first step waits for nothing, and every worker posts after it.
@@ -68,24 +74,34 @@ def lasgd(
             has_steps = num_steps[workers] < num_iterations
             now[workers[~has_steps]] = done_seconds
             workers = workers[has_steps]
-        average_seconds = weights_seconds(model, num_bytes, num_workers, is_rounded=is_rounded)
+        average_seconds = weights_seconds(
+            model, num_bytes, num_workers, is_rounded=is_rounded, encoding=encoding
+        )
     return Timeline(compute_seconds, ends, steps_per_average=+steps_per_average)
 
 
-def _program(tau_max: int, *, is_rounded: bool = False) -> Program:
-    return lambda model, parameter_bytes, compute: lasgd(
-        model, sum(parameter_bytes), compute, tau_max, is_rounded=is_rounded
+def _program(tau_max: int) -> EncodedProgram:
+    return lambda model, parameter_bytes, compute, encoding: lasgd(
+        model, sum(parameter_bytes), compute, tau_max, encoding=encoding
     )
 
 
+def _variant(name: str, options: str, tau_max: int, demand: float) -> Variant:
+    """The arithmetic is x += z - s and the snapshot. Compression adds that of `compression/differences.py`."""
+    work = Work(passes=2 * ADD + COPY, overlap=1.0, max_steps=tau_max or math.inf)
+    return compressible(
+        name, options, _program(tau_max), demand=demand, work=work, added_passes=3 * ADD + COPY
+    )
+
+
+_LASGD = replace(_variant("LASGD(1)", "--algorithm lasgd", 1, 10.0), among_hosts=True)
 VARIANTS = (
-    Variant("LASGD(1)", "--algorithm lasgd", _program(1), demand=10.0, among_hosts=True),
-    Variant(
-        "LASGD(1), bfloat16",
-        "--algorithm lasgd --wire-dtype bfloat16",
-        _program(1, is_rounded=True),
-        demand=11.0,
+    _LASGD,
+    in_bfloat16(_LASGD),
+    _variant("LASGD(5)", "--algorithm lasgd --tau-max 5", 5, 50.0),
+    replace(
+        _variant("LASGD(inf)", "--algorithm lasgd --tau-max 0", 0, 60.0),
+        never_waits=True,
+        with_compression=None,
     ),
-    Variant("LASGD(5)", "--algorithm lasgd --tau-max 5", _program(5), demand=50.0),
-    Variant("LASGD(inf)", "--algorithm lasgd --tau-max 0", _program(0), demand=60.0, never_waits=True),
 )

@@ -7,19 +7,20 @@ all-reduce comes from `communication/simulated/cluster/model.py`, and the caller
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 
 from pushreduce.communication.simulated.cluster.average_queue import AverageQueue
+from pushreduce.communication.simulated.cluster.encoding import FLOAT32, Encoding
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import (
-    Program,
     Seconds,
     Timeline,
-    Variant,
-    factor_bytes,
 )
 from pushreduce.communication.simulated.cluster.weight_averages import CONTROL_COUNTER_BYTES
+from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ, Work
+from pushreduce.compression.cost_model import compressible, encoding_of
 
 _CONTRIBUTION_BYTES = 4
 """The size of an entry of `Contributions`, which has one per parameter, one learning rate and the number of samples."""
@@ -31,6 +32,8 @@ def pipesgd(
     compute_seconds: Seconds,
     pipeline_steps: int,
     sent_rank: int | None = None,
+    *,
+    encoding: Encoding = FLOAT32,
 ) -> Timeline:
     """Returns the timeline of Pipe-SGD.
 
@@ -39,33 +42,67 @@ def pipesgd(
     Args:
         parameter_bytes: the size of each parameter's gradient. The optimizer is assumed to have one learning rate.
         compute_seconds: the compute times [iterations, workers].
-        sent_rank: the compression rank, or None for no compression. Each gradient is treated as a square matrix.
+        sent_rank: a compression rank, which stands for that low-rank `encoding`.
     """
     if sent_rank is not None:
-        parameter_bytes = [min(each, 2 * factor_bytes(each, sent_rank)) for each in parameter_bytes]
-    num_bytes = (
-        sum(parameter_bytes) + CONTROL_COUNTER_BYTES + _CONTRIBUTION_BYTES * (len(parameter_bytes) + 2)
-    )
-    rounds = AverageQueue(lambda num_bytes: model.average_seconds(num_bytes, compute_seconds.shape[1]))
+        encoding = encoding_of(f"lowrank:{sent_rank}", parameter_bytes)
+    num_workers, num_bytes = compute_seconds.shape[1], sum(parameter_bytes)
+    counter_bytes = CONTROL_COUNTER_BYTES + _CONTRIBUTION_BYTES * (len(parameter_bytes) + 2)
+    # With a codec, the counters are an all-reduce of their own, and the latencies of consecutive rounds overlap.
+    plain_bytes = counter_bytes + (0 if encoding.codec else round(encoding.share * num_bytes))
+    plain = AverageQueue(lambda num_bytes: model.average_seconds(num_bytes, num_workers))
+    coded = AverageQueue(lambda num_bytes: encoding.busy_seconds(model, num_bytes, num_workers))
+    idle_seconds = encoding.idle_seconds(model, num_workers)
     ends = np.empty_like(compute_seconds)
-    now = np.zeros(compute_seconds.shape[1])
+    now = np.zeros(num_workers)
     for step, seconds in enumerate(compute_seconds):
         now = now + seconds
-        rounds.post(float(now.max()), num_bytes)
+        plain.post(float(now.max()), plain_bytes)
+        coded.post(float(now.max()), num_bytes)
         if step >= pipeline_steps:
-            now = np.maximum(now, rounds.done_seconds(step - pipeline_steps))
+            now = np.maximum(now, plain.done_seconds(step - pipeline_steps))
+            if encoding.codec:
+                now = np.maximum(now, coded.done_seconds(step - pipeline_steps) + idle_seconds)
         ends[step] = now
     return Timeline(compute_seconds, ends)
 
 
-def _program(sent_rank: int | None) -> Program:
-    return lambda model, parameter_bytes, compute: pipesgd(model, parameter_bytes, compute, 1, sent_rank)
+def _program(
+    model: ClusterModel, parameter_bytes: Sequence[int], compute: Seconds, encoding: Encoding
+) -> Timeline:
+    return pipesgd(model, parameter_bytes, compute, 1, encoding=encoding)
 
 
+# The gradients are scaled into the message, checked, and divided afterwards. The previous round is still in flight.
+_WORK = Work(passes=2 * COPY + READ, operations_per_parameter=3, is_serial=False, overlap=1.0)
+# Damping saves the weights, subtracts them, and takes three products, of which the last adds the correction.
+_DAMPED_WORK = replace(
+    _WORK, passes=_WORK.passes + COPY + ADD, product_ranks=(4, 4, 4), operations_per_parameter=5
+)
+_ADDED_PASSES = ADD - COPY  # A gradient is added to the residual instead of being copied.
+
+_DAMPED = compressible(
+    "Pipe-SGD(1), damped",
+    "--algorithm pipesgd",
+    _program,
+    demand=2.5,
+    work=_DAMPED_WORK,
+    added_passes=_ADDED_PASSES,
+)
 VARIANTS = (
-    Variant("Pipe-SGD(1), damped", "--algorithm pipesgd", _program(None), demand=2.5),
-    Variant(
-        "Pipe-SGD(1), damped, rank 8", "--algorithm pipesgd --compression-rank 8", _program(8), demand=4.0
+    _DAMPED,
+    replace(
+        _DAMPED.compressed("lowrank:8"),
+        name="Pipe-SGD(1), damped, rank 8",
+        options="--algorithm pipesgd --compression-rank 8",
+        demand=4.0,
     ),
-    Variant("Pipe-SGD(1)", "--algorithm pipesgd --damped-rank 0", _program(None), demand=35.0),
+    compressible(
+        "Pipe-SGD(1)",
+        "--algorithm pipesgd --damped-rank 0",
+        _program,
+        demand=35.0,
+        work=_WORK,
+        added_passes=_ADDED_PASSES,
+    ),
 )

@@ -20,6 +20,7 @@ from pushreduce.communication.simulated.cluster.timeline import (
     factor_bytes,
 )
 from pushreduce.communication.simulated.cluster.weight_averages import CONTROL_COUNTER_BYTES
+from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ, Work
 
 _BYTES_PER_ELEMENT = 4
 
@@ -78,12 +79,18 @@ def _program(matrix_rank: int, *, is_late: bool) -> Program:
     )
 
 
+# Four products give the two factors, the approximation and the residual, whose norm is reported. A late residual makes
+# two of them start with a copy, and error feedback adds each gradient to its residual.
+_LATE_WORK = Work(passes=2 * COPY + READ, product_ranks=(4,) * 4, operations_per_parameter=12, overlap=1.0)
+_FEEDBACK_WORK = Work(passes=ADD + READ, product_ranks=(4,) * 4, operations_per_parameter=12)
+
 VARIANTS = (
-    Variant("PowerSGD(4)", "--algorithm powersgd", _program(4, is_late=True), demand=2.0),
+    Variant("PowerSGD(4)", "--algorithm powersgd", _program(4, is_late=True), demand=2.0, work=_LATE_WORK),
     Variant(
         "PowerSGD(4), feedback",
         "--algorithm powersgd --residual feedback",
         _program(4, is_late=False),
         demand=3.0,
+        work=_FEEDBACK_WORK,
     ),
 )

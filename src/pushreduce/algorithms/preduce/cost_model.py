@@ -17,10 +17,17 @@ from pushreduce.communication.simulated.cluster.event_queue import EventQueue
 from pushreduce.communication.simulated.cluster.locked_vectors import Vectors
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Program, Seconds, Timeline, Variant
+from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ, Work
 
 
 def preduce(
-    model: ClusterModel, num_model_bytes: int, compute_seconds: Seconds, group_size: int, group_steps: int
+    model: ClusterModel,
+    num_model_bytes: int,
+    compute_seconds: Seconds,
+    group_size: int,
+    group_steps: int,
+    *,
+    has_real_locks: bool = False,
 ) -> Timeline:
     """Returns the timeline of P-Reduce, whose workers wait for their group's mean after at most `group_steps` steps.
 
@@ -30,8 +37,9 @@ def preduce(
     Args:
         num_model_bytes: the size of the weights.
         compute_seconds: the compute times [iterations, workers].
+        has_real_locks: see `Vectors`.
     """
-    groups = _Groups(model, num_model_bytes, compute_seconds, group_size, group_steps)
+    groups = _Groups(model, num_model_bytes, compute_seconds, group_size, group_steps, has_real_locks)
     groups.run()
     return Timeline(compute_seconds, np.array(groups.ends))
 
@@ -59,6 +67,7 @@ class _Groups:
         compute_seconds: Seconds,
         group_size: int,
         group_steps: int,
+        has_real_locks: bool,
     ) -> None:
         self._num_iterations, num_workers = compute_seconds.shape
         self._compute_seconds: list[list[float]] = compute_seconds.tolist()
@@ -66,8 +75,10 @@ class _Groups:
         self._list_bytes = 8 * (2 + group_size + num_workers)  # See `group_formation.py`.
         self._may_stay_out = num_workers >= 2 * group_size
         self._queue = EventQueue()
-        self._vectors = Vectors(model, self._queue, num_workers)
-        self._lists = Vectors(model, self._queue, num_workers, self._vectors.network)
+        self._vectors = Vectors(model, self._queue, num_workers, has_real_locks=has_real_locks)
+        self._lists = Vectors(
+            model, self._queue, num_workers, self._vectors.network, has_real_locks=has_real_locks
+        )
         self._forming: list[int] = []
         self._num_groups = 0
         self._last_groups: list[int | None] = [None] * num_workers
@@ -184,11 +195,31 @@ class _Groups:
 
 def _program(group_size: int, group_steps: int) -> Program:
     return lambda model, parameter_bytes, compute: preduce(
-        model, sum(parameter_bytes), compute, group_size, group_steps
+        model, sum(parameter_bytes), compute, group_size, group_steps, has_real_locks=True
     )
 
 
+def _work(group_steps: int) -> Work:
+    """A member copies its snapshot twice and the mean once, checks the mean, and adds its difference."""
+    return Work(passes=3 * COPY + READ + 2 * ADD, num_peers=1, max_steps=group_steps, overlap=1.0)
+
+
 VARIANTS = (
-    Variant("P-Reduce(2)", "--algorithm preduce", _program(2, 1), demand=46.0, among_hosts=True),
-    Variant("P-Reduce(2), 2 steps", "--algorithm preduce --staleness 2", _program(2, 2), demand=54.0),
+    Variant(
+        "P-Reduce(2)",
+        "--algorithm preduce",
+        _program(2, 1),
+        demand=46.0,
+        among_hosts=True,
+        work=_work(1),
+        needs_locks=True,
+    ),
+    Variant(
+        "P-Reduce(2), 2 steps",
+        "--algorithm preduce --staleness 2",
+        _program(2, 2),
+        demand=54.0,
+        work=_work(2),
+        needs_locks=True,
+    ),
 )

@@ -67,13 +67,15 @@ def test_saving_and_loading(tmp_path: Path) -> None:
             "relative_uncertainty: {step_seconds: -1}",
             "relative_uncertainty.step_seconds is -1.0: give a number",
         ),
+        ("machine: {operation_seconds: -1}", "machine.operation_seconds is -1.0: it must be at least 0"),
+        ("machine: {background_share: 2}", "machine.background_share is 2.0: give a number from 0 to 1"),
         ("zzz: 1", "unknown setting zzz: the settings are num_hosts"),
     ],
 )
 def test_mistakes_are_one_line(line: str, message: str) -> None:
     name = line.split(":")[0]
     others = [each for each in to_yaml(MODEL).splitlines() if not each.startswith((name + ":", " "))]
-    text = "\n".join([line, *(each for each in others if each != "relative_uncertainty:")])
+    text = "\n".join([line, *(each for each in others if each not in ("relative_uncertainty:", "machine:"))])
     with pytest.raises(SettingsError) as caught:
         dataclass_from_yaml(ClusterModel, text, source="FILE")
     assert str(caught.value).startswith(f"FILE: {message}")
@@ -106,26 +108,47 @@ def by_messages(model: ClusterModel, num_bytes: float, num_ranks: int) -> float:
 @pytest.mark.parametrize("num_ranks", [8, 16, 32])
 def test_recursive_halving_and_doubling(ranks_per_host: int, num_ranks: int) -> None:
     model = replace(MODEL, num_hosts=32, ranks_per_host=ranks_per_host, averages_hosts_first=False)
-    for num_bytes in (1000, 262143):
-        assert model.average_seconds(num_bytes, num_ranks) == pytest.approx(
+    for num_bytes in (4096, 262143):
+        assert model.average_message_seconds(num_bytes, num_ranks) == pytest.approx(
             by_messages(model, num_bytes, num_ranks)
         )
 
 
 def test_other_numbers_of_ranks_go_through_a_partner() -> None:
-    assert MODEL.average_seconds(1000, 6) == pytest.approx(by_messages(MODEL, 1000, 4) + 2 * (1e-3 + 1000e-6))
-    assert MODEL.average_seconds(8, 8) == pytest.approx(3 * (1e-3 + 8e-6))
+    assert MODEL.average_message_seconds(5000, 6) == pytest.approx(
+        by_messages(MODEL, 5000, 4) + 2 * (1e-3 + 5000e-6)
+    )
+    assert MODEL.average_message_seconds(8, 8) == pytest.approx(3 * (1e-3 + 8e-6))
 
 
-@given(st.integers(256 * 1024, 60_000_000), st.integers(2, 64))
+@given(st.integers(256 * 1024, 60_000_000), st.integers(3, 64))
 def test_rings_of_segments(num_bytes: int, num_ranks: int) -> None:
     segments = [MODEL.segment_bytes] * (num_bytes // MODEL.segment_bytes)
     segments += [num_bytes % MODEL.segment_bytes] if num_bytes % MODEL.segment_bytes else []
     expected = sum(
         2 * (num_ranks - 1) * (1e-3 + 1e-6 * each / num_ranks) for each in segments if each >= 256 * 1024
     )
-    expected += sum(MODEL.average_seconds(each, num_ranks) for each in segments if each < 256 * 1024)
-    assert MODEL.average_seconds(num_bytes, num_ranks) == pytest.approx(expected)
+    expected += sum(MODEL.average_message_seconds(each, num_ranks) for each in segments if each < 256 * 1024)
+    assert MODEL.average_message_seconds(num_bytes, num_ranks) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("backend", "num_hosts", "small", "large", "rounded", "put"),
+    [
+        # MPI negotiates with two small all-reduces. 40 MB are three segments, each one exchange or a ring.
+        ("mpi", 2, 2 + 1, 2 + 3, 2, 3),
+        ("mpi", 4, 4 + 2, 4 + 3 * 6, 2, 3),
+        ("torch", 2, 5, 5, 5, 1),
+        ("torch", 4, 5, 5, 5, 1),
+    ],
+)
+def test_the_number_of_latencies_of_each_operation(backend, num_hosts, small, large, rounded, put) -> None:
+    model = replace(MODEL, link_bits_per_second=1e30, latency_seconds=1.0, backend=backend)
+    assert model.average_seconds(8, num_hosts) == pytest.approx(small)
+    assert model.average_seconds(40_000_000, num_hosts) == pytest.approx(large)
+    assert model.average_seconds(40_000_000, num_hosts, is_rounded=True) == pytest.approx(rounded)
+    assert model.put_seconds(40_000_000) == pytest.approx(put)
+    assert replace(model, ranks_per_host=4).average_seconds(8, num_hosts) == 0.0
 
 
 def test_overheads_are_added_once() -> None:

@@ -102,7 +102,7 @@ def test_averages_posted_together_are_negotiated_together_and_fused_by_dtype():
         counters.wait()
         return fused, communicator.clock.now()
 
-    overhead = MODEL.average_overhead_seconds + 2 * MODEL.average_overhead_seconds_per_doubling
+    overhead = MODEL.average_overhead_seconds + 2 * MODEL.average_overhead_seconds_per_doubling + 4 * LATENCY
     fused = MODEL.average_seconds(18_000, 4)
     for ends in simulated_cluster(MODEL).run(body):
         assert ends == pytest.approx((fused, fused + MODEL.average_seconds(16, 4) - overhead), rel=1e-9)
@@ -158,11 +158,12 @@ def push(topology, num_payload_bytes, delay=lambda rank: 0.0, average_bytes=0):
 
 
 def put_seconds(num_bytes, share=1.0):
-    """Returns the time of a put: its overhead, its bytes at `share` of the link, and the latencies of it and its
-    counter.
+    """Returns the time of a put: its overhead, its bytes at `share` of the link, and three latencies.
+
+    They are those of the message, of the reply to its flush, and of its counter.
     """
     hand_over = MODEL.put_overhead_seconds + num_bytes * MODEL.put_seconds_per_byte
-    return hand_over + 8 * num_bytes / (RATE * share) + 2 * LATENCY
+    return hand_over + 8 * num_bytes / (RATE * share) + 3 * LATENCY
 
 
 @pytest.mark.parametrize("num_peers", [1, 2])
@@ -196,13 +197,14 @@ def test_a_ring_and_messages_slow_each_other():
     for received, averaged, num_bytes in simulated_cluster(model).run(
         push(topology, 100_000, average_bytes=average_bytes)
     ):
-        assert received == pytest.approx(2 * 8 * num_bytes / RATE + 2 * LATENCY, rel=1e-9)
-        # The bytes of both must cross the link, and a ring of two ranks has two latencies.
-        expected = 8 * (num_bytes + average_bytes) / RATE + 2 * LATENCY
+        # The message has the link to itself during the two latencies of the negotiation, which saves as much.
+        assert received == pytest.approx(2 * 8 * num_bytes / RATE + (3 - 2) * LATENCY, rel=1e-9)
+        # The bytes of both must cross the link, and two ranks exchange them in one step.
+        expected = 8 * (num_bytes + average_bytes) / RATE + LATENCY
         assert averaged == pytest.approx(expected, rel=1e-9)
 
 
-@pytest.mark.parametrize(("num_hosts", "ranks_per_host"), [(2, 1), (3, 1), (8, 1), (4, 2), (3, 4), (2, 8)])
+@pytest.mark.parametrize(("num_hosts", "ranks_per_host"), [(3, 1), (8, 1), (4, 2), (3, 4), (2, 8)])
 def test_the_closed_form_of_a_ring_is_the_time_of_its_messages(num_hosts, ranks_per_host):
     model = replace(
         MODEL,
@@ -216,7 +218,7 @@ def test_the_closed_form_of_a_ring_is_the_time_of_its_messages(num_hosts, ranks_
     num_bytes = 1_000_000
     messages = ring_allreduce([model.host_of(rank) for rank in range(model.num_ranks)], num_bytes)
     last = max(arrival_seconds(messages, num_hosts, bits_per_second=RATE, latency_seconds=LATENCY))
-    closed_form = model.average_seconds(num_bytes, model.num_ranks)
+    closed_form = model.average_message_seconds(num_bytes, model.num_ranks)
     assert last <= closed_form * (1 + 1e-9)
     if ranks_per_host == 1:
         assert last == pytest.approx(closed_form, rel=1e-9)

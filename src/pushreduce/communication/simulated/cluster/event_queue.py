@@ -27,6 +27,10 @@ class EventQueue:
         self._num_events += 1
         heapq.heappush(self._events, (time_seconds, self._num_events, action))
 
+    def after(self, seconds: float, action: Callable[[], None]) -> None:
+        """Schedules `action` for `seconds` from now."""
+        self.at(self._now + seconds, action)
+
     def run(self) -> None:
         """Runs all actions, including those that they schedule, until none is left."""
         events = self._events

@@ -20,9 +20,16 @@ from pushreduce.communication.simulated.cluster.event_queue import EventQueue
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.network import Network
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline
+from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ
 
 _CANARY_BYTES = 4
 _NUM_CACHED_ROUNDS = 256
+
+
+def push_sum_passes(num_peers: int) -> int:
+    """Returns the passes over memory in a round of `algorithms/components/push_sum.py`."""
+    step, sending, debiasing = ADD, ADD, COPY  # Sending reads x once, and writes both x and the message.
+    return step + sending + num_peers * (READ + ADD) + debiasing
 
 
 def gossip(
@@ -124,7 +131,7 @@ class _GossipSimulation:
         self._num_places = topology.max_in_degree
         self._message_bytes = message_bytes
         self._hand_over_seconds = model.hand_over_seconds(message_bytes)
-        self._latency_seconds = model.latency_seconds
+        self._latency_seconds, self._flush_seconds = model.latency_seconds, model.flush_seconds
         self._compute_seconds: list[list[float]] = compute_seconds.tolist()
         self._num_iterations = num_iterations
         self._queue = EventQueue()
@@ -204,10 +211,12 @@ class _GossipSimulation:
         in_flight = list(receivers)
         for to, place in zip(receivers, neighbours.places[rank], strict=True):
             landed = partial(self._landed, rank, to, sending_round, slot_round + place, in_flight)
+            if workers[rank].host != workers[to].host:
+                landed = partial(self._queue.after, self._flush_seconds, landed)
             self._network.transfer(workers[rank].host, workers[to].host, self._message_bytes, landed)
 
     def _landed(self, rank: int, to: int, sending_round: int, slot: int, in_flight: list[int]) -> None:
-        """Sends the counter once the message is in its slot, and frees the buffer after the last receiver."""
+        """Sends the counter, which only MPI needs, after the flush, and frees the buffer after the last receiver."""
         worker, receiver = self._workers[rank], self._workers[to]
         in_flight.remove(to)
         if not in_flight:
@@ -215,8 +224,8 @@ class _GossipSimulation:
             if worker.waits_for_buffer:
                 worker.waits_for_buffer = False
                 self._reserve(rank)
-        arrival = self._queue.now() + (self._latency_seconds if worker.host != receiver.host else 0.0)
-        self._queue.at(arrival, partial(self._arrived, to, sending_round, slot))
+        counter_seconds = self._flush_seconds if worker.host != receiver.host else 0.0
+        self._queue.after(counter_seconds, partial(self._arrived, to, sending_round, slot))
 
     def _arrived(self, rank: int, sending_round: int, slot: int) -> None:
         worker = self._workers[rank]

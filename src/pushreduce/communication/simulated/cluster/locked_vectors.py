@@ -25,9 +25,20 @@ Target = tuple[int, int]
 Targets = Callable[[int, int], Sequence[Target]]
 """Maps a rank and the number of its exchange to the vectors that the exchange changes, in request order."""
 
+_LOCKING_LATENCIES, _UNLOCKING_LATENCIES = 3, 4
+"""Taking and releasing a free lock are two round trips each (`mpi/rma/vector_windows.py`). A simulated run counts only
+the first message, and these are the remaining ones.
+"""
+
 
 def asynchronous_exchanges(
-    model: ClusterModel, compute_seconds: Seconds, targets: Targets, *, period: int, wait_after: int
+    model: ClusterModel,
+    compute_seconds: Seconds,
+    targets: Targets,
+    *,
+    period: int,
+    wait_after: int,
+    has_real_locks: bool = False,
 ) -> Timeline:
     """Returns the timeline of workers that start an exchange after a step and keep stepping while it is in flight.
 
@@ -36,8 +47,9 @@ def asynchronous_exchanges(
         targets: gives the vectors that each exchange changes.
         period: the minimum number of steps between the starts of two exchanges.
         wait_after: the number of steps after which a worker waits for its exchange. With 0, it waits in the same step.
+        has_real_locks: see `Vectors`.
     """
-    workers = _Workers(model, compute_seconds, targets, period, wait_after)
+    workers = _Workers(model, compute_seconds, targets, period, wait_after, has_real_locks)
     workers.run()
     return Timeline(compute_seconds, np.array(workers.ends))
 
@@ -66,14 +78,20 @@ class _Workers:
     """One simulation. Its methods are the events of a worker's step, in order."""
 
     def __init__(
-        self, model: ClusterModel, compute_seconds: Seconds, targets: Targets, period: int, wait_after: int
+        self,
+        model: ClusterModel,
+        compute_seconds: Seconds,
+        targets: Targets,
+        period: int,
+        wait_after: int,
+        has_real_locks: bool,
     ) -> None:
         num_iterations, num_workers = compute_seconds.shape
         self._compute_seconds: list[list[float]] = compute_seconds.tolist()
         self._num_iterations = num_iterations
         self._targets, self._period, self._wait_after = targets, period, wait_after
         self._queue = EventQueue()
-        self._vectors = Vectors(model, self._queue, num_workers)
+        self._vectors = Vectors(model, self._queue, num_workers, has_real_locks=has_real_locks)
         self._workers = [_Worker() for _ in range(num_workers)]
         self.ends = [[0.0] * num_workers for _ in range(num_iterations)]
 
@@ -134,12 +152,20 @@ class Vectors:
         queue: the event queue that keeps the virtual time.
         num_ranks: the number of ranks, each of which has one vector.
         network: a network that is shared with other traffic. By default, the vectors get their own.
+        has_real_locks: whether a lock on another host takes the round trips that it takes with MPI.
     """
 
     def __init__(
-        self, model: ClusterModel, queue: EventQueue, num_ranks: int, network: Network | None = None
+        self,
+        model: ClusterModel,
+        queue: EventQueue,
+        num_ranks: int,
+        network: Network | None = None,
+        *,
+        has_real_locks: bool = False,
     ) -> None:
         self._queue, self._latency_seconds = queue, model.latency_seconds
+        self._flush_seconds, self._has_real_locks = model.flush_seconds, has_real_locks
         self._hand_over_seconds = cache(model.hand_over_seconds)
         self._hosts = [model.host_of(rank) for rank in range(num_ranks)]
         self.network = network or Network(
@@ -160,9 +186,13 @@ class Vectors:
         function: Callable[[], bool] = lambda: True,
     ) -> None:
         """Starts a change. `function` runs once `rank` has the vector and says whether it wrote. `done` runs last."""
-        self._send_counter(
-            rank, owner, partial(self._enqueue, owner, _Change(rank, num_bytes, function, done))
-        )
+        is_slow = self._has_real_locks and self._hosts[rank] != self._hosts[owner]
+        if is_slow:
+            done = partial(self._queue.after, _UNLOCKING_LATENCIES * self._latency_seconds, done)
+        enqueue = partial(self._enqueue, owner, _Change(rank, num_bytes, function, done))
+        if is_slow:
+            enqueue = partial(self._queue.after, _LOCKING_LATENCIES * self._latency_seconds, enqueue)
+        self._send_counter(rank, owner, enqueue)
 
     def _enqueue(self, owner: int, change: _Change) -> None:
         self._waiting[owner].append(change)
@@ -192,7 +222,9 @@ class Vectors:
         handed_over = self._queue.now() + self._hand_over_seconds(num_bytes)
         hosts = self._hosts[source], self._hosts[target]
         if hosts[0] != hosts[1]:
-            arrived = partial(self.network.transfer, *hosts, num_bytes, arrived)
+            # A get needs a request, and a put needs the reply to its flush.
+            flush = partial(self._queue.after, self._flush_seconds, arrived)
+            arrived = partial(self.network.transfer, *hosts, num_bytes, flush)
         self._queue.at(handed_over, arrived)
 
     def _release(self, owner: int) -> None:

@@ -10,17 +10,21 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
+from pushreduce.communication.simulated.cluster.machine import Machine
+from pushreduce.communication.simulated.cluster.shorthands import expanded
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.file import MissingKeysError, UnreadableFileError, load_dataclass, to_yaml
 from pushreduce.settings.section import SettingsError
 
 _BITS = 8
-_BYTES_PER_ELEMENT = 4
+_MAX_DIRECT_RANKS = 16
+"""Up to this many ranks, the torch backend averages without a ring (`torch_distributed/direct_average.py`)."""
+_DOUBLING_BELOW_BYTES = 4096
 HALF_WIDTH_95 = 1.96
 """The half-width of a normal distribution's 95 % interval, in standard deviations."""
 
@@ -64,7 +68,7 @@ class ClusterModel:
     link_bits_per_second: float
     """The bandwidth of each host's link in each direction, as seen by MPI (payload only, without headers)."""
     latency_seconds: float
-    """The one-way time of a small message between two hosts."""
+    """The one-way time of a small message between two hosts. A file may give `round_trip_ms` instead."""
     step_seconds: float
     """The mean compute time of a step: forward pass, backward pass and local update."""
     ranks_per_host: int = 1
@@ -73,7 +77,7 @@ class ClusterModel:
     segment_bytes: int = SEGMENT_BYTES
     """Larger all-reduces are split into segments of this size, which are sent one after another."""
     average_overhead_seconds: float = 0.0
-    """The fixed cost of an all-reduce in addition to its messages (Horovod's cycle and negotiation)."""
+    """The fixed cost of an all-reduce in addition to its messages (Horovod's cycle and bookkeeping)."""
     average_overhead_seconds_per_doubling: float = 0.0
     """A further overhead of an all-reduce, which is multiplied by log2 of the number of ranks."""
     average_seconds_per_byte: float = 0.0
@@ -97,6 +101,10 @@ class ClusterModel:
     rank_slowness: tuple[float, ...] | None = None
     """One factor per rank on the step time, like --emulated-rank-slowness. By default, all factors are 1."""
     relative_uncertainty: Uncertainty = field(default_factory=Uncertainty)
+    backend: Literal["mpi", "torch"] = "mpi"
+    """The backend whose protocols decide how many latencies an operation takes."""
+    machine: Machine = field(default_factory=Machine)
+    """The speed of each rank's device. A file may give `device: gpu` or `device: cpu` for typical figures."""
 
     def __post_init__(self) -> None:
         for name in ("num_hosts", "ranks_per_host", "ring_from_bytes", "segment_bytes"):
@@ -141,26 +149,44 @@ class ClusterModel:
         - From `ring_from_bytes` on, a ring sends 2 (n - 1) consecutive messages, each of 1/n of the segment.
         - Below that, a reduce-scatter by recursive halving and an all-gather by recursive doubling send 2 log2 n
           messages, which total 2 (n - 1)/n of the segment.
-        - With fewer elements than ranks, recursive doubling sends log2 n messages of the whole segment.
+        - Below 4 KiB, or with two ranks, recursive doubling sends log2 n messages of the whole segment.
 
         The last two need two more whole-segment messages if n is not a power of two. In a ring, one rank per host uses
         the link. In the other algorithms, all ranks of a host share it, except for messages within the host.
 
+        The torch backend instead pipelines all parts through a reduce-scatter and an all-gather. These take a latency
+        each, after one in which gloo's receivers say that they are ready.
+
         With `averages_hosts_first`, n is the number of hosts, and the all-reduce within a host is added. With
-        `is_rounded`, half of `num_bytes` is sent in two stages (see `Communicator.average_rounded_async`), and each
-        stage counts as half an all-reduce.
+        `is_rounded`, half of `num_bytes` is sent as a compressed average, whose coding `encoding.py` adds.
         """
         if num_ranks == 1:
             return 0.0
         if is_rounded:
-            return 2 * self.average_seconds(num_bytes // 4, num_ranks)
+            sent_bytes = (num_ranks - 1) / num_ranks * num_bytes
+            return self.direct_seconds(sent_bytes, num_ranks) + self.direct_latency_seconds(2, num_ranks)
         return self.negotiation_seconds(num_ranks) + self.average_message_seconds(num_bytes, num_ranks)
 
     def negotiation_seconds(self, num_ranks: int) -> float:
-        """Returns the time from the last rank posting one or more all-reduces until Horovod starts the first."""
-        return self.average_overhead_seconds + self.average_overhead_seconds_per_doubling * math.log2(
+        """Returns the time from the last rank posting one or more all-reduces until the first one starts.
+
+        Each cycle of Horovod is a small all-reduce. An operation waits for the cycle in progress, and is agreed on in
+        the next one. On the torch backend, the last rank tells rank 0, which tells all others.
+        """
+        num_hosts = self.host_of(num_ranks - 1) + 1
+        num_latencies = (
+            2 * self.num_small_latencies(num_hosts) if self.backend == "mpi" else 2 * (num_hosts > 1)
+        )
+        software = self.average_overhead_seconds + self.average_overhead_seconds_per_doubling * math.log2(
             num_ranks
         )
+        return software + num_latencies * self.latency_seconds
+
+    @staticmethod
+    def num_small_latencies(num_hosts: int) -> int:
+        """Returns the number of consecutive messages in MPI's all-reduce of a few bytes (see `average_seconds`)."""
+        num_doublings = num_hosts.bit_length() - 1
+        return num_doublings + 2 * (num_hosts > 1 << num_doublings)
 
     def average_message_seconds(self, num_bytes: int, num_ranks: int) -> float:
         """Returns `average_seconds` without negotiation, as for an all-reduce that is negotiated with another one."""
@@ -172,6 +198,9 @@ class ClusterModel:
                 num_bytes, num_hosts
             )
         seconds = self.average_seconds_per_byte * num_bytes
+        if self.backend == "torch" and num_ranks <= _MAX_DIRECT_RANKS:
+            sent_bytes = 2 * (num_ranks - 1) / num_ranks * num_bytes
+            return self.direct_seconds(sent_bytes, num_ranks) + 3 * self.latency_seconds
         num_full, rest = divmod(num_bytes, self.segment_bytes)
         if num_full:
             seconds += num_full * self._segment_seconds(self.segment_bytes, num_ranks)
@@ -179,6 +208,8 @@ class ClusterModel:
 
     def _segment_seconds(self, num_bytes: int, num_ranks: int) -> float:
         latency, seconds_per_byte = self.latency_seconds, _BITS / self.link_bits_per_second
+        if num_ranks == 2:
+            return self.message_seconds(num_bytes)
         if num_bytes >= self.ring_from_bytes:
             return 2 * (num_ranks - 1) * (latency + num_bytes / num_ranks * seconds_per_byte)
         num_doublings = num_ranks.bit_length() - 1
@@ -186,11 +217,32 @@ class ClusterModel:
         num_between_hosts = max(0, num_doublings - (self.ranks_per_host.bit_length() - 1))
         sharing = min(self.ranks_per_host, power) * seconds_per_byte
         seconds = 2 * (latency + num_bytes * sharing) if power < num_ranks else 0.0
-        if num_bytes <= _BYTES_PER_ELEMENT * power:
+        if num_bytes < _DOUBLING_BELOW_BYTES:
             return seconds + num_between_hosts * (latency + num_bytes * sharing)
         # Only the smallest parts cross between hosts: the last of the halving and the first of the doubling.
         share = (2**num_between_hosts - 1) / power
         return seconds + 2 * (num_between_hosts * latency + num_bytes * share * sharing)
+
+    def direct_link_bytes(self, sent_bytes: float, num_ranks: int) -> float:
+        """Returns the bytes on a host's link if each rank sends `sent_bytes`, in equal parts to all the others."""
+        return sent_bytes * self.ranks_per_host * max(0, num_ranks - self.ranks_per_host) / (num_ranks - 1)
+
+    def direct_seconds(self, sent_bytes: float, num_ranks: int) -> float:
+        """Returns the time of the messages of `direct_link_bytes`, apart from their latency."""
+        if num_ranks <= self.ranks_per_host:
+            return sent_bytes * self.in_host_seconds_per_byte
+        averaged_bytes = (
+            sent_bytes * num_ranks / (2 * (num_ranks - 1))
+        )  # An all-reduce of these sends as much.
+        link_seconds = self.direct_link_bytes(sent_bytes, num_ranks) * _BITS / self.link_bits_per_second
+        return link_seconds + averaged_bytes * self.average_seconds_per_byte
+
+    def direct_latency_seconds(self, num_stages: int, num_ranks: int) -> float:
+        """Returns the latencies of a compressed average. With MPI it bypasses Horovod, and needs no negotiation."""
+        latency = self.latency_seconds if num_ranks > self.ranks_per_host else self.in_host_latency_seconds
+        if self.backend == "mpi":
+            return num_stages * latency
+        return self.negotiation_seconds(num_ranks) + (num_stages + 1) * latency
 
     def message_seconds(self, num_bytes: int) -> float:
         """Returns the one-way time of a message between two hosts, on otherwise idle links."""
@@ -199,9 +251,15 @@ class ClusterModel:
     def put_seconds(self, num_bytes: int) -> float:
         """Returns the time from sending a mailbox message until its receiver sees it, on otherwise idle links.
 
-        A counter follows the message to publish it, which adds one latency.
+        With MPI, the sender waits for the reply to its flush and then publishes the message with a counter, which
+        adds a latency each. On the torch backend, the receiver notices the message itself.
         """
-        return self.hand_over_seconds(num_bytes) + self.message_seconds(num_bytes) + self.latency_seconds
+        return self.hand_over_seconds(num_bytes) + self.message_seconds(num_bytes) + 2 * self.flush_seconds
+
+    @property
+    def flush_seconds(self) -> float:
+        """The time from the arrival of a put on another host until its sender may continue."""
+        return self.latency_seconds if self.backend == "mpi" else 0.0
 
     def hand_over_seconds(self, num_bytes: int) -> float:
         """Returns the time from sending a mailbox message until its first byte is on the link, if it uses one."""
@@ -240,17 +298,28 @@ class ClusterModel:
         )
 
 
-def load_cluster_model(path: Path, *, default_step_seconds: float | None = None) -> ClusterModel:
-    """Reads a cluster model from a YAML file. If `default_step_seconds` is given, the file may omit `step_seconds`.
+def load_cluster_model(
+    path: Path,
+    *,
+    default_step_seconds: float | None = None,
+    default_latency_seconds: float | None = None,
+    default_device: str | None = None,
+) -> ClusterModel:
+    """Reads a cluster model from a YAML file. Each default that is given applies if the file omits that key.
 
     Raises:
         SettingsError: if the file cannot be read, a key is unknown or missing, or a value has the wrong type or is out
             of range. The message is one line.
     """
-    defaults = {} if default_step_seconds is None else {"step_seconds": default_step_seconds}
+    given = {"step_seconds": default_step_seconds, "latency_seconds": default_latency_seconds}
+    defaults = {name: value for name, value in given.items() if value is not None}
 
     def with_defaults(content: Any) -> Any:
-        return defaults | (content or {}) if isinstance(content, dict | None) else content
+        return (
+            defaults | expanded(content or {}, default_device)
+            if isinstance(content, dict | None)
+            else content
+        )
 
     example = "`pushreduce plan --help` shows a minimal cluster file"
     try:

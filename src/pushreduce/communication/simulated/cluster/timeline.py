@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.communication.simulated.cluster.work import Work
 
 Seconds = NDArray[np.float64]
 
@@ -119,6 +120,21 @@ class Variant:
     never_waits: bool = False
     """Whether workers keep taking local steps for as long as an average takes, with no setting to bound their number.
     """
+    work: Work = field(default_factory=Work)
+    """Its own arithmetic, which `program` leaves out."""
+    needs_locks: bool = False
+    """Whether it changes locked vectors, which only the MPI backend has."""
+    compression: str = "none"
+    """Its value of the setting `compression`, in the standard spelling."""
+    with_compression: Callable[[str], Variant | None] | None = None
+    """Returns it with another value of that setting, or None if the algorithm refuses that value."""
+
+    def compressed(self, compression: str) -> Variant:
+        """Returns the result of `with_compression`, or raises ValueError if there is none."""
+        variant = self.with_compression(compression) if self.with_compression else None
+        if variant is None:
+            raise ValueError(f"{self.name} has no cost model with --compression {compression}")
+        return variant
 
 
 def draw_compute_seconds(

@@ -3,8 +3,8 @@
 It maps each operation of a communicator to the costs in `model.py`, and it models Horovod's queue. `network.py` models
 how concurrent messages share links. The ranks account for their own compute time with `communicator.clock.sleep`.
 
-Horovod's operations, collectives that bypass Horovod, and mailbox messages do not queue behind each other. All-reduces
-smaller than `ring_from_bytes`, barriers and counters take no bandwidth from other transfers.
+Horovod's operations, collectives that bypass Horovod, compressed averages and mailbox messages do not queue behind each
+other. All-reduces smaller than `ring_from_bytes`, barriers and counters take no bandwidth from other transfers.
 """
 
 from __future__ import annotations
@@ -17,6 +17,9 @@ from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.network import Network
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.communication.simulated.scheduler import Scheduler
+
+_HOROVODS_KINDS = ("average of", "broadcast")
+"""How the kinds of Horovod's own operations begin. The other queued ones are the stages of compressed averages."""
 
 
 def simulated_cluster(
@@ -67,18 +70,34 @@ class ClusterTransport:
         show_all = partial(_show_end_to_all, scheduler, len(members), show_end)
         if len(members) == 1:  # A single rank only copies.
             scheduler.at(scheduler.now, show_all)
+        elif horovod_kind is not None and not horovod_kind.startswith(_HOROVODS_KINDS):
+            self._send_directly(members, num_bytes, show_all)
         elif horovod_kind is not None:
             self._horovod.add(_Operation(members, horovod_kind, num_bytes, [show_all]))
         else:
             costs = _costs(self._model, members, num_bytes)
             scheduler.at(scheduler.now + costs.message_seconds, show_all)
 
+    def _send_directly(self, members: Sequence[int], num_bytes: int, done: Callable[[], None]) -> None:
+        """Runs a stage of a compressed average, which loads each link like an all-reduce of `num_bytes`."""
+        model, scheduler, size = _seen_by(self._model, members), self._scheduler, len(members)
+        sent_bytes = 2 * (size - 1) / size * num_bytes
+        seconds = model.direct_seconds(sent_bytes, size) + model.direct_latency_seconds(2, size) / 2
+        hosts = sorted({self._model.host_of(rank) for rank in members})
+        link_bytes = model.direct_link_bytes(sent_bytes, size)
+        _run_flows(model, self._network, scheduler, _Costs(seconds, hosts, link_bytes), done)
+
     def put(self, source: int, target: int, num_bytes: int, on_arrival: Callable[[], None]) -> None:
-        """Charges the put's overhead, followed by a network transfer if the ranks are on different hosts."""
+        """Charges the put's overhead, followed by a transfer and a flush if the ranks are on different hosts."""
         model, scheduler = self._model, self._scheduler
         hosts = model.host_of(source), model.host_of(target)
         handed_over = scheduler.now + model.hand_over_seconds(num_bytes)
-        scheduler.at(handed_over, partial(self._network.transfer, *hosts, num_bytes, on_arrival))
+
+        def flush() -> None:
+            scheduler.at(scheduler.now + model.flush_seconds, on_arrival)
+
+        landed = on_arrival if hosts[0] == hosts[1] else flush
+        scheduler.at(handed_over, partial(self._network.transfer, *hosts, num_bytes, landed))
 
     def put_counter(self, source: int, target: int, on_arrival: Callable[[], None]) -> None:
         """Charges one latency if the ranks are on different hosts."""
@@ -113,7 +132,6 @@ class _HorovodQueue:
         self._model, self._network, self._scheduler = model, network, scheduler
         self._posted: list[_Operation] = []
         self._negotiated: list[_Operation] = []  # The first one is running.
-        self._num_flows = 0
 
     def add(self, operation: _Operation) -> None:
         self._posted.append(operation)
@@ -132,26 +150,16 @@ class _HorovodQueue:
             else:
                 fused[key] = operation
         self._negotiated, self._posted = list(fused.values()), []
-        seconds = max(self._model.negotiation_seconds(len(each.members)) for each in self._negotiated)
+        seconds = max(
+            _seen_by(self._model, each.members).negotiation_seconds(len(each.members))
+            for each in self._negotiated
+        )
         self._scheduler.at(self._scheduler.now + seconds, self._begin)
 
     def _begin(self) -> None:
         operation = self._negotiated[0]
         costs = _costs(self._model, operation.members, operation.num_bytes)
-        if not costs.link_bytes:
-            self._scheduler.at(self._scheduler.now + costs.message_seconds, self._end)
-            return
-        link_seconds = self._model.latency_seconds + 8 * costs.link_bytes / self._model.link_bits_per_second
-        rest_seconds = max(0.0, costs.message_seconds - link_seconds)
-        self._num_flows = len(costs.hosts)
-        arrived = partial(self._flow_arrived, rest_seconds)
-        for source, target in zip(costs.hosts, [*costs.hosts[1:], costs.hosts[0]], strict=True):
-            self._network.transfer(source, target, costs.link_bytes, arrived)
-
-    def _flow_arrived(self, rest_seconds: float) -> None:
-        self._num_flows -= 1
-        if not self._num_flows:
-            self._scheduler.at(self._scheduler.now + rest_seconds, self._end)
+        _run_flows(self._model, self._network, self._scheduler, costs, self._end)
 
     def _end(self) -> None:
         for show_all in self._negotiated.pop(0).show_ends:
@@ -160,6 +168,26 @@ class _HorovodQueue:
             self._begin()
         else:
             self._negotiate()
+
+
+def _run_flows(
+    model: ClusterModel, network: Network, scheduler: Scheduler, costs: _Costs, done: Callable[[], None]
+) -> None:
+    """Sends one flow from each host to the next, and calls `done` after them and the rest of the time on idle links."""
+    if not costs.link_bytes:
+        scheduler.at(scheduler.now + costs.message_seconds, done)
+        return
+    link_seconds = model.latency_seconds + 8 * costs.link_bytes / model.link_bits_per_second
+    num_flows = len(costs.hosts)
+
+    def arrived() -> None:
+        nonlocal num_flows
+        num_flows -= 1
+        if not num_flows:
+            scheduler.at(scheduler.now + max(0.0, costs.message_seconds - link_seconds), done)
+
+    for source, target in zip(costs.hosts, [*costs.hosts[1:], costs.hosts[0]], strict=True):
+        network.transfer(source, target, costs.link_bytes, arrived)
 
 
 def _show_end_to_all(scheduler: Scheduler, size: int, show_end: Callable[[int], None]) -> None:
@@ -178,10 +206,14 @@ class _Costs:
     """The bytes that each of `hosts` sends to the next, if the operation uses a ring."""
 
 
+def _seen_by(model: ClusterModel, members: Sequence[int]) -> ClusterModel:
+    """Returns the cluster of `members`. If they are host leaders, each has a link to itself."""
+    return model.leaders() if len({model.host_of(rank) for rank in members}) == len(members) else model
+
+
 def _costs(model: ClusterModel, members: Sequence[int], num_bytes: int) -> _Costs:
     size, hosts = len(members), sorted({model.host_of(rank) for rank in members})
-    if len(hosts) == size:  # The members are host leaders, so each has a link to itself.
-        model = model.leaders()
+    model = _seen_by(model, members)
     ring_size = len(hosts) if model.averages_hosts_first else size
     num_full, rest = divmod(num_bytes, model.segment_bytes)
     ring_bytes = rest if rest >= model.ring_from_bytes else 0

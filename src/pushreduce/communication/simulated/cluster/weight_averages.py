@@ -13,6 +13,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from pushreduce.communication.simulated.cluster.average_queue import AverageQueue
+from pushreduce.communication.simulated.cluster.encoding import FLOAT32, HALF_PRECISION, Encoding
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline
 
@@ -21,13 +22,25 @@ CONTROL_COUNTER_BYTES = 20
 """
 
 
-def weights_seconds(model: ClusterModel, num_bytes: int, num_workers: int, *, is_rounded: bool) -> float:
-    """Returns the time to average weights and their control counters, which total `num_bytes` before rounding."""
-    if not is_rounded:
-        return model.average_seconds(num_bytes, num_workers)
-    weights = model.average_seconds(num_bytes - CONTROL_COUNTER_BYTES, num_workers, is_rounded=True)
-    # The counters are sent separately.
-    return weights + model.average_message_seconds(CONTROL_COUNTER_BYTES, num_workers)
+def weights_seconds(
+    model: ClusterModel,
+    num_bytes: int,
+    num_workers: int,
+    *,
+    is_rounded: bool = False,
+    encoding: Encoding = FLOAT32,
+) -> float:
+    """Returns the time to average weights and their control counters, which total `num_bytes` before compression.
+
+    `is_rounded` stands for an `encoding` in 16 bits.
+    """
+    encoding, weight_bytes = HALF_PRECISION if is_rounded else encoding, num_bytes - CONTROL_COUNTER_BYTES
+    if encoding.codec is None:
+        return model.average_seconds(
+            round(encoding.share * weight_bytes) + CONTROL_COUNTER_BYTES, num_workers
+        )
+    counters = model.average_seconds(CONTROL_COUNTER_BYTES, num_workers)  # They are sent beside the weights.
+    return max(encoding.average_seconds(model, weight_bytes, num_workers), counters)
 
 
 def weight_averages(
@@ -38,6 +51,7 @@ def weight_averages(
     delay_steps: int,
     *,
     is_rounded: bool = False,
+    encoding: Encoding = FLOAT32,
 ) -> Timeline:
     """Returns the timeline of workers that send each fragment periodically and wait for its average `delay_steps`
     later.
@@ -49,15 +63,16 @@ def weight_averages(
         compute_seconds: the compute time of each step, with shape [iterations, workers].
         period: each fragment is sent once in this many steps.
         delay_steps: the number of steps between sending and waiting. With 0, a worker waits in the same step.
-        is_rounded: whether weights are sent in bfloat16 or float16. It requires a single fragment.
+        is_rounded, encoding: see `weights_seconds`. Compression requires a single fragment.
     """
     num_iterations, num_workers = compute_seconds.shape
     num_fragments = len(fragment_bytes)
-    assert num_fragments == 1 or not is_rounded, "rounding is modelled only for a single fragment"
+    encoding = HALF_PRECISION if is_rounded else encoding
+    assert num_fragments == 1 or encoding == FLOAT32, "compression is modelled only for a single fragment"
 
     def average_seconds(num_bytes: int) -> float:
         is_first = len(rounds) == 1  # The first round is sent at full precision.
-        return weights_seconds(model, num_bytes, num_workers, is_rounded=is_rounded and not is_first)
+        return weights_seconds(model, num_bytes, num_workers, encoding=FLOAT32 if is_first else encoding)
 
     rounds = AverageQueue(average_seconds)
     ends = np.empty_like(compute_seconds)

@@ -1,0 +1,87 @@
+"""The costs of the setting `compression`, which the algorithms' cost models share. It needs no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from pushreduce.communication.simulated.cluster.encoding import FLOAT32, Codec, Encoding
+from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline, Variant, factor_bytes
+from pushreduce.communication.simulated.cluster.work import Work
+from pushreduce.compression.setting import SIXTEEN_BITS, Compression, compression_named
+
+EncodedProgram = Callable[[ClusterModel, Sequence[int], Seconds, Encoding], Timeline]
+"""A `Program` that also takes the encoding of its messages."""
+
+_LOW_RANK_OPERATIONS = 5
+"""The operations per parameter in `projection.py`. Most of them serve all matrices of one shape at once."""
+
+
+def encoding_of(compression: str, parameter_bytes: Sequence[int]) -> Encoding:
+    """Returns the encoding for a value of the setting. For low rank, each parameter counts as a square matrix."""
+    chosen = compression_named(compression)
+    if chosen.is_none:
+        return FLOAT32
+    if chosen.rank is not None:
+        num_bytes = sum(min(each, 2 * factor_bytes(each, chosen.rank)) for each in parameter_bytes)
+        return Encoding(num_bytes / sum(parameter_bytes))
+    return Encoding(chosen.bits_per_value / 32, _codec_of(chosen))
+
+
+def compressible(
+    name: str,
+    options: str,
+    program: EncodedProgram,
+    *,
+    demand: float,
+    work: Work,
+    added_passes: float,
+    only: Sequence[str] | None = None,
+) -> Variant:
+    """Returns an uncompressed variant that has `with_compression`. The first arguments are those of `Variant`.
+
+    Args:
+        added_passes: the passes over memory that error feedback adds to `work` in any format.
+        only: the formats that the algorithm accepts, if it does not accept all.
+    """
+
+    def variant(compression: str) -> Variant:
+        def encoded(model: ClusterModel, parameter_bytes: Sequence[int], compute: Seconds) -> Timeline:
+            return program(model, parameter_bytes, compute, encoding_of(compression, parameter_bytes))
+
+        return Variant(name, options, encoded, demand, work=work, compression=compression)
+
+    def with_compression(compression: str) -> Variant | None:
+        if only is not None and compression not in only:
+            return None
+        more = replace(work, passes=work.passes + added_passes)
+        if (rank := compression_named(compression).rank) is not None:
+            # Two products give the factors, and two of twice the rank give the residual and the mean.
+            more = replace(
+                more,
+                product_ranks=(*work.product_ranks, rank, rank, 2 * rank, 2 * rank),
+                operations_per_parameter=work.operations_per_parameter + _LOW_RANK_OPERATIONS,
+            )
+        return replace(
+            variant(compression),
+            name=f"{name}, {compression}",
+            options=f"{options} --compression {compression}",
+            work=more,
+        )
+
+    return replace(variant("none"), with_compression=with_compression)
+
+
+def in_bfloat16(plain: Variant) -> Variant:
+    """Returns the form of a `compressible` variant that every plan lists."""
+    rounded = plain.compressed("bfloat16")
+    return replace(rounded, options=f"{plain.options} --wire-dtype bfloat16", demand=plain.demand + 1.0)
+
+
+def _codec_of(compression: Compression) -> Codec:
+    if compression.is_sparse:
+        return "top_k"
+    if compression.name in SIXTEEN_BITS:
+        return "half_precision"
+    return "rotated" if compression.name.endswith(":hadamard") else "quantised"
