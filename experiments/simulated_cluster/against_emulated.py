@@ -33,7 +33,6 @@ from pushreduce.simulation.planning import variants
 FOLDER = Path(__file__).resolve().parent
 SPEED = EXPERIMENTS / "speed"
 
-BOUND = 0.05
 PARAMETER_BYTES = [4 * pieces.WIDTH**2] * pieces.NUM_LAYERS
 COLUMNS = ("num_hosts", "system", "measured_ms", "simulated_ms", *STATISTICS)
 PROGRAMS: dict[str, Program] = {variant.name: variant.program for variant in variants()}
@@ -132,15 +131,14 @@ def table(rows: Sequence[Mapping[str, Any]]) -> str:
     cluster = "network" if rows[0]["network"] else "num_hosts"
     lines = [
         f"| {cluster.removeprefix('num_').capitalize()} | System | Emulated (ms) | Simulated (ms) "
-        "| Simulated / emulated, median [95 % interval] | Min … max | Blocks | Agreement |",
-        "|---|---|---|---|---|---|---|---|",
+        "| Simulated / emulated, median [95 % interval] | Min … max | Blocks |",
+        "|---|---|---|---|---|---|---|",
     ]
     for row in rows:
-        verdict = "within 5 %" if abs(row["median"] - 1) <= BOUND else "**outside**"
         lines.append(
             f"| {row[cluster]} | {row['system']} | {row['measured_ms']:.1f} | {row['simulated_ms']:.1f} "
             f"| {row['median']:.3f} [{row['ci_low']:.3f}, {row['ci_high']:.3f}] "
-            f"| {row['min']:.3f} … {row['max']:.3f} | {row['n']} | {verdict} |"
+            f"| {row['min']:.3f} … {row['max']:.3f} | {row['n']} |"
         )
     return "\n".join(lines) + "\n"
 

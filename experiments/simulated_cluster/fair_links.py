@@ -27,7 +27,7 @@ FOLDER = Path(__file__).resolve().parent
 
 NAME, NETWORK = "fair_links", "1 Gbit/s"
 CALIBRATION, BLOCKS, RESULTS = (FOLDER / f"{NAME}.{end}" for end in ("yaml", "jsonl", "md"))
-OUTSIDE_THE_BOUND = (
+OUTLIERS = (
     "SGP",
     "OSGP(1)",
     "D-PSGD",
@@ -38,7 +38,7 @@ OUTSIDE_THE_BOUND = (
     "Parameter server, 4 ranks",
 )
 _PLAIN = next(piece for piece in NETWORKS if piece.network == NETWORK)
-PIECE = replace(_PLAIN, systems=OUTSIDE_THE_BOUND, has_fair_links=True, lead_in=4, steps=12)
+PIECE = replace(_PLAIN, systems=OUTLIERS, has_fair_links=True, lead_in=4, steps=12)
 
 
 def calibrate(output: Path) -> None:

@@ -47,7 +47,7 @@ def test_a_simulated_timeline_matches_itself(system):
     assert row["measured_ms"] == pytest.approx(row["simulated_ms"], rel=1e-9)
     assert row["measured_ms"] > 280  # The time stretch is divided out.
     assert (row["num_hosts"], row["system"], row["n"]) == (4, system, 1)
-    assert "within 5 %" in table([row])
+    assert "| 1.000 [1.000, 1.000] |" in table([row])
 
 
 def test_every_system_uses_its_own_cost_model():
@@ -78,10 +78,9 @@ def test_a_calibration_holds_for_other_links():
     assert with_links(half, model) == replace(model, link_bits_per_second=MODEL.link_bits_per_second / 2)
 
 
-def test_a_slower_measurement_is_marked_as_outside():
+def test_a_slower_measurement_lowers_the_ratio():
     (row,) = compare([measured_block("SGP", delay_ms=100.0)], {(4, ""): MODEL})
     assert row["median"] < 0.95
-    assert "**outside**" in table([row])
 
 
 def test_unknown_systems_and_uncalibrated_clusters_are_skipped():
