@@ -95,7 +95,7 @@ def overlapped_allreduce(
         now += counters  # They are sent with the last gradients.
     else:
         counted = slowest + model.negotiation_seconds(num_workers) + counters if has_counters else 0.0
-        now = np.maximum(now + encoding.idle_seconds(model, num_workers), counted)
+        now[:] = np.maximum(now + encoding.idle_seconds(model, num_workers), counted)
     return _synchronous_timeline(compute_seconds, now)
 
 
