@@ -148,6 +148,8 @@ def launched(num_ranks: int, program: Sequence[str], launcher: str = "mpirun") -
     return [launcher, "-np", str(num_ranks), *program]
 
 
-def python(*program: str) -> list[str]:
+def python(*program: str, relays_signals: bool = False) -> list[str]:
     """Returns the command that runs a Python program, from a warm start if that is possible."""
-    return warm_start.warm(program) if warm_start.are_possible() else ["python", *program]
+    if not warm_start.are_possible():
+        return ["python", *program]
+    return warm_start.warm(program, relays_signals=relays_signals)

@@ -7,6 +7,7 @@ The exception is state that is read at start-up: all forks share one hash seed a
 
     python warm_start.py serve SOCKET                    the server, which runs until its standard input ends
     python -I -S warm_start.py run SOCKET PROGRAM ...    the client
+    python -I -S warm_start.py relay SOCKET PROGRAM ...  a client that passes stop signals on to its fork
 
 If a client runs on an emulated host, its fork joins that host's namespaces. The server kills a fork whose client is
 gone. This file imports only the standard library at the top, because the client runs without site-packages.
@@ -49,9 +50,13 @@ def are_possible() -> bool:
     return COLD not in os.environ and not torch.cuda.is_available()
 
 
-def warm(program: Sequence[str]) -> list[str]:
-    """Returns the command that runs `program` (a Python file and its arguments) from a warm start."""
-    return [sys.executable, "-I", "-S", __file__, "run", _server(), *program]
+def warm(program: Sequence[str], *, relays_signals: bool = False) -> list[str]:
+    """Returns the command that runs `program` (a Python file and its arguments) from a warm start.
+
+    Args:
+        relays_signals: whether SIGTERM and SIGUSR1 reach the program. By default they kill it along with its client.
+    """
+    return [sys.executable, "-I", "-S", __file__, "relay" if relays_signals else "run", _server(), *program]
 
 
 def warm_path(folder: Path) -> str:
@@ -102,7 +107,7 @@ def _server() -> str:
     return address
 
 
-def client(address: str, program: Sequence[str]) -> None:
+def client(address: str, program: Sequence[str], *, relays_signals: bool) -> None:
     """Has the server run `program`, and exits with the fork's exit code or signal."""
     files = [0, 1, 2]
     if "PMI_FD" in os.environ:  # The connection to MPICH's launcher.
@@ -120,6 +125,9 @@ def client(address: str, program: Sequence[str]) -> None:
         socket.send_fds(connection, [json.dumps(request).encode()], files)
         for file in files:  # A process that waits for their end should wait only for the fork.
             os.close(file)
+        if relays_signals:
+            for number in (signal.SIGTERM, signal.SIGUSR1):
+                signal.signal(number, lambda received, _: connection.send(bytes([received])))
         code = int(connection.recv(16) or b"1")
     if code < 0:
         with contextlib.suppress(OSError):  # SIGKILL has no handler to reset.
@@ -169,7 +177,11 @@ def serve(address: str) -> tuple[dict[str, Any], list[int]]:
                 for end in forks[pid]:
                     selector.register(end, selectors.EVENT_READ, pid)
             elif key.data in forks:  # Otherwise the fork was already handled in this pass.
-                connection, ended = forks.pop(key.data)
+                connection, ended = forks[key.data]
+                if key.fileobj is connection and (relayed := connection.recv(1)):
+                    os.kill(key.data, relayed[0])
+                    continue
+                del forks[key.data]
                 selector.unregister(connection)
                 selector.unregister(ended)
                 if key.fileobj is connection:  # The client is gone.
@@ -251,8 +263,8 @@ def become(request: dict[str, Any], files: Sequence[int]) -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "run":
-        client(sys.argv[2], sys.argv[3:])
+    if sys.argv[1] != "serve":
+        client(sys.argv[2], sys.argv[3:], relays_signals=sys.argv[1] == "relay")
     become(*serve(sys.argv[2]))
     main = type(sys)("__main__")
     main.__file__ = os.path.abspath(sys.argv[0])

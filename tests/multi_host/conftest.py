@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from emulated import Emulated
+from emulated import Emulated, warm_launcher
 
 NUM_HOSTS = 4
 RATE_BITS_PER_SECOND = 100e6
@@ -46,6 +46,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Emulated]:
         yield emulated
     finally:
         emulated.remove()
+
+
+@pytest.fixture(scope="session")
+def horovodrun(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The path of a horovodrun that starts warm."""
+    return warm_launcher("horovodrun", tmp_path_factory.mktemp("launcher"))
 
 
 @pytest.fixture

@@ -60,7 +60,7 @@ def steps(run: Path, rank: int) -> list[dict]:
     return [record for record in read_records(run / f"metrics.rank{rank}.jsonl") if record["kind"] == "step"]
 
 
-def test_training_survives_a_slower_network_and_an_outage(own, tmp_path):
+def test_training_survives_a_slower_network_and_an_outage(own, tmp_path, horovodrun):
     """Each host has two ranks, the second host is slow, and time is stretched. The oracle must find no lost update."""
     own.up(
         *f"--hosts 2 --ranks-per-host 2 --rate 100mbit --slow-host 1:{SLOWNESS} --stretch {STRETCH}".split(),
@@ -71,7 +71,7 @@ def test_training_survives_a_slower_network_and_an_outage(own, tmp_path):
     assert f"node1 {SLOWNESS:g} times" in said
     assert f"stretched by {STRETCH:g}" in said
     training = f"--epochs 1 --trace --dtype float64 --run-dir run --emulated-step-seconds {STEP_SECONDS}"
-    launch = ["horovodrun", "-np", "4", "--hostfile", f"{own.directory}/hostfile"]
+    launch = [horovodrun, "-np", "4", "--hostfile", f"{own.directory}/hostfile"]
     run, log = own.disk(0) / "run", own.disk(0) / "run" / "log.txt"
     process = own.start("run", "--", *launch, *warm_training(*training.split()), cwd=tmp_path)
     copy = own.disk(1) / "run" / "log.txt"  # The ranks copy the log just before their first step.

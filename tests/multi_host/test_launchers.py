@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -47,7 +48,10 @@ def mpirun_hosts(directory: str) -> list[str]:
         ("mpirun", "--algorithm adpsgd", False),
     ],
 )
-def test_training_on_all_hosts_matches_the_oracle(cluster, tmp_path, launcher, options, is_shared):
+def test_training_on_all_hosts_matches_the_oracle(
+    cluster, tmp_path, horovodrun, launcher, options, is_shared
+):
+    launcher = horovodrun if launcher == "horovodrun" else launcher
     command = [*on_all_hosts(cluster, launcher), *warm_training(*TRAINING, *options.split())]
     run_dir = train_and_replay(cluster, command, tmp_path, is_shared=is_shared)
     machines = hosts_of(run_dir)
@@ -87,8 +91,10 @@ def test_only_mpi_and_its_launcher_listen_and_results_name_no_host(cluster, tmp_
                     of_rank[min(int(pid) for _, pid in holders)].add(line.split()[4])
 
     options = "--algorithm sgp --tau 1 --slot-patience-seconds 0".split()
-    # The ranks start cold, because a library could open a port while it is being imported.
-    command = [*on_all_hosts(cluster, "mpirun"), "python", str(TRAIN), *TRAINING, *options]
+    # The watched ranks start cold, because a library could open a port while it is being imported.
+    watched, warm = "|".join(HOSTS[:NUM_WATCHED_HOSTS]), shlex.join(python())
+    start = f'case $(hostname) in {watched}) exec python "$@" ;; *) exec {warm} "$@" ;; esac'
+    command = [*on_all_hosts(cluster, "mpirun"), "sh", "-c", start, "sh", str(TRAIN), *TRAINING, *options]
     run_dir = train_and_replay(cluster, command, tmp_path, meanwhile=look)
     assert [len(addresses) for addresses in of_rank.values()] == [num_of_mpi] * NUM_WATCHED_HOSTS, of_rank
     naming = [
@@ -107,9 +113,11 @@ def on_all_hosts(cluster, launcher: str) -> list[str]:
     return [launcher, "-np", str(NUM_HOSTS), *hosts]
 
 
-def test_two_hosts_as_workers_match_the_oracle_and_resume_without_the_first_disk(cluster, tmp_path):
+def test_two_hosts_as_workers_match_the_oracle_and_resume_without_the_first_disk(
+    cluster, tmp_path, horovodrun
+):
     """The hosts' leaders first average gradients through Horovod, and then exchange messages through their windows."""
-    launch = ["horovodrun", "-np", "4", "-H", "node0:2,node1:2"]
+    launch = [horovodrun, "-np", "4", "-H", "node0:2,node1:2"]
     options = "--worker host --algorithm sgp --tau 1 --allreduce-warmup-steps 2"
     run_dir = train_and_replay(cluster, [*launch, *warm_training(*TRAINING, *options.split())], tmp_path)
     assert [machine["ranks"] for machine in hosts_of(run_dir)] == [[0, 1], [2, 3]]

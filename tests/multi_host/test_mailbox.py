@@ -8,16 +8,20 @@ from emulated import ROOT
 from test_launchers import mpirun_hosts
 
 TIMEOUT_SECONDS = 240
+ONE_GRAPH = "not (exponential- or puts-complete or puts-random)"
+"""Of the tests that repeat for every graph, it selects the ring's. On two ranks, all graphs are the same."""
 
 
 @pytest.mark.timeout(2 * TIMEOUT_SECONDS)
 @pytest.mark.parametrize(
-    ("num_hosts", "tests"), [(2, "tests/mailbox"), (4, "tests/mailbox/test_conservation.py")]
+    ("num_hosts", "tests"),
+    [(2, ["tests/mailbox", "-k", ONE_GRAPH]), (4, ["tests/mailbox/test_conservation.py"])],
+    ids=["2 hosts", "4 hosts"],
 )
 def test_between_hosts(own, num_hosts, tests):
     own.up("--hosts", str(num_hosts), "--rate", MAILBOX_RATE)
     hosts = mpirun_hosts(str(own.directory))
-    pytest_command = ["python", "-m", "pytest", "-q", "-p", "no:cacheprovider", tests]
+    pytest_command = ["python", "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests]
     process = own.start("run", "--", "mpirun", "-np", str(num_hosts), *hosts, *pytest_command, cwd=ROOT)
     done = own.finish(process, TIMEOUT_SECONDS)
     assert done.returncode == 0, done.stdout + done.stderr

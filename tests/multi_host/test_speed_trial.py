@@ -5,12 +5,12 @@ from __future__ import annotations
 import csv
 import json
 import subprocess
-import sys
 from itertools import product
 
 import pytest
-from emulated import ROOT, Emulated, environment
+from emulated import ROOT, Emulated, environment, python
 
+from experiments.harness.checkout import python_path
 from experiments.speed.pieces import (
     ALL_REDUCE,
     COMPUTE_SECONDS,
@@ -27,11 +27,16 @@ TIMEOUT_SECONDS = 200
 def test_every_system_is_measured_in_turn(tmp_path):
     cluster = Emulated("speed")
     words = ["--hosts", str(TRIAL.num_hosts), "--name", cluster.name, "--output", str(tmp_path)]
-    command = [sys.executable, "-m", "experiments.speed.measure", *words]
+    command = python(str(ROOT / "experiments" / "speed" / "measure.py"), *words)
 
     try:
         done = subprocess.run(
-            command, cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=TIMEOUT_SECONDS
+            command,
+            cwd=ROOT,
+            env=environment(python_path()),
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_SECONDS,
         )
         left_behind = cluster.namespaces()
     finally:

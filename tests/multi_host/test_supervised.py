@@ -8,7 +8,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from emulated import ROOT, TRAIN, processes_in, wait_until
+from emulated import IMPATIENT_TRAIN, ROOT, TRAIN, processes_in, wait_until
 
 from pushreduce.cluster.supervisor import checkpoints
 from pushreduce.training.reporting.metrics import read_records
@@ -24,17 +24,19 @@ def num_saved_ranks(run_dir: Path) -> int:
 def kill_rank(cluster, host: int) -> None:
     for pid in processes_in({cluster.namespaces()[host].stat().st_ino}):
         with suppress(psutil.NoSuchProcess):
-            if (process := psutil.Process(pid)).cmdline()[1:2] == [str(TRAIN)]:
+            if (process := psutil.Process(pid)).cmdline()[1:2] == [str(IMPATIENT_TRAIN)]:
                 process.kill()
                 return
     raise AssertionError(f"host {host} has no rank")
 
 
 @pytest.mark.timeout(900)
-def test_a_lost_host_is_left_out_and_used_again_when_it_is_back(own, tmp_path):
+def test_a_lost_host_is_left_out_and_used_again_when_it_is_back(own, tmp_path, horovodrun):
     own.up("--hosts", "2", "--private-disks", str(tmp_path / "disks"))
     run_dir = own.disk(0) / "run"
-    command = f"{ROOT}/scripts/supervise -- horovodrun -np 2 -H node0:1,node1:1 python {TRAIN} {TRAINING}"
+    # The ranks start cold, because they must find the launcher among their ancestors to end it.
+    launch = f"{horovodrun} -np 2 -H node0:1,node1:1"
+    command = f"{ROOT}/scripts/supervise -- {launch} python {IMPATIENT_TRAIN} {TRAINING}"
     logged = f"exec python {command} > {tmp_path}/log 2>&1"
     job = own.start("run", "--", "sh", "-c", logged, cwd=own.disks)
 

@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from emulated import ROOT
+from emulated import IMPATIENT_TRAIN, ROOT, python, warm_launcher
 from linked_environment import build_wheel, copy_sources, install
 
 from experiments.backends.elastic import ElasticJob
@@ -91,8 +91,12 @@ def test_the_readme_trains_on_two_hosts_without_mpi_or_horovod(cluster, tmp_path
 def test_an_elastic_job_continues_when_a_host_joins_and_when_rank_0_dies_with_its_disk(own, tmp_path):
     own.up("--hosts", "3", "--rate", "100mbit", "--private-disks", str(tmp_path / "disks"))
     (command,) = documented("docs/torchrun.md", "elastic")
-    options = "--model mlp --epochs 1000 --emulated-step-seconds 0.05"
-    job = ElasticJob(own, ["env", *command.replace("node0", "node2").split(), *options.split()])
+    # The test above starts `torchrun -m pushreduce train` cold. Here, that would take ten imports of torch.
+    launch, options = command.replace("node0", "node2").split(" -m pushreduce train ")
+    launch = launch.replace("torchrun", warm_launcher("torchrun", tmp_path))
+    rank = python(str(IMPATIENT_TRAIN), relays_signals=True)
+    options += " --model mlp --epochs 1000 --emulated-step-seconds 0.05"
+    job = ElasticJob(own, ["env", *launch.split(), "--no-python", *rank, *options.split()])
     job.join(1)
     job.join(2)
     began = job.wait_for_training(0.0)
