@@ -5,17 +5,13 @@ The algorithm registry builds those of pushreduce. PyTorch's systems run over gl
 
 from __future__ import annotations
 
-import os
-import socket
 from collections import Counter
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
-import torch
 from torch import nn
-from torch.distributed import TCPStore
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook, fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import (
     PostLocalSGDState,
@@ -25,6 +21,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.optim import PostLocalSGDOptimizer
 
+from experiments.real_size.peers import torchft_diloco
 from experiments.speed import pieces
 from experiments.speed.worker import BATCH_SIZE, Worker
 from pushreduce import algorithms
@@ -134,38 +131,13 @@ class TorchftDiLoCo(Worker):
     """
 
     def __init__(self, communicator: Communicator, compute: EmulationSettings, period: int) -> None:
-        os.environ.setdefault("RUST_LOG", "error")  # It logs a dozen lines per outer step by default.
-        from torchft import Manager, ProcessGroupGloo
-        from torchft.coordination import LighthouseServer
-        from torchft.local_sgd import DiLoCo
-
         super().__init__(communicator, compute)
-        host, size = socket.gethostname(), communicator.size
-        self._lighthouse = communicator.rank == 0 and LighthouseServer(bind="[::]:0", min_replicas=size)
-        address = communicator.allgather(self._lighthouse and self._lighthouse.address())[0]
-        self._store = TCPStore(host, 0, is_master=True, wait_for_workers=False)
-        self._manager = Manager(
-            pg=ProcessGroupGloo(),
-            load_state_dict=None,
-            state_dict=None,
-            min_replica_size=size,
-            use_async_quorum=False,
-            rank=0,
-            world_size=1,
-            store_addr=host,
-            store_port=self._store.port,
-            lighthouse_addr=address,
-            replica_id=f"worker{communicator.rank}",
-            init_sync=False,
-        )
-        outer = torch.optim.SGD(self.model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
-        DiLoCo(self._manager, [self.model], self.optimizer, outer, sync_every=period).__enter__()
+        self._stack = ExitStack()
+        ranks = communicator.rank, communicator.size, communicator.allgather
+        self._stack.enter_context(torchft_diloco(self.model, self.optimizer, period, *ranks))
 
     def close(self) -> None:
-        self.communicator.barrier()
-        self._manager.shutdown()
-        if self._lighthouse:
-            self._lighthouse.shutdown()
+        self._stack.close()
 
 
 def _power_sgd(communicator: Communicator, compute: EmulationSettings, rank: int) -> DDP:

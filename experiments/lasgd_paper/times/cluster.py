@@ -81,10 +81,17 @@ def parameter_bytes() -> tuple[int, ...]:
         return tuple(4 * parameter.numel() for parameter in resnet50(weights=None).parameters())
 
 
+class _WithoutNegotiation(ClusterModel):
+    """A cluster whose all-reduces start at once, so that the fitted latency is only that of the ring's messages."""
+
+    def negotiation_seconds(self, num_ranks: int) -> float:
+        return 0.0
+
+
 def cluster_model(row: Row, choice: Choice, parameters: Parameters) -> ClusterModel:
     """Returns the cluster of a row. NCCL is modelled as one ring over the whole model, without Horovod's overhead."""
     num_bytes = sum(parameter_bytes())
-    return ClusterModel(
+    return _WithoutNegotiation(
         num_hosts=row.num_hosts,
         ranks_per_host=GPUS_PER_HOST,
         link_bits_per_second=8 * num_bytes / MODEL_SECONDS_ON_LINK,

@@ -93,7 +93,7 @@ class PowerIteration:
 
     def _own_matrix(self, matrix: Matrix, gradients: Tensors) -> torch.Tensor:
         if matrix.index not in gradients:
-            return torch.zeros_like(matrix.residual)
+            return matrix.residual.new_zeros(()).expand_as(matrix.residual)  # This takes no memory.
         if self._feeds_back:
             return matrix.residual
         return gradients[matrix.index].to(matrix.residual.dtype).reshape(matrix.residual.shape)

@@ -182,8 +182,11 @@ class GradientPayload:
         """
         reduced = payload[self._parameters.num_elements :] if reduced is None else reduced
         samples = reduced[-1]
+        # The divisor is 1 if the ranks count steps instead of samples, which saves a pass over memory.
+        if samples.device.type != "cpu" or samples != 1:
+            payload[: self._parameters.num_elements].div_(samples)
         means = [
-            part.div_(samples).to(parameter.dtype)
+            part.to(parameter.dtype)
             for parameter, part in zip(self._parameters.parameters, self._parts(payload), strict=True)
         ]
         self.contributions.place(means, reduced, num_samples)

@@ -16,7 +16,10 @@ SPEC = AlgorithmSpec(
     "`--communication-period` steps",
     traffic_model_sizes=0.5,
     payload_model_sizes=lambda settings, shapes: 1.0,
-    memory_model_sizes=lambda settings: 3.0,
+    # The asynchronous form also holds a shard of the centre, which is largest with two workers.
+    memory_model_sizes=lambda settings: (
+        3.0 if settings.centre_update == "synchronous" else 3.0 + 1.0 / (settings.centre_shards or 2)
+    ),
     exact="the elastic updates conserve the sum of the workers' weights and the centre",
     straggler="no worker waits for it, except every `--communication-period` steps in the synchronous form",
     choose_when="the workers' speeds differ, and the ranks that hold the centre have bandwidth for all",

@@ -34,6 +34,7 @@ from pushreduce.algorithms.easgd.settings import EASGDSettings
 from pushreduce.algorithms.easgd.synchronous import SynchronousEASGD
 from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.locked_vectors import Change
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ def easgd(
 
 
 class AsynchronousEASGD(AsyncAlgorithm):
-    """One worker of asynchronous EASGD. It needs extra memory for two payloads and a shard of the centre.
+    """One worker of asynchronous EASGD. It needs extra memory for three payloads and a shard of the centre.
 
     Args:
         settings: the communication period, beta, and the number of shards of the centre.
@@ -111,7 +112,9 @@ class AsynchronousEASGD(AsyncAlgorithm):
         """Applies the pull: x_i <- x_i - e."""
         with self._timed("communication_seconds"), torch.no_grad():
             self.parameters.add_(self._received.to(self.parameters.device), alpha=-1.0)
-            distance = float(torch.linalg.vector_norm(self._received, dtype=torch.float64)) / self._alpha
+            pieces = in_cpu_pieces(self._received)  # torch makes a float64 copy of the values that it sums.
+            norms = [float(torch.linalg.vector_norm(each, dtype=torch.float64)) for (each,) in pieces]
+            distance = math.hypot(*norms) / self._alpha
         if not math.isfinite(distance):
             raise FloatingPointError(
                 f"the centre is not finite in step {self._step_number} of rank {self.communicator.rank}: "

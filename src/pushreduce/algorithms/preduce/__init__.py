@@ -16,7 +16,7 @@ SPEC = AlgorithmSpec(
     "get and put",
     traffic_model_sizes=1.0,
     payload_model_sizes=lambda settings, shapes: settings.group_size - 1.0,
-    memory_model_sizes=lambda settings: 3.0,
+    memory_model_sizes=lambda settings: 4.0,
     exact="averaging conserves the sum of a group's weights",
     straggler="workers that can form a group without it do not wait",
     choose_when="there are many workers, and their speeds differ or vary",

@@ -58,7 +58,7 @@ class _Membership:
 class PReduce(AsyncAlgorithm):
     """One worker of P-Reduce. A single worker runs plain SGD.
 
-    It needs extra memory for s, the mean, and the vector that a leader reads.
+    It needs extra memory for s, the mean, the vector that a leader reads, and the buffer in which a vector is changed.
 
     Args:
         settings: the group size P, and the staleness of a mean.
