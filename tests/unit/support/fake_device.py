@@ -116,7 +116,8 @@ class _FakeGpus(TorchDispatchMode):
     def __torch_dispatch__(self, operator, types, arguments=(), keywords=None):
         keywords = keywords or {}
         result = operator(*arguments, **keywords)
-        if operator.is_view:
+        # In inference mode, `to` arrives here as a view operator, even if it has made a copy.
+        if operator.is_view and (operator.overloadpacket is not torch.ops.aten.to or result is arguments[0]):
             return result
         inputs = _tensors([*arguments, *keywords.values()])
         name, gpu = operator.overloadpacket.__name__, self.gpu
@@ -261,7 +262,7 @@ def _patch_cluster(patch, mode: _FakeGpus) -> None:
 
     def meet_when_computed(exchange, rank, key, kind, value, *arguments, **keywords):
         transport, scheduler = exchange._transport, exchange.scheduler
-        own = mode.gpu.stream.idle_at if mode.gpu and is_on_gpu(value) else 0.0
+        own = mode.gpu.stream.idle_at if mode.gpu and any(map(is_on_gpu, _tensors([value]))) else 0.0
         start = ready_at[exchange, key] = max(ready_at.get((exchange, key), 0.0), own)
 
         def collective(*arguments, **keywords):

@@ -22,6 +22,7 @@ from pushreduce.algorithms.base.progress import Progress, Stats, Timed
 from pushreduce.algorithms.base.trainable_set import TrainableSet
 from pushreduce.algorithms.base.unfinished import Unfinished
 from pushreduce.algorithms.base.waiting import Waits, until
+from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.host_copy import LateReads
@@ -121,8 +122,7 @@ class Algorithm(ABC):
         self._algorithm_group = group_of(communicator)
         self.number = self._algorithm_group.join()
         """The index of this algorithm among those that this process runs on the communicator."""
-        for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
-            communicator.broadcast(tensor.data, f"initial.{name}")
+        broadcast_tensors(communicator, [*model.parameters(), *model.buffers()], "initial")
 
     # -- methods that a training loop calls ------------------------------------------------------------------------
 

@@ -281,7 +281,8 @@ class Communicator(ABC):
     def open_byte_channel(self) -> ByteChannel:
         """Opens a new channel for background transfers. It is collective, and needs at least two ranks.
 
-        Only hosts without a shared file system use it, so a simulated cluster need not implement it.
+        Checkpoint replication needs it, and `DistributedOptimizer` uses it for small messages if it exists. A simulated
+        cluster need not implement it.
         """
         raise NotImplementedError(f"{type(self).__name__} must implement open_byte_channel for this use")
 

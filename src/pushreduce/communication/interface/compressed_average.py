@@ -215,4 +215,4 @@ def _overlap(first: torch.Tensor, second: torch.Tensor) -> bool:
         (begin := each.storage_offset() * each.element_size(), begin + each.nbytes)
         for each in (first, second)
     )
-    return start < other_end and other_start < end
+    return bool(start < other_end and other_start < end)
