@@ -66,7 +66,7 @@ class SGPSettings(WireSettings):
         if self.chosen_compression.name not in SIXTEEN_BITS:
             raise SettingsError(
                 f"--compression {self.compression} suits gradients and differences, but SGP sends shares of the "
-                "weights themselves: give bfloat16 or float16, or choose lasgd or localsgd"
+                "weights themselves: give bfloat16 or float16, or choose another algorithm"
             )
 
     def check(self) -> None:
