@@ -11,6 +11,7 @@ nav:
       - Training: docs/training.md
       - Your own data: docs/own_data.md
       - Algorithms: docs/algorithms.md
+      - Compression: docs/compression.md
       - GPUs: docs/gpus.md
       - Several hosts with torchrun: docs/torchrun.md
       - Several hosts with MPI: docs/several_hosts.md
