@@ -30,19 +30,16 @@ def main() -> None:
     torch.set_num_threads(1)
     values = torch.randn(NUM_ELEMENTS, generator=torch.Generator().manual_seed(0))
     out, lines = values.clone(), []
-    copy = partial(
-        memoryview(out.numpy()).__setitem__, slice(None), memoryview(values.numpy())
-    )  # This is memcpy.
+    memcpy = partial(memoryview(out.numpy()).__setitem__, slice(None), memoryview(values.numpy()))
     for wire_format in map(format_named, NAMES):
         payload = torch.zeros(wire_format.num_bytes(NUM_ELEMENTS), dtype=torch.uint8)
         works = (
-            copy,
+            memcpy,
             partial(wire_format.encode, values, payload),
             partial(wire_format.decode, payload, out),
         )
-        rounds = [[values.nbytes / 1e9 / seconds_of(work) for work in works] for _ in range(1 + NUM_ROUNDS)][
-            1:
-        ]
+        rounds = [[values.nbytes / 1e9 / seconds_of(work) for work in works] for _ in range(1 + NUM_ROUNDS)]
+        del rounds[0]  # It warms up.
         rates = [
             f"{statistics.median(each):.1f} ({min(each):.1f} to {max(each):.1f})"
             for each in zip(*rounds, strict=True)

@@ -7,6 +7,7 @@ import torch
 
 from pushreduce.communication.interface import compressed_average
 from pushreduce.communication.interface.errors import CorruptMessageError
+from pushreduce.communication.simulated.communicator import SimulatedCluster, SimulatedCommunicator
 from pushreduce.compression.formats import format_named
 
 LARGEST_ERRORS = {"bfloat16": 0.005, "8bit": 0.02, "2bit:hadamard": 0.5, "1bit": 0.8, "topk:0.25": 0.65}
@@ -84,3 +85,47 @@ def test_the_mean_cannot_overwrite_the_residual(ranks):
             communicator.average_compressed_async(memory[:6], "x", format_named("8bit"), out=memory[4:])
 
     ranks.run(body)
+
+
+def test_the_mean_cannot_be_rounded_again(ranks):
+    def body(communicator):
+        out = torch.zeros(6, dtype=torch.bfloat16)
+        with pytest.raises(ValueError, match="same length, dtype and device"):
+            communicator.average_compressed_async(torch.zeros(6), "x", format_named("8bit"), out=out)
+
+    ranks.run(body)
+
+
+@pytest.mark.parametrize("name", ["bfloat16", "2bit:hadamard", "topk:0.25"])
+def test_vectors_may_have_gaps(ranks, name):
+    def body(communicator):
+        table = values_of(communicator.rank, 2 * 4096).view(-1, 2)
+        expected, dense, means = table.clone(), table[:, 0].clone(), torch.zeros_like(table)
+        for residual, mean in ((table[:, 0], means[:, 0]), (dense, means[:, 1])):
+            communicator.average_compressed_async(residual, "x", format_named(name), out=mean).wait()
+        expected[:, 0] = dense
+        torch.testing.assert_close(table, expected, rtol=0, atol=1e-6)
+        torch.testing.assert_close(means[:, 0], means[:, 1], rtol=0, atol=1e-6)
+
+    ranks.run(body)
+
+
+def test_a_subclass_of_a_backend_sees_the_16_bit_averages_in_its_own_method():
+    seen = []
+
+    class Watching(SimulatedCommunicator):
+        def average_rounded_async(self, buffer, name, dtype):
+            seen.append(name)
+            return super().average_rounded_async(buffer, name, dtype)
+
+    def body(communicator):
+        communicator.__class__ = Watching
+        for name in ("bfloat16", "8bit"):
+            values, out = torch.full((3,), 2.0 * communicator.rank), torch.zeros(3)
+            assert (
+                communicator.average_compressed_async(values, name, format_named(name), out=out).wait() is out
+            )
+            torch.testing.assert_close(out, torch.ones(3))
+
+    SimulatedCluster(2).run(body)
+    assert seen == ["bfloat16"] * 2

@@ -1,5 +1,7 @@
 """The wire formats against plain NumPy definitions, and the checksum of their messages."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import torch
@@ -98,6 +100,21 @@ def test_a_rotation_spreads_outliers():
         (received(name, values) - values).norm() / values.norm() for name in ("2bit", "2bit:hadamard")
     )
     assert rotated < 0.35 < 0.55 < plain
+
+
+def test_a_cpu_that_multiplies_matrices_in_bfloat16_decodes_the_same_values(monkeypatch):
+    form, exact = format_named("8bit:hadamard"), normal(1024, torch.float32)
+    payload, out = torch.empty(form.num_bytes(1024), dtype=torch.uint8), torch.empty(1024)
+    form.encode(exact, payload)
+    form.decode(payload, exact)
+
+    def as_with_amx(first, second, *, out, bmm=torch.bmm):
+        return bmm(first, second.bfloat16().float() if second.dtype == torch.float32 else second, out=out)
+
+    monkeypatch.setattr(torch, "bmm", as_with_amx)
+    monkeypatch.setattr(torch.backends.mkldnn, "matmul", SimpleNamespace(fp32_precision="bf16"))
+    form.decode(payload, out)
+    assert torch.equal(out, exact)
 
 
 @pytest.mark.parametrize("bad", [torch.nan, torch.inf, -torch.inf])

@@ -61,6 +61,23 @@ class _CopyingHandle:
         return self._out
 
 
+class _AlreadyRounding(HalfPrecision):
+    """Marks a call that comes from `average_rounded_async`, and so must not be passed to that method again."""
+
+
+def _through_rounded(inherited: Callable[..., Handle]) -> Callable[..., Handle]:
+    """Returns an `average_compressed_async` that leaves the 16-bit formats to `average_rounded_async`."""
+
+    def average_compressed_async(
+        self: Communicator, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
+    ) -> Handle:
+        if type(wire_format) is HalfPrecision:
+            return _CopyingHandle(self.average_rounded_async(buffer, name, wire_format.dtype), out)
+        return inherited(self, buffer, name, wire_format, out=out)
+
+    return average_compressed_async
+
+
 class DeviceGroup(ABC):
     """The ranks of one host, each with its own device. All ranks must call the collectives in the same order.
 
@@ -176,6 +193,14 @@ class Communicator(ABC):
     overloaded.
     """
 
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        """Passes 16-bit averages to `average_rounded_async` if a subclass overrides only that method."""
+        super().__init_subclass__(**keywords)
+        both = {"average_rounded_async", "average_compressed_async"}
+        nearest = next(vars(each) for each in cls.__mro__ if both & vars(each).keys())
+        if "average_compressed_async" not in nearest:
+            cls.average_compressed_async = _through_rounded(cls.average_compressed_async)  # type: ignore[method-assign]
+
     @abstractmethod
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
         """Starts averaging `buffer` over all ranks and returns immediately.
@@ -202,20 +227,18 @@ class Communicator(ABC):
 
         Args:
             buffer: a float32 or float64 tensor [num_elements]. Do not read or change it until the handle is done.
-            out: the memory for the mean [num_elements], which must not overlap with `buffer`.
+            out: the memory for the mean [num_elements], which must not overlap with `buffer`. It has the dtype of
+                `buffer`, a wider one, or that of a 16-bit format.
         """
-        can_round = type(self).average_rounded_async is not Communicator.average_rounded_async
-        if not (can_round and isinstance(wire_format, HalfPrecision)):
-            raise ValueError(
-                f"{type(self).__name__} cannot average in {wire_format.name}: implement average_compressed_async, "
-                "or do not use compression"
-            )
-        return _CopyingHandle(self.average_rounded_async(buffer, name, wire_format.dtype), out)
+        raise ValueError(
+            f"{type(self).__name__} cannot average in {wire_format.name}: implement average_compressed_async, "
+            "or do not use compression"
+        )
 
     def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> Handle:
         """Calls `average_compressed_async` for bfloat16 or float16. The mean is a new tensor of that `dtype`."""
         out = torch.empty_like(buffer, dtype=dtype)
-        return self.average_compressed_async(buffer, name, HalfPrecision(dtype), out=out)
+        return self.average_compressed_async(buffer, name, _AlreadyRounding(dtype), out=out)
 
     @abstractmethod
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:

@@ -20,7 +20,7 @@ import torch
 from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_BYTES
 from pushreduce.communication.interface.checksum import checksum
 from pushreduce.communication.interface.errors import CorruptMessageError
-from pushreduce.communication.interface.wire_format import WireFormat
+from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat
 
 _MAX_CHUNK_ELEMENTS = 1 << 22
 """The link is idle while the first chunk is encoded and the last one is decoded, so those must not take long."""
@@ -49,16 +49,15 @@ class CompressedAverage:
         rank: int,
         size: int,
     ) -> None:
-        if (
-            buffer.dim() != 1
-            or buffer.dtype not in (torch.float32, torch.float64)
-            or out.shape != buffer.shape
-        ):
-            raise ValueError(
-                f"'{name}' must be a float32 or float64 vector, and `out` one of the same length"
-            )
-        if not (buffer.is_contiguous() and out.is_contiguous()) or _overlap(buffer, out):
-            raise ValueError(f"'{name}' and its `out` must be contiguous, and must not share memory")
+        if buffer.dim() != 1 or buffer.dtype not in (torch.float32, torch.float64):
+            raise ValueError(f"'{name}' must be a float32 or float64 vector")
+        # Any other dtype would round the mean again, and no residual would hold that error.
+        sent_dtype = wire_format.dtype if isinstance(wire_format, HalfPrecision) else buffer.dtype
+        is_exact = out.dtype in (sent_dtype, buffer.dtype, torch.float64)
+        if not is_exact or (out.shape, out.device) != (buffer.shape, buffer.device):
+            raise ValueError(f"'{name}' and its `out` must have the same length, dtype and device")
+        if _overlap(buffer, out):
+            raise ValueError(f"'{name}' and its `out` must not share memory")
         self.buffer, self.out = buffer.detach(), out
         self.name, self.wire_format, self.rank, self.size = name, wire_format, rank, size
         self.error: CorruptMessageError | None = None
@@ -209,10 +208,14 @@ def _spare_buffer() -> torch.Tensor:
 
 
 def _overlap(first: torch.Tensor, second: torch.Tensor) -> bool:
-    if first.untyped_storage() is not second.untyped_storage():
+    """Returns whether the ranges of memory that two vectors span have anything in common."""
+    if len(first) == 0 or first.untyped_storage() is not second.untyped_storage():
         return False
-    (start, end), (other_start, other_end) = (
-        (begin := each.storage_offset() * each.element_size(), begin + each.nbytes)
-        for each in (first, second)
-    )
-    return bool(start < other_end and other_start < end)
+    (start, end), (other_start, other_end) = map(_span, (first, second))
+    return start < other_end and other_start < end
+
+
+def _span(vector: torch.Tensor) -> tuple[int, int]:
+    start = int(vector.storage_offset())
+    end = start + (len(vector) - 1) * vector.stride(0) + 1
+    return start * vector.element_size(), end * vector.element_size()

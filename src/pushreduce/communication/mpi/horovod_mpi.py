@@ -97,13 +97,14 @@ class HorovodMPI(Communicator):
         if self.size == 1:
             return SingleRankHandle(average.run_alone())
         self._claim(name)
-        lanes, limit = self._compressed.start(average), time_limit_seconds(os.environ)
+        lanes = self._compressed.start(average)
+        # Horovod's own time limit covers only the messages that it carries, which are those that stay on a GPU.
+        limit = 0 if buffer.is_cuda and not self._transfers.stages(buffer) else time_limit_seconds(os.environ)
         posted_at, stalled_before = time.perf_counter(), waiting.stalled_seconds
 
         def is_done() -> bool:
             if self._transfers.are_done(lanes) or average.error is not None:
                 return True
-            # Horovod's own time limit does not cover these messages.
             silence = time.perf_counter() - max(posted_at, self._messages.last_arrival)
             if 0 < limit < silence - (waiting.stalled_seconds - stalled_before):
                 raise waiting.waited_too_long(self.rank, limit, TIME_LIMIT_VARIABLE)
@@ -216,7 +217,8 @@ class HorovodMPI(Communicator):
         return HorovodHandle(self, name, lambda: transfers.are_done(staged), take)
 
     def _average_segment(self, name: str, source: torch.Tensor, result: torch.Tensor) -> int:
-        if source.nbytes >= RING_THRESHOLD_BYTES and not source.is_cuda and self.size.bit_count() == 1:
+        is_large_on_cpu = source.nbytes >= RING_THRESHOLD_BYTES and not source.is_cuda
+        if is_large_on_cpu and source.is_floating_point() and self.size.bit_count() == 1:
             # The link is idle while Horovod's thread copies and scales a segment. Here both happen in one pass while
             # earlier segments are being sent. Dividing by a power of two is exact, so the mean is the same.
             with torch.inference_mode():

@@ -33,6 +33,14 @@ def rotate_back(blocks: torch.Tensor) -> torch.Tensor:
 
 def _transform(blocks: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
     """Computes H x. With x as a square matrix X, that is h X h with a small h, which takes an eighth of the work."""
+    if (
+        blocks.dtype == torch.float32
+        and blocks.is_cpu
+        and torch.backends.mkldnn.matmul.fp32_precision == "bf16"
+    ):
+        # With this setting of the user's, only some CPUs round to bfloat16, so hosts would decode different means.
+        wide = blocks.double()
+        return out.copy_(_transform(wide, wide))
     small, _ = _constants(blocks.dtype, blocks.device)
     half = scratch("half rotated", blocks.view(-1)).view(-1, _SIDE)
     torch.mm(blocks.view(-1, _SIDE), small, out=half)

@@ -232,3 +232,12 @@ def test_a_library_with_two_names_counts_once(tmp_path: Path) -> None:
     one = line("libmpi.so.12") + line("libmpich.so.12") + line("libmpicxx.so") + line("MPI.mpich.so")
     assert mpi_settings.mpi_libraries(one) == [f"{tmp_path}/libmpich.so.12"]
     assert len(mpi_settings.mpi_libraries(one + line("libmpi.so.40"))) == 2
+
+
+@pytest.mark.parametrize("library", [MPICH, OPENMPI_5])
+def test_hosts_that_differ_agree_on_the_size_of_tcp_messages(library):
+    small = before_mpi(library, Launch(3, 1, 0, None), 2, [], False, {})
+    large = before_mpi(library, Launch(3, 2, 0, None), 64, [], True, {})
+    sizes = {name: value for name, value in small.items() if "_tcp_" in name.lower()}
+    assert sizes
+    assert sizes.items() <= large.items()

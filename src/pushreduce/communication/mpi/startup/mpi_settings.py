@@ -89,7 +89,8 @@ def _for_long_round_trips(library: str, has_rdma: bool, environment: Mapping[str
     By default, a large message first asks whether the receiver is ready. That costs a round trip, and much more if the
     answer queues behind data. Over TCP, messages are therefore sent at once ("eagerly").
     """
-    if library == "openmpi 5" and not has_rdma:
+    if library == "openmpi 5":
+        # These also size the receiver's buffers, so a host with RDMA needs them to talk to a host without it.
         limits = ("OMPI_MCA_btl_tcp_eager_limit", "OMPI_MCA_btl_tcp_max_send_size")
         return _all_or_none(limits, str(SEGMENT_BYTES // 2 + 4096), environment)
     if library != "mpich":
