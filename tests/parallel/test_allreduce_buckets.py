@@ -253,12 +253,46 @@ def test_nothing_is_lost_through_an_unused_parameter_or_a_checkpoint(compression
                 algorithm.close()
                 algorithm = build(communicator, model, compression, drop_in=True)
                 algorithm.load_state_dict(state)
-        with pytest.raises(ValueError, match="the state holds residuals"):
-            build(communicator, copy.deepcopy(model), "none").load_state_dict(state)
         residuals = algorithm.state_dict()["rests"]
         return vector(model) - 0.1 * np.concatenate([residuals[i].flatten() for i in range(3)]) - total
 
     np.testing.assert_allclose(sum(SimulatedCluster(2).run(body)), 0.0, atol=1e-13)
+
+
+@pytest.mark.parametrize("drop_in", [False, True])
+@pytest.mark.parametrize(
+    ("before", "after"), [("bfloat16", "none"), ("lowrank:1", "none"), ("2bit", "lowrank:1")]
+)
+def test_a_run_resumes_in_another_format_without_losing_a_residual(ranks, before, after, drop_in):
+    """The bias has no low-rank residual. The weight is unused after the first resume, so it waits for the second."""
+
+    def body(communicator):
+        torch.manual_seed(0)
+        model = nn.Conv2d(4, 6, 2, dtype=torch.float64).to(memory_format=torch.channels_last)
+        start, state, total = copy.deepcopy(model), None, [0.0, 0.0]
+        for step, compression in enumerate([before, after, "none"]):
+            if drop_in:
+                trainer = wrap(communicator, model, compression=compression)
+            else:
+                trainer = build(communicator, model, compression)
+            if state is not None:
+                trainer.load_state_dict(state)
+            random, loss = np.random.default_rng([communicator.rank, step]), 0.0
+            for index, parameter in list(enumerate(model.parameters()))[step == 1 :]:
+                gradient = torch.from_numpy(random.standard_normal(parameter.shape))
+                loss = loss + (parameter * gradient).sum()
+                total[index] = total[index] + gradient
+            model.zero_grad()
+            loss.backward()
+            trainer.step(num_samples=1)
+            trainer.finish()
+            state = copy.deepcopy(trainer.state_dict())
+            trainer.close()
+        assert not (state["pushreduce"]["own"] if drop_in else state)["rests"]
+        changes = zip(start.parameters(), model.parameters(), total, strict=True)
+        return torch.cat([(old - new - 0.1 * each).flatten() for old, new, each in changes]).detach().numpy()
+
+    np.testing.assert_allclose(sum(ranks.run(body)), 0.0, atol=1e-13)
 
 
 @pytest.mark.parametrize("compression", ["2bit", "topk:0.1", "lowrank:2"])

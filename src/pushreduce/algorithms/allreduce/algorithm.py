@@ -9,7 +9,7 @@ if all contributing ranks have the same b_i. Otherwise a second all-reduce corre
 loop divides every rank's summed loss by the same number D (`loss_divisor`), because the hook then sends b_i g_i / D.
 
 With `compression`, what a message leaves out is added to the next gradient (error feedback: Seide et al. 2014,
-Karimireddy et al. 2019). Small gradients keep full precision.
+Karimireddy et al. 2019). Small gradients keep full precision. A run may resume in any format, or without compression.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from pushreduce.algorithms.allreduce.buckets import GradientBuckets
+from pushreduce.algorithms.allreduce.leftover_residuals import LeftoverResiduals
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.finite import sum_of
@@ -33,7 +34,7 @@ from pushreduce.algorithms.components.averaged_gradients import Contributions
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.compressors import load_states, states_of
-from pushreduce.compression.setting import SIXTEEN_BITS, Compression
+from pushreduce.compression.setting import Compression
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -94,6 +95,7 @@ class AllReduceSGD(Algorithm):
             may_overflow=self.updater.tolerates_non_finite,
             overlaps=self._compression.is_none or self._overlaps_if_compressed,
         )
+        self._leftovers = LeftoverResiduals(communicator, self._trainable, self._name("residuals"))
         self._accumulating = False
         self._loss_divisor = 0  # D of the current step, or 0 if there is none.
         self._round = 0
@@ -254,6 +256,7 @@ class AllReduceSGD(Algorithm):
         ranks.
         """
         if samples > 0:
+            self._leftovers.add_to_gradients(self._wait)
             self._local_update()
         self._own = []
         facts: dict[str, Any] = {}
@@ -323,22 +326,23 @@ class AllReduceSGD(Algorithm):
             raise RuntimeError("gradients are in flight: call step() first")
 
     def _state(self) -> dict[str, Any]:
-        return {
-            "round": self._round,
-            "compression": self._compression.name,
-            **states_of(self._buckets.compressors),
-        }
+        state = states_of(self._buckets.compressors)
+        return {"round": self._round, **state, "rests": state["rests"] | self._leftovers.residuals}
 
     def _restore(self, state: dict[str, Any]) -> None:
-        # A run may leave a 16-bit format for full precision, which drops no more than one gradient's rounding error.
-        # A state without the key is from a release that had no other formats.
-        if self._buckets.compressors or state.get("compression", "bfloat16") not in SIXTEEN_BITS:
-            load_states(self._buckets.compressors, state)
         self._round = state["round"]
+        self._load_residuals(state)
+
+    def _load_residuals(self, state: dict[str, Any]) -> None:
+        """Restores the residuals, whichever format has left them. An empty state resets them."""
+        compressors, others = self._buckets.compressors, dict(state.get("rests", {}))
+        own = {i: others.pop(i) for each in compressors for i in each.feedback.residuals if i in others}
+        load_states(compressors, {**state, "rests": own})
+        self._leftovers.restore(others)
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)
-        load_states(self._buckets.compressors, {})
+        self._load_residuals({})
 
     def close(self) -> None:
         super().close()
