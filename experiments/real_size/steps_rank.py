@@ -2,7 +2,8 @@
 
 A system's rounds come in blocks, and the single machine takes a step before and after each block. A block starts with
 an untimed step that reuses the last gradients. It sends a message, so the first timed step already shares its core and
-link with a transfer, and ends only when that transfer has been applied. Untimed work runs on a faster link.
+link with a transfer, and ends only when that transfer has been applied. Untimed work runs on a faster link,
+unless the links have a delay.
 """
 
 from __future__ import annotations
@@ -89,6 +90,8 @@ class Benchmark:
         torch.manual_seed(1 + rank.number)
         self._inputs, self._small_inputs = kind.inputs(self._job["batch_size"]), kind.small_inputs()
         self._rate_mbit = None
+        # A delay line may refuse the faster link.
+        self._untimed_mbit = self._job["rate_mbit"] if self._job["delay_ms"] else FAST_LINK_MBIT
         self._single.step(self._inputs)
         # Later collections, between the systems, then skip the millions of objects of the libraries.
         gc.freeze()
@@ -99,7 +102,7 @@ class Benchmark:
         """Measures all rounds of a system and reports them."""
         num_rounds, per_block = self._job["rounds"], self._job["rounds_per_block"]
         rows: list[dict[str, Any]] = []
-        self._set_rate(FAST_LINK_MBIT)
+        self._set_rate(self._untimed_mbit)
         with self._wrapped(system) as trainer:
             self._warm_up(system, trainer)
             while len(rows) < num_rounds:
@@ -174,7 +177,7 @@ class Benchmark:
             rounds = self._combine([trainer.step(self._inputs) for _ in range(num_rounds)])
         else:
             rounds = [self._time_period(trainer, period) for _ in range(num_rounds)]
-        self._set_rate(FAST_LINK_MBIT)
+        self._set_rate(self._untimed_mbit)
         self._wait_until_quiet()
         link_bytes = (self._link_bytes() - sent) / (num_rounds * period + is_pipelined)
         link_bytes = statistics.mean(self._rank.allgather(link_bytes))
