@@ -25,12 +25,17 @@ that an algorithm lost counts as extra epochs.
 from __future__ import annotations
 
 import argparse
+import sys
 from dataclasses import replace
 from pathlib import Path
 
 from pushreduce.cli.entry import clean_exit
 from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
-from pushreduce.communication.simulated.cluster.model import ClusterModel, load_cluster_model
+from pushreduce.communication.simulated.cluster.model import (
+    DISTANT_LATENCY_SECONDS,
+    ClusterModel,
+    load_cluster_model,
+)
 from pushreduce.communication.simulated.cluster.shorthands import latency_seconds_of
 from pushreduce.compression.setting import compression_named
 from pushreduce.settings.command_line import Parser
@@ -171,9 +176,8 @@ def plan(arguments: argparse.Namespace) -> None:
 
 def cluster_model(arguments: argparse.Namespace) -> ClusterModel:
     """Returns the model in the cluster file, with the values that the arguments override."""
-    given = vars(
-        arguments
-    )  # A program may pass arguments that it has built itself, without the newer options.
+    # A program may pass arguments that it has built itself, without the newer options.
+    given = vars(arguments)
     round_trip_ms, device, backend = (given.get(name) for name in ("round_trip_ms", "device", "backend"))
     latency = None if round_trip_ms is None else latency_seconds_of(round_trip_ms, "--round-trip-ms")
     model = load_cluster_model(
@@ -182,6 +186,7 @@ def cluster_model(arguments: argparse.Namespace) -> ClusterModel:
         default_latency_seconds=latency,
         default_device="gpu",
     )
+    _warn_of_round_trips_in_overheads(model, arguments.cluster)
     model = replace(
         model, backend=backend or model.backend, machine=TYPICAL_MACHINES[device] if device else model.machine
     )
@@ -195,6 +200,16 @@ def cluster_model(arguments: argparse.Namespace) -> ClusterModel:
     if model.step_seconds == 0:
         raise ValueError("step_seconds is 0: give --step-seconds, the compute time of a step")
     return model
+
+
+def _warn_of_round_trips_in_overheads(model: ClusterModel, path: Path) -> None:
+    """Earlier releases fitted round trips as overheads. Between nearby hosts, counting them twice changes little."""
+    if DISTANT_LATENCY_SECONDS < model.latency_seconds <= model.average_overhead_seconds_per_doubling:
+        print(
+            f"warning: the overheads in {path} seem to include round trips, which the plan adds itself, so its times "
+            "will be too long: run `pushreduce calibrate` again, or remove the overheads",
+            file=sys.stderr,
+        )
 
 
 def sizes_of_parameters(arguments: argparse.Namespace) -> list[int]:

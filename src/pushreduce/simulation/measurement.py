@@ -18,6 +18,7 @@ from typing import Protocol
 import torch
 
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.simulated.cluster.model import DISTANT_LATENCY_SECONDS
 from pushreduce.simulation.calibration import Kind, Sample
 from pushreduce.simulation.mailbox_turns import Turns
 from pushreduce.simulation.repetition import READY_SECONDS, Repetition
@@ -30,8 +31,6 @@ PUT_BYTES = (64, 1 << 20, 1 << 22, 1 << 24)
 With all-reduces of 16 to 256 KiB in the fit, the predicted times for model-sized ones were 4 to 18 % too short.
 """
 IN_HOST_BYTES = (8, 1 << 14, 1 << 17, 1 << 20, 1 << 22)
-_DISTANT_LATENCY_SECONDS = 2e-3
-"""Beyond this latency, the software's share of a small all-reduce cannot be measured, and does not matter."""
 _NUM_WARM_UP_STEPS = 2
 _NUM_STEPS = (5, 200)
 _STEPS_SHARE = 0.2
@@ -112,7 +111,7 @@ class Measurer:
             self._sample("message", num_bytes, 2, partial(one, num_bytes))
             for num_bytes in self._repetition.ladder("message", MESSAGE_BYTES)
         ]
-        self._is_distant = samples[0].median_seconds > _DISTANT_LATENCY_SECONDS
+        self._is_distant = samples[0].median_seconds > DISTANT_LATENCY_SECONDS
         return samples
 
     def sums(self) -> list[Sample]:

@@ -70,6 +70,8 @@ def test_a_device_fills_in_the_figures_that_the_file_omits(tmp_path: Path) -> No
         ("round_trip_ms: -1", [], "round_trip_ms is -1: give the milliseconds"),
         ("", ["--round-trip-ms", "-1"], "--round-trip-ms is -1.0: give the milliseconds"),
         ("round_trip_ms: 1\ndevice: [tpu]", [], r"device is \['tpu'\]: choose gpu or cpu"),
+        ("round_trip_ms: 1\ndevice:", [], "device is None: choose gpu or cpu"),
+        ("round_trip_ms: 1\nRound-Trip-MS: 2", [], "round_trip_ms is given twice"),
     ],
 )
 def test_mistakes_in_the_round_trip_and_the_device(
@@ -78,6 +80,19 @@ def test_mistakes_in_the_round_trip_and_the_device(
     (tmp_path / "cluster.yaml").write_text(WITHOUT_DELAY + line)
     with pytest.raises(SettingsError, match=message):
         model_of(tmp_path / "cluster.yaml", *options)
+
+
+@pytest.mark.parametrize(
+    ("latency", "per_doubling", "warns"),
+    [(0.025, 0.051, True), (0.025, 0.0002, False), (7e-5, 0.0002, False)],
+)
+def test_overheads_that_hold_round_trips_get_a_warning(
+    latency, per_doubling, warns, tmp_path, capsys
+) -> None:
+    lines = f"latency_seconds: {latency}\naverage_overhead_seconds_per_doubling: {per_doubling}"
+    (tmp_path / "cluster.yaml").write_text(WITHOUT_DELAY + lines)
+    assert model_of(tmp_path / "cluster.yaml").average_overhead_seconds_per_doubling == per_doubling
+    assert ("run `pushreduce calibrate` again" in capsys.readouterr().err) == warns
 
 
 def test_errors_name_all_missing_keys_and_point_to_the_example(tmp_path: Path) -> None:

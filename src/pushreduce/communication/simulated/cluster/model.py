@@ -25,6 +25,8 @@ _BITS = 8
 _MAX_DIRECT_RANKS = 16
 """Up to this many ranks, the torch backend averages without a ring (`torch_distributed/direct_average.py`)."""
 _DOUBLING_BELOW_BYTES = 4096
+DISTANT_LATENCY_SECONDS = 2e-3
+"""Beyond this latency, the software's share of a small all-reduce cannot be measured, and does not matter."""
 HALF_WIDTH_95 = 1.96
 """The half-width of a normal distribution's 95 % interval, in standard deviations."""
 
@@ -231,9 +233,8 @@ class ClusterModel:
         """Returns the time of the messages of `direct_link_bytes`, apart from their latency."""
         if num_ranks <= self.ranks_per_host:
             return sent_bytes * self.in_host_seconds_per_byte
-        averaged_bytes = (
-            sent_bytes * num_ranks / (2 * (num_ranks - 1))
-        )  # An all-reduce of these sends as much.
+        # An all-reduce of this many bytes sends as much.
+        averaged_bytes = sent_bytes * num_ranks / (2 * (num_ranks - 1))
         link_seconds = self.direct_link_bytes(sent_bytes, num_ranks) * _BITS / self.link_bits_per_second
         return link_seconds + averaged_bytes * self.average_seconds_per_byte
 

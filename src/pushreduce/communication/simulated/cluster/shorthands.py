@@ -25,14 +25,17 @@ def expanded(content: dict[Any, Any], default_device: str | None) -> dict[Any, A
 
     The figures of the device apply wherever `machine` gives none.
     """
-    content = {meant_name(key, ("round_trip_ms", "device")): value for key, value in content.items()}
+    names = [meant_name(key, ("round_trip_ms", "device")) for key in content]
+    if twice := [name for name in names if names.count(name) > 1]:
+        raise SettingsError(f"{twice[0]} is given twice, in different spellings: keep one")
+    content = dict(zip(names, content.values(), strict=True))
     if "round_trip_ms" in content:
         if "latency_seconds" in content:
             raise SettingsError("round_trip_ms and latency_seconds describe the same delay: remove one")
         content["latency_seconds"] = latency_seconds_of(meant_value(content.pop("round_trip_ms"), float))
-    device = meant_name(content.pop("device", default_device), TYPICAL_MACHINES)
-    if device is None:
+    if "device" not in content and default_device is None:
         return content
+    device = meant_name(content.pop("device", default_device), TYPICAL_MACHINES)
     if not isinstance(device, str) or device not in TYPICAL_MACHINES:
         raise SettingsError(f"device is {device!r}: choose {' or '.join(TYPICAL_MACHINES)}")
     if isinstance(given := content.get("machine", {}), dict):  # The loader reports anything else.
