@@ -149,9 +149,8 @@ def _protect_machine() -> None:
 
 def main() -> None:
     rank = Rank()
-    Path("/proc/self/oom_score_adj").write_text(
-        "1000"
-    )  # If the kernel has to end a process, it picks a rank.
+    # If the kernel has to end a process, it picks a rank.
+    Path("/proc/self/oom_score_adj").write_text("1000")
     threading.Thread(target=_protect_machine, daemon=True).start()
     pushreduce.init(process_group=False)
     for system, num_own_copies in rank.job["systems"].items():

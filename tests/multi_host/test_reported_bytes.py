@@ -21,9 +21,8 @@ CASES = [f"{algorithm}:{name}" for algorithm in ALL_REDUCING for name in FORMATS
     "sgp:bfloat16",
 ]
 VARIABLES = {
-    "mpi": {
-        "HOROVOD_CYCLE_TIME": "20"
-    },  # Each cycle sends a few bytes, so a busy machine would add to the count.
+    # Each cycle sends a few bytes, so a busy machine would add to the count.
+    "mpi": {"HOROVOD_CYCLE_TIME": "20"},
     "torch": {"MASTER_ADDR": "node0"},
 }
 
