@@ -28,11 +28,8 @@ class Compressor(ABC):
     """The bytes of one average for `Stats.bytes_sent`: an all-reduce of that size would load the links equally."""
 
     def __init__(self, communicator: Communicator, parameters: Tensors, may_overflow: bool) -> None:
-        self._communicator, self._parameters, self._may_overflow = (
-            communicator,
-            dict(parameters),
-            may_overflow,
-        )
+        self._communicator, self._parameters = communicator, dict(parameters)
+        self._may_overflow = may_overflow
         is_double = any(each.dtype == torch.float64 for each in parameters.values())
         self.dtype = torch.float64 if is_double else torch.float32
         self.num_elements = sum(each.numel() for each in parameters.values())

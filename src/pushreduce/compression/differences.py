@@ -100,5 +100,5 @@ class CompressedWeights:
 def _refuse_overflow(fits: bool) -> None:
     if not fits:
         raise FloatingPointError(
-            "the change of the weights does not fit float16: use --wire-dtype bfloat16 for its larger range"
+            "the change of the weights does not fit float16: choose bfloat16, which has a larger range"
         )

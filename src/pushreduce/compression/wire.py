@@ -68,9 +68,7 @@ class Wire:
 
     def _check_fits(self, payload: torch.Tensor) -> None:
         if self.dtype == torch.float16 and not bool(payload.isfinite().all()):
-            raise FloatingPointError(
-                "weights do not fit float16: use --wire-dtype bfloat16, which has a larger range"
-            )
+            raise FloatingPointError("weights do not fit float16: choose bfloat16, which has a larger range")
 
     def decode(self, memory: NDArray[np.uint8], weight: float, where: str) -> torch.Tensor:
         """Returns the payload on x's device, after checking it. On the CPU, the result is a view of `memory`.

@@ -97,7 +97,7 @@ def test_the_state_of_a_non_finite_step_cannot_be_saved() -> None:
     ("name", "options"), [("lasgd", {}), ("localsgd", {"local_steps": 4}), ("sgp", {"staleness": 1})]
 )
 def test_an_overflow_of_float16_names_the_remedy(name, options) -> None:
-    with pytest.raises(FloatingPointError, match="fit float16: use --wire-dtype bfloat16"):
+    with pytest.raises(FloatingPointError, match="fit float16: choose bfloat16"):
         on_gpus(script(name, before_step=poison(7, 1e9), num_steps=12, wire_dtype="float16", **options))
 
 

@@ -35,9 +35,8 @@ class WireSettings(SharedSection):
     """
 
     SECTION = "wire"
-    FORMER_DEFAULTS: ClassVar[dict[str, object]] = {
-        "compression": "none"
-    }  # Every algorithm accepts this value.
+    # This lets algorithms without compression accept `--compression none`.
+    FORMER_DEFAULTS: ClassVar[dict[str, object]] = {"compression": "none"}
 
     @property
     def chosen_compression(self) -> Compression:
@@ -51,7 +50,7 @@ class WireSettings(SharedSection):
             first, *_, last = chosen
             raise SettingsError(
                 f"{first} and {last} choose different formats for the same messages: keep only one of them "
-                "(a saved setting is undone by its default, such as --wire-dtype full)"
+                "(a saved setting is undone by its default: --wire-dtype full or --compression-rank none)"
             )
         return next(iter(chosen.values()), Compression())
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from math import prod
 from pkgutil import resolve_name
 from typing import Any, Literal
 
@@ -79,11 +78,6 @@ class AlgorithmSpec:
     def section(self) -> str:
         """The name of the algorithm's section in the settings."""
         return self.name.replace("-", "_")
-
-
-def num_factor_elements(rank: int, shape: Sequence[int]) -> int:
-    """Returns the number of elements in a parameter's two low-rank factors, capped at the parameter's own size."""
-    return min(prod(shape), rank * (prod(shape[:1]) + prod(shape[1:])))
 
 
 def load(part: str) -> Any:

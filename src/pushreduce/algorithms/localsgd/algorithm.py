@@ -132,9 +132,8 @@ class LocalSGD(WeightAveraging):
             if self.settings.outer != "none":
                 self._outer_step(fragment)
         elif self.settings.outer != "none" and self._is_rounded:
-            self._outer_step(
-                fragment, is_late_part=True
-            )  # All workers are at y, so only residuals have arrived.
+            # All workers are at y, so only residuals have arrived.
+            self._outer_step(fragment, is_late_part=True)
         if self.settings.outer != "none":
             mean = self._outer_weights[first : first + fragment.num_elements]  # y
             if fragment.rounded is not None:

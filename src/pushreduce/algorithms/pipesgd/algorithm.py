@@ -219,11 +219,8 @@ class PipeSGD(GradientAveraging):
 
     def _restore(self, state: dict[str, Any]) -> None:
         state = {"rights": [], "rests": {}, "bases": [], "slots": []} | state  # Missing entries are reset.
-        compressors, slots, residuals = (
-            [each.compressor for each in self._elementwise],
-            state["slots"],
-            state["rests"],
-        )
+        compressors = [each.compressor for each in self._elementwise]
+        slots, residuals = state["slots"], state["rests"]
         if len(slots) != len(compressors):  # The staleness or the kind of compression has changed.
             residuals = merged_residuals(slots) if slots else residuals
             slots = [{} if number else {"rests": residuals} for number in range(len(compressors))]

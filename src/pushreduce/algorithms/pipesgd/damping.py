@@ -76,9 +76,8 @@ class Damping:
 def _add_product(stack: Stack, left: torch.Tensor, right: torch.Tensor, alpha: float) -> None:
     """Adds alpha P Q^T to each parameter of a stack. It may overwrite the stack's memory."""
     are_matrices = all(each.is_contiguous() and each.dtype == left.dtype for each in stack.parameters)
-    if (
-        are_matrices and left.device.type == "cpu"
-    ):  # This saves a pass over memory, but needs a kernel per matrix.
+    if are_matrices and left.device.type == "cpu":
+        # This saves a pass over memory, but needs a kernel per matrix.
         for parameter, p, q in zip(stack.parameters, left, right, strict=True):
             parameter.view(len(p), len(q)).addmm_(p, q.T, alpha=alpha)
     else:
