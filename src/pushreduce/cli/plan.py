@@ -48,6 +48,11 @@ NUM_EQUAL_PARAMETERS = 160
 """The number of parameter tensors that --model-bytes assumes. ResNet-50 has about as many."""
 
 
+def milliseconds(text: str) -> float:
+    """Reads a time that may end with its unit, such as 50ms."""
+    return float(text.lower().removesuffix("ms"))
+
+
 def build_parser() -> Parser:
     """Returns the argument parser of the command."""
     parser = Parser("pushreduce plan", description=__doc__, allow_abbrev=True)
@@ -69,7 +74,7 @@ def build_parser() -> Parser:
     )
     parser.add_argument(
         "--round-trip-ms",
-        type=float,
+        type=milliseconds,
         metavar="MS",
         help="The round-trip time between two hosts. It overrides that of the cluster file, which may then omit it.",
     )

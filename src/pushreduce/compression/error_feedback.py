@@ -77,7 +77,7 @@ def refuse_lost_residuals(
     """Raises ValueError if a saved residual belongs to none of `feedbacks`. All ranks come to the same result."""
     if saved.keys() - {index for each in feedbacks for index in each.residuals}:
         raise ValueError(
-            f"the state holds residuals of gradients that would be sent uncompressed {when}: {remedy}, or "
+            f"the state holds residuals of some gradients that would be sent uncompressed {when}: {remedy}, or "
             "start a new run"
         )
 

@@ -10,9 +10,10 @@ from math import prod
 from pushreduce.settings.section import SettingsError
 
 SIXTEEN_BITS = ("bfloat16", "float16")
+_ABBREVIATIONS = {"bf16": "bfloat16", "fp16": "float16"}
 _FORMS = (
-    "none, bfloat16, float16, 8bit, 4bit, 2bit, 1bit (these four also like 2bit:hadamard), topk:FRACTION with a "
-    "fraction between 0 and 1, such as topk:0.03, or lowrank:RANK with a rank of 1 or more, such as lowrank:4"
+    "none, bfloat16, float16, 8bit, 4bit, 2bit, 1bit (add :hadamard to rotate the values first), topk:FRACTION with "
+    "a fraction between 0 and 1, such as topk:0.03, or lowrank:RANK with a rank of 1 or more, such as lowrank:4"
 )
 _SCALE_BITS, _BLOCK, _SPARSE_BLOCK, _BITS_PER_KEPT_VALUE = 32, 256, 4096, 16
 """The sizes in `formats`, which needs torch. A test compares the two."""
@@ -54,6 +55,7 @@ def compression_named(text: str) -> Compression:
     word = re.sub(r"\s*:\s*", ":", str(text).strip().lower())
     if word in ("none", "full", "float32"):
         return Compression()
+    word = _ABBREVIATIONS.get(word, word)
     if word in SIXTEEN_BITS:
         return Compression(word, 16.0)
     if match := re.fullmatch(r"([8421])[-_ ]?bits?(:hadamard)?", word):

@@ -305,7 +305,7 @@ class AllReduceSGD(Algorithm):
         if is_late and not ranks:
             whose += ", or its update overflowed"
         if self._compression.name == "float16" and not ranks:
-            whose += ", or does not fit float16 (--wire-dtype bfloat16 has a larger range)"
+            whose += ", or does not fit float16 (bfloat16 has a larger range)"
         raise FloatingPointError(f"the gradient at step {step} is not finite {whose}")
 
     def _sum_of_own(self) -> torch.Tensor:

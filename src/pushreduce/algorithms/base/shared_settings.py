@@ -29,8 +29,8 @@ class WireSettings(SharedSection):
     wire_dtype: Literal["full", "bfloat16", "float16"] = "full"
     """The precision of messages. It is another way to give the 16-bit values of --compression."""
     compression: str | None = field(default=None, kw_only=True)
-    """The format of messages: none, bfloat16, float16, 8bit, 4bit, 2bit, 1bit (these four also like 2bit:hadamard, with
-    a random rotation), topk:0.03 (the fraction kept) or lowrank:4. What a message leaves out is added to a later one
+    """The format of messages: none, bfloat16, float16, 8bit, 4bit, 2bit, 1bit (add :hadamard to rotate the values
+    first), topk:0.03 (the fraction kept) or lowrank:4. What a message leaves out is added to a later one
     (error feedback), so it is not lost. SGP takes only the 16-bit formats. By default, messages are not compressed.
     """
 
@@ -49,8 +49,8 @@ class WireSettings(SharedSection):
         if len(set(chosen.values())) > 1:
             first, *_, last = chosen
             raise SettingsError(
-                f"{first} and {last} choose different formats for the same messages: keep only one of them "
-                "(a saved setting is undone by its default: --wire-dtype full or --compression-rank none)"
+                f"{first} and {last} choose different formats for the same messages: keep only one of them. "
+                "To change the format of a saved run, use the option that it was started with"
             )
         return next(iter(chosen.values()), Compression())
 

@@ -58,7 +58,7 @@ def check(cluster: Cluster) -> None:
     """Refuses a delay, jitter or rate that the cluster cannot have."""
     if cluster.jitter_ms > cluster.delay_ms:
         raise UserError(
-            f"--jitter {cluster.jitter_ms:g} exceeds --delay {cluster.delay_ms:g}: give at most that"
+            f"--jitter {cluster.jitter_ms:g} exceeds --delay {cluster.delay_ms:g}: give a longer --delay"
         )
     if (cluster.delay_ms + cluster.jitter_ms) * cluster.time_stretch > _MAX_ROUND_TRIP_MS:
         raise UserError(

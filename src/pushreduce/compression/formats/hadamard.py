@@ -33,11 +33,7 @@ def rotate_back(blocks: torch.Tensor) -> torch.Tensor:
 
 def _transform(blocks: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
     """Computes H x. With x as a square matrix X, that is h X h with a small h, which takes an eighth of the work."""
-    if (
-        blocks.dtype == torch.float32
-        and blocks.is_cpu
-        and torch.backends.mkldnn.matmul.fp32_precision == "bf16"
-    ):
+    if blocks.dtype == torch.float32 and blocks.is_cpu and _may_multiply_in_bfloat16():
         # With this setting of the user's, only some CPUs round to bfloat16, so hosts would decode different means.
         wide = blocks.double()
         return out.copy_(_transform(wide, wide))
@@ -46,6 +42,14 @@ def _transform(blocks: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
     torch.mm(blocks.view(-1, _SIDE), small, out=half)
     torch.bmm(small.expand(len(blocks), -1, -1), half.view(-1, _SIDE, _SIDE), out=out.view(-1, _SIDE, _SIDE))
     return out
+
+
+def _may_multiply_in_bfloat16() -> bool:
+    if (
+        setting := getattr(torch.backends.mkldnn, "matmul", None)
+    ) is None:  # An older torch has one setting for all.
+        return torch.get_float32_matmul_precision() == "medium"
+    return bool(setting.fp32_precision == "bf16")
 
 
 @cache
