@@ -45,11 +45,7 @@ def _transform(blocks: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
 
 
 def _may_multiply_in_bfloat16() -> bool:
-    if (
-        setting := getattr(torch.backends.mkldnn, "matmul", None)
-    ) is None:  # An older torch has one setting for all.
-        return torch.get_float32_matmul_precision() == "medium"
-    return bool(setting.fp32_precision == "bf16")
+    return bool(torch.backends.mkldnn.matmul.fp32_precision == "bf16")  # type: ignore[attr-defined]
 
 
 @cache
