@@ -72,7 +72,10 @@ def test_a_step_overlaps_and_all_reduces_nothing_but_its_buckets(ranks, monkeypa
         optimizer.step()
         optimizer.finish()
         optimizer.close()
-        return in_last_layer, [name.split(".")[0] for name in names]
+        # `finish()` also drains the algorithms that earlier tests have left in this process.
+        own_counters = f"tally.{optimizer.algorithm.number}"
+        own = [name for name in names if name == own_counters or not name.startswith("tally.")]
+        return in_last_layer, [name.split(".")[0] for name in own]
 
     assert ranks.run(body) == [([2], [*["gradients"] * 3, "drift"])] * ranks.size
 
