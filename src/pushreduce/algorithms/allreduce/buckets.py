@@ -52,7 +52,7 @@ class Bucket:
         self._dtype, self._device = own[0].dtype, own[0].device
         self._buffers: list[torch.Tensor] = []
         self._sent: list[tuple[torch.Tensor | None, int]] = []
-        self._sent_sample = b""
+        self._sent_sample = _sample_of(None)
         self.handle: Handle | None = None
         self.num_ready = 0
         self.num_changed_rounds = 0
@@ -79,7 +79,7 @@ class Bucket:
         for parameter, (gradient, version) in zip(self.parameters, self._sent, strict=False):
             if parameter.grad is not gradient or _version_of(gradient) != version:
                 return parameter
-        if self._sent and _sample_of(self._sent[0][0]) != self._sent_sample:
+        if self._sent and not torch.equal(_sample_of(self._sent[0][0]), self._sent_sample):
             return self.parameters[0]
         return None
 
@@ -269,16 +269,16 @@ class GradientBuckets:
         return [by_index[index] for index in range(len(by_index))]
 
 
-def _sample_of(gradient: torch.Tensor | None) -> bytes:
+def _sample_of(gradient: torch.Tensor | None) -> torch.Tensor:
     """Returns a few elements, because `GradScaler.unscale_` changes no version. A GPU's are not worth a wait."""
     if (
         gradient is None
         or gradient.device.type != "cpu"
         or not torch.ops.aten.is_non_overlapping_and_dense(gradient)
     ):
-        return b""
+        return torch.empty(0, dtype=torch.int64, device="cpu")
     first = gradient.detach().as_strided((min(gradient.numel(), _NUM_SAMPLED_ELEMENTS),), (1,))
-    return first.double().numpy().tobytes()
+    return first.to(torch.float64, copy=True).view(torch.int64)  # As bits, NaN equals itself.
 
 
 def _version_of(gradient: torch.Tensor | None) -> int:
