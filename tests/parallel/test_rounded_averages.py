@@ -81,7 +81,7 @@ def test_a_change_that_overflows_float16_fails_and_names_the_remedy(ranks):
                 model.weight.grad = torch.full_like(model.weight, 1e5)
                 algorithm.step(1)
 
-        with pytest.raises(FloatingPointError, match="--wire-dtype bfloat16"):
+        with pytest.raises(FloatingPointError, match="choose bfloat16"):
             take_steps()
         algorithm.close()
 
