@@ -31,6 +31,8 @@ SIZES = {"20M": (256, 9), "124M": (768, 12), "1B": (2048, 18)}
 """The width and the number of layers of each model. The smallest one only checks that the benchmark runs."""
 SYSTEMS = [*algorithms.specs(), "osgp", "diloco", "lasgd+bfloat16", "lasgd+2bit"]
 NEED_MPI = ("adpsgd", "preduce", "easgd", "parameter-server")
+NEED_LARGEST_MATRIX = ("powersgd",)
+"""The systems that are documented to need a copy of the largest matrix too."""
 NUM_HOSTS, TOLERANCE = 2, 1.1
 PROCESS_BYTES = 600e6
 RETURN_FREED_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(1 << 20), "THP_MEM_ALLOC_ENABLE": "1"}
@@ -92,7 +94,11 @@ def measure(hostfile: Path, size: str, backend: str, systems: Sequence[str]) -> 
 
 
 def is_bad(row: Row) -> bool:
-    return row["note"] == "failed" or float(row["copies"] or 0) > TOLERANCE * float(row["documented_copies"])
+    allowed = float(row["documented_copies"])
+    if row["system"] in NEED_LARGEST_MATRIX:
+        sizes = list(map(prod, shapes_of(row["size"])))
+        allowed += max(sizes) / sum(sizes)
+    return row["note"] == "failed" or float(row["copies"] or 0) > TOLERANCE * allowed
 
 
 def table_of(rows: Sequence[Row]) -> str:
@@ -102,9 +108,11 @@ def table_of(rows: Sequence[Row]) -> str:
         text = row["note"] or f"{float(row['copies']):.2f}"
         cells[row["system"], row["size"], row["backend"]] = f"**{text}**" if is_bad(row) else text
     columns = [(s, b) for s in SIZES for b in BACKENDS if any(key[1:] == (s, b) for key in cells)]
-    documented = {row["system"]: float(row["documented_copies"]) for row in rows}
+    documented = {row["system"]: f"{float(row['documented_copies']):g}" for row in rows}
+    for system in documented.keys() & NEED_LARGEST_MATRIX:
+        documented[system] += " + largest matrix"
     lines = [
-        [f"`{system}`", f"{documented[system]:g}", *(cells.get((system, *each), "") for each in columns)]
+        [f"`{system}`", documented[system], *(cells.get((system, *each), "") for each in columns)]
         for system in dict.fromkeys([*SYSTEMS, *documented])
         if system in documented
     ]
