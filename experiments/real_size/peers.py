@@ -6,7 +6,9 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from importlib.util import find_spec
+from itertools import accumulate
+from typing import Any, NamedTuple
 
 import torch
 from torch import distributed, nn
@@ -14,6 +16,19 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
 POWER_SGD_RANK = 4
+
+
+class DiLoCoSettings(NamedTuple):
+    """The settings of torchft's DiLoCo. The defaults are those of the DiLoCo paper."""
+
+    period: int
+    outer_lr: float = 0.7
+    outer_momentum: float = 0.9
+    num_fragments: int = 1
+    delay: int = 0
+    """The steps for which a fragment is in flight."""
+    has_buckets: bool = False
+    """Whether parameters share an all-reduce. That costs a copy, and saves several round trips per parameter."""
 
 
 @contextmanager
@@ -51,16 +66,34 @@ def bare_allreduce(model: nn.Module, optimizer: torch.optim.Optimizer) -> Iterat
     in_flight.pop().wait()
 
 
+def require_torchft() -> None:
+    """Raises ValueError if torchft is not installed."""
+    if find_spec("torchft") is None:
+        raise ValueError(
+            "torchft is not installed: leave it out of --systems, or run pip install torchft==0.2.0 "
+            "opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1"
+        )
+
+
+def fragments_of(model: nn.Module, num_fragments: int) -> list[nn.ParameterList]:
+    """Splits a model's parameters into consecutive parts of about equal size."""
+    fragments = [nn.ParameterList() for _ in range(num_fragments)]
+    sizes = [each.numel() for each in model.parameters()]
+    for parameter, size, end in zip(model.parameters(), sizes, accumulate(sizes), strict=True):
+        fragments[int(num_fragments * (end - size / 2) / sum(sizes))].append(parameter)
+    return fragments
+
+
 @contextmanager
 def torchft_diloco(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
-    period: int,
+    settings: DiLoCoSettings,
     rank: int,
     size: int,
     allgather: Callable[[Any], list[Any]],
 ) -> Iterator[Any]:
-    """Makes every `period`-th step of `optimizer` an outer step of torchft's DiLoCo, and yields torchft's manager.
+    """Adds the outer steps of torchft's DiLoCo to the steps of `optimizer`, and yields torchft's manager.
 
     Each rank is its own replica group. A lighthouse on rank 0 tracks the membership.
     """
@@ -93,7 +126,12 @@ def torchft_diloco(
             init_sync=False,
         )
         stack.callback(manager.shutdown)
-        outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
-        with DiLoCo(manager, [model], optimizer, outer, sync_every=period):
+        fragments = fragments_of(model, settings.num_fragments)
+        outer = [
+            torch.optim.SGD(each, settings.outer_lr, settings.outer_momentum, nesterov=True)
+            for each in fragments
+        ]
+        options = {"use_bucketization": settings.has_buckets, "fragment_sync_delay": settings.delay}
+        with DiLoCo(manager, fragments, optimizer, outer, sync_every=settings.period, **options):
             yield manager
         allgather(None)  # No rank may need the lighthouse when it stops.

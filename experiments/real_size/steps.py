@@ -14,13 +14,12 @@ import os
 import statistics
 import sys
 from collections.abc import Iterable, Sequence
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from experiments.harness import emulated_cluster
 from experiments.harness.table_files import markdown_table, read_rows, write_table
-from experiments.real_size import rank_jobs
+from experiments.real_size import peers, rank_jobs
 from experiments.real_size.models import MODELS
 from experiments.real_size.systems import BACKENDS, PAYLOAD_SHARE, PEERS, algorithm_of
 from pushreduce.communication.runtime.environment import find_commit
@@ -84,11 +83,8 @@ def check(arguments: argparse.Namespace) -> None:
     for name, least in {"hosts": 2, "batch_size": 1, "rate": 1, "rounds": 1, "rounds_per_block": 1}.items():
         if (value := getattr(arguments, name)) < least:
             raise ValueError(f"--{name.replace('_', '-')} is {value}: give at least {least}")
-    if "torchft" in arguments.systems and find_spec("torchft") is None:
-        raise ValueError(
-            "torchft is not installed: leave it out of --systems, or run pip install torchft==0.2.0 "
-            "opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1"
-        )
+    if "torchft" in arguments.systems:
+        peers.require_torchft()
     for system in arguments.systems:
         if system not in PEERS:
             settings_of(*algorithm_of(system))

@@ -134,9 +134,9 @@ class Benchmark:
         # The ranks' optimizer states differ after local steps, and the next system might need equal ones.
         optimizer.state.clear()
         if system == "torchft":
-            period = period_of(system)
+            diloco = peers.DiLoCoSettings(period_of(system))
             with peers.torchft_diloco(
-                model, optimizer, period, rank.number, rank.size, rank.allgather
+                model, optimizer, diloco, rank.number, rank.size, rank.allgather
             ) as manager:
                 yield Trainer(kind, model, optimizer)
                 if manager.current_step() != 1 + self._job["rounds"]:

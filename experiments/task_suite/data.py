@@ -6,6 +6,7 @@ import json
 import random
 import shutil
 import subprocess
+from collections.abc import Iterable
 
 from experiments.harness.checkout import ROOT
 
@@ -21,11 +22,20 @@ _MANUAL_BYTES, _MAX_PAGE_BYTES, _NUM_CHATS = 200_000, 4_000, 3000
 _TIMEOUT_SECONDS = 3600
 
 
+def _run_commands(names: Iterable[str]) -> None:
+    for name in names:
+        if not (ROOT / "data" / name).exists():
+            subprocess.run(_COMMANDS[name].split(), cwd=ROOT, check=True, timeout=_TIMEOUT_SECONDS)
+
+
+def prepare_language_model() -> None:
+    """Prepares only the text for pre-training."""
+    _run_commands(["documentation", "language_model"])
+
+
 def prepare() -> None:
+    _run_commands(_COMMANDS)
     data = ROOT / "data"
-    for name, command in _COMMANDS.items():
-        if not (data / name).exists():
-            subprocess.run(command.split(), cwd=ROOT, check=True, timeout=_TIMEOUT_SECONDS)
     chats, manual = data / "task_suite" / "chats.jsonl", data / "task_suite" / "manual"
     if chats.exists():  # It is written last.
         return

@@ -1,0 +1,1 @@
+"""Wall-clock time to a fixed validation loss on emulated hosts, for auto and for PyTorch's own systems."""
