@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import io
 import lzma
+import warnings
 from typing import Any
 
 import pytest
@@ -78,3 +79,19 @@ def test_all_ranks_load_the_consensus_state(stored: dict[str, Any]) -> None:
         assert_training_continues(model, optimizer, communicator.rank, state["pushreduce"]["samples"])
 
     SimulatedCluster(NUM_RANKS).run(run_rank)
+
+
+@pytest.mark.parametrize("kind", ["own", "consensus"])
+@pytest.mark.parametrize(("settings", "num_warnings"), [({}, NUM_RANKS), ({"damped_rank": 4}, 0)])
+def test_a_state_of_pipe_sgd_does_not_lose_its_damping_silently(
+    kind, settings, num_warnings, recwarn
+) -> None:
+    stored = next(each for each in STATES.values() if each["options"]["algorithm"] == "pipesgd")
+
+    def run_rank(communicator: Any) -> None:
+        states = stored["own"][communicator.rank] if kind == "own" else stored["consensus"]
+        train(*load(communicator, stored["options"] | settings, states), communicator.rank)
+
+    warnings.simplefilter("always")
+    SimulatedCluster(NUM_RANKS).run(run_rank)
+    assert sum("pass damped_rank=4 to keep it" in str(each.message) for each in recwarn) == num_warnings

@@ -345,8 +345,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         The consensus model is the mean of all workers' models, and is identical on all ranks. All ranks must enter the
         context, even if only one of them uses the model. On entry, all communication in flight is completed. On exit,
-        each
-        worker gets its own weights back, unless you changed the parameters inside the context, for example with
+        each worker gets its own weights back, unless you changed the parameters inside the context, for example with
         `load_state_dict`. In that case training continues from the changed parameters.
         """
         return consensus(self._worker)
@@ -355,8 +354,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Completes all communication that is in flight. All ranks must call it.
 
         Ranks may call it after different numbers of steps: a rank that is done keeps serving those that are still
-        training.
-        A second call does nothing, and training may continue afterwards.
+        training. A second call does nothing, and training may continue afterwards.
         """
         self._worker.finish()
 
@@ -383,10 +381,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Returns the state of the wrapped optimizer and of the algorithm. It does not communicate.
 
         Directly after `finish()`, the result includes this rank's own algorithm state. If every rank saves it with its
-        own
-        model, the run resumes exactly. At any other time it is enough to save the state and the model of one rank, and
-        all
-        ranks then resume from that model.
+        own model, the run resumes exactly. At any other time it is enough to save the state and the model of one rank,
+        and all ranks then resume from that model.
         """
         return self._state_dict(with_own=not self._worker.is_in_consensus)
 

@@ -15,6 +15,7 @@ from pushreduce.algorithms.auto.measurement import measure_link
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.integrations.choice import settings_of
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.worker.automatic_choice import NUM_TIMED_STEPS
@@ -94,6 +95,27 @@ def test_an_optimizer_or_a_model_without_a_validated_setting_gets_all_reduce():
         assert f"no other setting has been validated for {name} on this kind of model" in choice.reason
 
 
+@pytest.mark.parametrize("name", ["Adamax", "RAdam", "NAdam", "ASGD"])
+def test_a_relative_with_another_update_rule_does_not_count_as_adam_or_sgd(name):
+    choice = choice_of(lambda model: getattr(torch.optim, name)(model.parameters()), 2.5)
+    assert f"no other setting has been validated for {name}" in choice.reason
+
+
+@pytest.mark.parametrize(
+    ("name", "base"),
+    [
+        ("FusedAdam", torch.optim.Optimizer),
+        ("PagedAdamW8bit", torch.optim.Optimizer),
+        ("Mine", torch.optim.AdamW),
+    ],
+)
+def test_another_implementation_of_adam_counts_as_adam(name, base):
+    def initialise(self, model):
+        torch.optim.Optimizer.__init__(self, model.parameters(), {"lr": 1e-3})
+
+    assert choice_of(type(name, (base,), {"__init__": initialise}), 2.5).candidate == CANDIDATES["adam"][0]
+
+
 @pytest.mark.parametrize("candidate", [each for family in CANDIDATES.values() for each in family])
 def test_the_options_and_the_keywords_of_a_candidate_are_the_same_settings(candidate):
     assert parse(candidate.options.split()).of_algorithm == settings_of(
@@ -169,14 +191,16 @@ def test_frequent_evaluations_do_not_prevent_the_choice_and_the_totals_continue(
     assert cluster(250.0).run(body) == [("localsgd", True)] * 2
 
 
-@pytest.mark.parametrize("loaders", [(0, 1), (0,)])
-def test_a_state_from_inside_consensus_keeps_the_outer_momentum(loaders):
+@pytest.mark.parametrize("loaders", [(0, 1, 2, 3), (0,)])
+@pytest.mark.parametrize("worker", ["process", "host"])
+def test_a_state_from_inside_consensus_keeps_the_outer_momentum(worker, loaders):
     """With plain SGD and no compression, that momentum is all that a single rank's state could lack."""
 
     def build(communicator):
         model = network()
         inner, settings = torch.optim.SGD(model.parameters(), 0.1), {"local_steps": 2, "outer": "nesterov"}
-        return model, DistributedOptimizer(inner, model, "localsgd", communicator=communicator, **settings)
+        settings |= {"communicator": communicator, "worker": worker}
+        return model, DistributedOptimizer(inner, model, "localsgd", **settings)
 
     def body(communicator):
         model, optimizer = build(communicator)
@@ -194,7 +218,7 @@ def test_a_state_from_inside_consensus_keeps_the_outer_momentum(loaders):
         optimizer.finish()
         torch.testing.assert_close(weights(resumed), weights(model), rtol=0, atol=1e-7)
 
-    cluster(1e4).run(body)
+    SimulatedCluster(4, ranks_per_host=2).run(body)
 
 
 def test_two_optimizers_of_one_model_each_choose_for_their_own_parameters():
@@ -238,7 +262,7 @@ def test_a_switch_keeps_sparse_momentum_and_parameters_that_are_frozen_for_a_whi
 def test_the_defaults_in_an_earlier_release_s_file_do_not_reach_the_choice(tmp_path):
     (tmp_path / "old.yaml").write_text("pipesgd: {damped_rank: 4, damped_share: 0.1}\n")
     settings = parse(["--settings", str(tmp_path / "old.yaml"), "--algorithm", "auto"])
-    assert with_algorithm(settings, "--algorithm pipesgd").of_algorithm.damped_rank == 0
+    assert with_algorithm(settings, "--algorithm pipesgd").of_algorithm.chosen_damped_rank == 0
 
 
 @pytest.mark.parametrize(("rate", "peak", "outer"), [(1e-3, 5e-5, "nesterov"), (1e-5, 1e-3, "isoloco")])

@@ -109,3 +109,26 @@ def test_no_message_is_sent_in_full_and_finish_changes_nothing_twice(options):
         return weights
 
     assert torch.equal(*SimulatedCluster(2).run(body))
+
+
+@pytest.mark.parametrize(
+    ("saved", "resumed", "is_kept"),
+    [
+        ("slowmo", "slowmo", True),
+        ("nesterov", "isoloco", True),
+        ("slowmo", "nesterov", False),
+        ("nesterov", "slowmo", False),
+    ],
+)
+def test_the_outer_momentum_is_resumed_only_in_its_own_unit(saved, resumed, is_kept):
+    def body(communicator):
+        model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))
+        first = build(communicator, model, outer=saved, local_steps=1)
+        model(torch.ones(4)).sum().backward()
+        first.step(1)
+        first.finish()
+        second = build(communicator, model, outer=resumed, local_steps=1)
+        second.load_state_dict(first.state_dict())
+        return bool(second.state_dict()["outer_momentum"].any())
+
+    assert SimulatedCluster(2).run(body) == [is_kept] * 2

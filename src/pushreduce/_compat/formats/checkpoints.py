@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import warnings
+
 from pushreduce._compat.formats.version import Content, Migrations, check_format, migrate, with_format
 
 
@@ -25,6 +27,22 @@ def migrate_algorithm_state(state: Content) -> Content:
     """
     version = check_format(state, "the algorithm's state", unversioned=2 if "num_steps" in state else 1)
     return with_format(migrate(state, version, _STATE_MIGRATIONS))
+
+
+def warn_of_changed_defaults(state: Content, settings: object) -> None:
+    """Warns if an optimizer's `state`, which holds no settings, continues with another default than it was saved with.
+
+    Args:
+        settings: those of the algorithm that has loaded the state.
+    """
+    may_be_damped = state.get("algorithm") == "pipesgd" and check_format(state, "the optimizer's state") < 3
+    is_default = [getattr(settings, name, 0) for name in ("damped_rank", "chosen_damped_rank")] == [None, 0]
+    if may_be_damped and is_default:
+        warnings.warn(
+            "the state was saved by a release that damped Pipe-SGD by default, but continues without damping: pass "
+            "damped_rank=4 to keep it, or damped_rank=0 to confirm",
+            stacklevel=1,
+        )
 
 
 def _manifest_from_format_1(manifest: Content) -> Content:

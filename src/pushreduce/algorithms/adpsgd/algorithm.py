@@ -42,8 +42,7 @@ class ADPSGD(AsyncAlgorithm):
     """One worker of AD-PSGD. With a single worker, it is plain SGD.
 
     Besides the model, it stores s and the result of an exchange. A passive rank also stores m, and the value of m at
-    its
-    last exchange.
+    its last exchange.
 
     Args:
         settings: the staleness, which limits the number of steps that an exchange may take.

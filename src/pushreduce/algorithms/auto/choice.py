@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -30,6 +31,10 @@ _OVERLAPPED_SHARE = 0.2
 _NEGLIGIBLE_SECONDS = 0.02
 """An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
 _WORTHWHILE_SPEED_UP = 1.1
+_OPTIMIZER_CLASS = re.compile(
+    r"(Fused|Paged|DeepSpeedCPU|SingleDevice)?(?P<family>Adam|SGD|Muon)W?(\d+bit|Fp8|WithAuxAdam)?"
+)
+"""It leaves out relatives with another update rule, such as Adamax, RAdam and ASGD."""
 
 
 @dataclass(frozen=True)
@@ -140,11 +145,11 @@ def peak_rate(optimizer: torch.optim.Optimizer, earlier: float = 0.0) -> float:
 
 
 def _kind_of(optimizer: torch.optim.Optimizer) -> str:
-    """Returns "muon", "adam", "sgd" or "". It goes by class names, to include other libraries' forms of Adam."""
+    """Returns "muon", "adam", "sgd" or "". It goes by class names, to include other libraries' implementations."""
     families = set()
     for part in parts_of(optimizer):
-        names = " ".join(each.__name__.lower() for each in type(part).__mro__)
-        families.add(next((each for each in ("muon", "adam", "sgd") if each in names), ""))
+        matches = (_OPTIMIZER_CLASS.fullmatch(each.__name__) for each in type(part).__mro__)
+        families.add(next((each["family"].lower() for each in matches if each), ""))
     if families == {"muon", "adam"}:
         return "muon"
     return families.pop() if len(families) == 1 else ""

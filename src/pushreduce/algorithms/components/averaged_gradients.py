@@ -2,8 +2,7 @@
 
 `Contributions` is the metadata that ranks send with their gradients. `GradientPayload` packs both into one message,
 which the ranks of a host (`host_worker.py`) and the synchronous rounds of SGP's hybrid schedule use. SGD-AR instead
-sends
-each gradient as soon as `backward()` has computed it, and the metadata separately (`allreduce/algorithm.py`).
+sends each gradient as soon as `backward()` has computed it, and the metadata separately (`allreduce/algorithm.py`).
 """
 
 from __future__ import annotations
@@ -86,8 +85,7 @@ class Contributions:
         """Puts the mean gradients in `.grad`. A rank without samples also adopts the other ranks' learning rates.
 
         A parameter for which no rank had a gradient gets None, because optimizers treat None (no update) and zero
-        (momentum,
-        weight decay) differently.
+        (momentum, weight decay) differently.
 
         Args:
             gradients: the mean over samples, one tensor per parameter.

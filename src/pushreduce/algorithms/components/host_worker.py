@@ -39,10 +39,8 @@ class HostWorker(Algorithm):
     """One rank of a host that acts as a single worker of an algorithm such as LASGD or SGP.
 
     After a step, all ranks of the host have the same `progress` and parameters. Only the leader counts the
-    communication
-    between hosts. A rank that is in `finish()` while others on its host still train contributes nothing and receives
-    their
-    updates. Besides the memory of the leader's algorithm, each rank needs one set of gradients.
+    communication between hosts. A rank that is in `finish()` while others on its host still train contributes nothing
+    and receives their updates. Besides the memory of the leader's algorithm, each rank needs one set of gradients.
 
     Args:
         model, optimizer, communicator: see `Algorithm`. Only a leader runs its optimizer.
@@ -78,6 +76,11 @@ class HostWorker(Algorithm):
     @property
     def active_updater(self) -> LocalUpdater:
         return (self._inner or self).updater
+
+    @property
+    def leaders(self) -> Communicator | None:
+        """The communicator of the hosts' leaders, who alone hold the `common_state`. It is None on other ranks."""
+        return self._inner.communicator if self._inner else None
 
     def _make_exchange(self) -> None:
         """Creates the exchange for the gradients, the control counters and the leader's parameters."""
@@ -250,6 +253,9 @@ class HostWorker(Algorithm):
     def _restore(self, state: dict[str, Any]) -> None:
         if self._inner is not None:
             self._inner.load_state_dict(state)
+
+    def common_state(self) -> dict[str, torch.Tensor]:
+        return self._inner.common_state() if self._inner else {}
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)

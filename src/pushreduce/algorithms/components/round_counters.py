@@ -70,8 +70,7 @@ class RoundCounters:
         reports.
 
         A silent rank has already reported its last round in an all-reduce that every rank can read. The finishing ranks
-        thus
-        take that round too, so the rank that is furthest behind can continue and then has something to report.
+        thus take that round too, so the rank that is furthest behind can continue and then has something to report.
         """
         has_report = self.finishing or self._last_report != (self.rounds_begun, self.stop_wanted)
         return (has_report or asks) and not self.all_finishing

@@ -326,6 +326,8 @@ class LocalSGD(WeightAveraging):
         ):
             if own.numel() > 0 and saved.numel() > 0:  # The outer optimizer may have changed.
                 own.copy_(saved)
+        if (state.get("outer", self.settings.outer) == "slowmo") != (self.settings.outer == "slowmo"):
+            self._outer_momentum.zero_()  # Only SlowMo's is divided by the learning rate.
         self._predict_outer_weights()
 
     def common_state(self) -> dict[str, torch.Tensor]:

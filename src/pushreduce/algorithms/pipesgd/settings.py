@@ -47,9 +47,12 @@ class PipeSGDSettings(WireSettings):
         "sent_rank": "[1, inf)",
     }
 
-    def __post_init__(self) -> None:
-        if self.damped_rank is None:
-            object.__setattr__(self, "damped_rank", _DAMPED_RANK * (self.damped_share != _DAMPED_SHARE))
+    @property
+    def chosen_damped_rank(self) -> int:
+        """The number of damped directions, which is 0 without damping."""
+        if self.damped_rank is not None:
+            return self.damped_rank
+        return _DAMPED_RANK if self.damped_share != _DAMPED_SHARE else 0
 
     def _compressions_given(self) -> dict[str, str]:
         given = super()._compressions_given()

@@ -81,8 +81,7 @@ def check_trace(events: Sequence[Sequence[Event]], rules: Rules) -> list[RankTra
 
     Steps, warm-up rounds and sending rounds must count up without gaps, and the last two must end at the same number on
     every rank. A rank sends the share 1 / (1 + number of out-neighbours) to each out-neighbour, or to some of them if
-    it
-    may skip. Every message is applied once by its receiver, between 0 and tau rounds after the round in which it was
+    it may skip. Every message is applied once by its receiver, between 0 and tau rounds after the round in which it was
     sent.
 
     Raises:

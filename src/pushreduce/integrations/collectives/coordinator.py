@@ -231,8 +231,7 @@ class Coordinator:
         """Returns the positions of the ranks that need this rank to drain.
 
         Such a rank has taken more steps and not yet entered this call, or has begun to drain in it. A draining rank
-        serves
-        those that still take steps, and for that it needs the control counters of all ranks.
+        serves those that still take steps, and for that it needs the control counters of all ranks.
         """
         own = self._position
         return [

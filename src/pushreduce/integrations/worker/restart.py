@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import torch
 
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.components.host_worker import HostWorker
 from pushreduce.communication.interface.broadcast import broadcast_differing
 from pushreduce.communication.interface.errors import UsageError
 
@@ -73,7 +74,9 @@ def restart(algorithm: Algorithm, reports: Sequence[Report | None], loaded: Load
             if name in common and saved.shape == common[name].shape:
                 common[name].copy_(saved)
         # The others may have loaded nothing, or files from different steps.
-        broadcast_differing(algorithm.communicator, list(common.values()), f"common.{algorithm.number}")
+        holders = algorithm.leaders if isinstance(algorithm, HostWorker) else algorithm.communicator
+        assert holders is not None
+        broadcast_differing(holders, list(common.values()), f"common.{algorithm.number}")
 
 
 def _begin_anew(algorithm: Algorithm, reports: Sequence[Report | None]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pushreduce._compat.formats.checkpoints import migrate_algorithm_state
+from pushreduce._compat.formats.checkpoints import migrate_algorithm_state, warn_of_changed_defaults
 from pushreduce._compat.formats.version import check_format, with_format
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations.worker.restart import LoadedState
@@ -62,6 +62,8 @@ def load(worker: Worker, algorithm_name: str, part: dict[str, Any] | None) -> No
         own = None
     if own is not None:
         own = with_format(migrate_algorithm_state(own))
+    else:  # An own state shows the algorithm which settings it was trained with.
+        warn_of_changed_defaults(part, getattr(algorithm, "settings", None))
     # These may be the live tensors of this algorithm, which the restart resets first.
     common = {name: each.clone() for name, each in part.get("common", {}).items()}
     worker.loaded = LoadedState(part["samples"], own, common)

@@ -37,10 +37,9 @@ def summarise(
     """Computes the summary of a run.
 
     An iteration lasts from the end of one step to the end of the next, and the iterations of all given ranks are
-    pooled.
-    The first `warm_up_steps` of each rank (a tenth of its steps, at most `MAX_WARM_UP_STEPS`) are excluded, as are
-    iterations that contain an evaluation. Means are reported beside medians, because the phases' medians do not add up
-    to the total and an occasional wait has a median of zero.
+    pooled. The first `warm_up_steps` of each rank (a tenth of its steps, at most `MAX_WARM_UP_STEPS`) are excluded, as
+    are iterations that contain an evaluation. Means are reported beside medians, because the phases' medians do not add
+    up to the total and an occasional wait has a median of zero.
 
     Args:
         records: The records of rank 0.
