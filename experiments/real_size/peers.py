@@ -32,7 +32,7 @@ class DiLoCoSettings(NamedTuple):
 
 
 @contextmanager
-def ddp(model: nn.Module, hook: str) -> Iterator[nn.Module]:
+def ddp(model: nn.Module, hook: str, power_sgd_rank: int = POWER_SGD_RANK) -> Iterator[nn.Module]:
     """Yields `model` in a DDP wrapper on the default process group. `hook` is "", "fp16" or "powersgd"."""
     # The PowerSGD hook deadlocks on gloo if there are several buckets.
     one_bucket_mb = 1 + sum(each.nbytes for each in model.parameters()) // 2**20
@@ -42,7 +42,7 @@ def ddp(model: nn.Module, hook: str) -> Iterator[nn.Module]:
     if hook == "fp16":
         net.register_comm_hook(None, fp16_compress_hook)
     elif hook == "powersgd":
-        net.register_comm_hook(PowerSGDState(None, POWER_SGD_RANK, start_powerSGD_iter=2), powerSGD_hook)
+        net.register_comm_hook(PowerSGDState(None, power_sgd_rank, start_powerSGD_iter=2), powerSGD_hook)
     yield net
     net._remove_autograd_hooks()
 

@@ -27,7 +27,8 @@ TITLES = {
     "torchft-streaming": "torchft's Streaming DiLoCo",
     OURS: "pushreduce, `auto`",
 }
+POWER_SGD_RANK = 16
 DILOCO = {
-    "torchft": DiLoCoSettings(10, 0.7, 0.5, has_buckets=True),
-    "torchft-streaming": DiLoCoSettings(20, 0.7, 0.5, num_fragments=4, delay=3, has_buckets=True),
+    "torchft": DiLoCoSettings(10, 1.0, 0.0, has_buckets=True),
+    "torchft-streaming": DiLoCoSettings(20, 1.0, 0.0, num_fragments=4, delay=3, has_buckets=True),
 }

@@ -106,7 +106,7 @@ class Training:
         else:
             place = f"file://{rank.directory}/gloo"
             distributed.init_process_group("gloo", init_method=place, rank=rank.number, world_size=rank.size)
-            with peers.ddp(model, system.partition("+")[2]) as net:
+            with peers.ddp(model, system.partition("+")[2], plan.POWER_SGD_RANK) as net:
                 yield net, optimizer
             distributed.destroy_process_group()
 
