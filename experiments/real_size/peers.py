@@ -128,9 +128,7 @@ def torchft_diloco(
         stack.callback(manager.shutdown)
         fragments = fragments_of(model, settings.num_fragments)
         outer = [
-            torch.optim.SGD(
-                each, settings.outer_lr, settings.outer_momentum, nesterov=settings.outer_momentum > 0
-            )
+            torch.optim.SGD(each, settings.outer_lr, settings.outer_momentum, nesterov=True)
             for each in fragments
         ]
         options = {"use_bucketization": settings.has_buckets, "fragment_sync_delay": settings.delay}

@@ -29,6 +29,6 @@ TITLES = {
 }
 POWER_SGD_RANK = 16
 DILOCO = {
-    "torchft": DiLoCoSettings(10, 1.0, 0.0, has_buckets=True),
-    "torchft-streaming": DiLoCoSettings(20, 1.0, 0.0, num_fragments=4, delay=3, has_buckets=True),
+    "torchft": DiLoCoSettings(20, 0.5, 0.5, has_buckets=True),
+    "torchft-streaming": DiLoCoSettings(20, 0.5, 0.5, num_fragments=4, delay=3, has_buckets=True),
 }
