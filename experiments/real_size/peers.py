@@ -27,6 +27,8 @@ class DiLoCoSettings(NamedTuple):
     num_fragments: int = 1
     delay: int = 0
     """The steps for which a fragment is in flight."""
+    local_share: float = 0.0
+    """The weight of a worker's own fragment when the outer step arrives. With 0, the steps of the delay are lost."""
     has_buckets: bool = False
     """Whether parameters share an all-reduce. That costs a copy, and saves several round trips per parameter."""
 
@@ -131,7 +133,15 @@ def torchft_diloco(
             torch.optim.SGD(each, settings.outer_lr, settings.outer_momentum, nesterov=True)
             for each in fragments
         ]
-        options = {"use_bucketization": settings.has_buckets, "fragment_sync_delay": settings.delay}
-        with DiLoCo(manager, fragments, optimizer, outer, sync_every=settings.period, **options):
+        with DiLoCo(
+            manager,
+            fragments,
+            optimizer,
+            outer,
+            sync_every=settings.period,
+            use_bucketization=settings.has_buckets,
+            fragment_sync_delay=settings.delay,
+            fragment_update_alpha=settings.local_share,
+        ):
             yield manager
         allgather(None)  # No rank may need the lighthouse when it stops.

@@ -30,5 +30,7 @@ TITLES = {
 POWER_SGD_RANK = 16
 DILOCO = {
     "torchft": DiLoCoSettings(20, 0.5, 0.5, has_buckets=True),
-    "torchft-streaming": DiLoCoSettings(20, 0.5, 0.5, num_fragments=4, delay=3, has_buckets=True),
+    "torchft-streaming": DiLoCoSettings(
+        20, 0.5, 0.5, num_fragments=4, delay=2, local_share=0.5, has_buckets=True
+    ),
 }

@@ -101,8 +101,17 @@ class Training:
             ours.finish()
         elif system in plan.DILOCO:
             settings = plan.DILOCO[system]
-            with peers.torchft_diloco(model, optimizer, settings, rank.number, rank.size, rank.allgather):
+            with peers.torchft_diloco(
+                model, optimizer, settings, rank.number, rank.size, rank.allgather
+            ) as manager:
                 yield model, optimizer
+                if (
+                    manager.current_step()
+                    != self._schedule.last_epoch * settings.num_fragments // settings.period
+                ):
+                    raise RuntimeError(
+                        "torchft discarded an outer step, which makes it look slower: run it again"
+                    )
         else:
             place = f"file://{rank.directory}/gloo"
             distributed.init_process_group("gloo", init_method=place, rank=rank.number, world_size=rank.size)

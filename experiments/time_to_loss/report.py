@@ -58,7 +58,7 @@ def table_of(curves: dict[str, Curve]) -> str:
     headings = ["System", "Time, s", "Speed-up", "Steps", "s per step", "Bits per parameter and step"]
     return (
         f"Time to a validation loss of {target:.2f}, with one run per system, at {end['rate_mbit']} Mbit/s and a round "
-        f"trip of {ROUND_TRIP_MS} ms. A step without communication takes {alone:.2f} s.\n\n"
+        f"trip of {ROUND_TRIP_MS} ms. When the link was chosen, a step took {alone:.2f} s.\n\n"
         + markdown_table([*headings, "s per evaluation"], lines)
     )
 

@@ -2,8 +2,8 @@
 
     python -m experiments.time_to_loss.run
 
-DDP runs first and determines the link, the target loss and the time limit. With `--systems`, a later run takes these
-from curves.csv, and replaces only the rows of its own systems.
+DDP runs first and determines the link, the target loss and the time limit, so a new run of it replaces all of
+curves.csv. Another system takes those values from that file, and replaces only its own rows.
 """
 
 from __future__ import annotations
@@ -39,12 +39,11 @@ def choose_link(job: dict[str, Any]) -> dict[str, Any]:
 
 
 def measure(system: str, num_steps: int, seed: int, output: Path) -> None:
-    """Makes one system's run, and stores its curve after each evaluation."""
+    """Makes one system's run, and stores its curve if it succeeds."""
     job: dict[str, Any] = {"system": system, "seed": seed, "data": str(ROOT / "data" / "language_model")}
     if system == plan.BASELINE:
         case = choose_link(job)
         job |= {"steps": num_steps, "seconds": math.inf, "loss": 0.0}
-        (output / CURVES).unlink(missing_ok=True)  # The other curves belong to the earlier link and target.
     else:
         end = read_curves(output)[plan.BASELINE][-1]
         case = {name: end[name] for name in _CASE}
@@ -54,10 +53,12 @@ def measure(system: str, num_steps: int, seed: int, output: Path) -> None:
     with emulated_cluster.hosts(name, plan.NUM_HOSTS, rate, 1, delay_ms=plan.ROUND_TRIP_MS) as hostfile:
         for rows in rank_jobs.measure(hostfile, _RANK, job, _VARIABLES):
             labelled = [{"system": system, **row, **case, "commit": commit} for row in rows]
-            rank_jobs.replace_rows(output / CURVES, labelled, ["system"])
             print(
                 "{system}: step {step}, {seconds:.0f} s, loss {loss:.3f}".format(**labelled[-1]), flush=True
             )
+    if system == plan.BASELINE:
+        (output / CURVES).unlink(missing_ok=True)  # The other curves belong to the earlier link and target.
+    rank_jobs.replace_rows(output / CURVES, labelled, ["system"])
 
 
 def main() -> None:
@@ -66,7 +67,7 @@ def main() -> None:
     )
     parser.add_argument("--systems", nargs="+", choices=list(plan.TITLES), default=list(plan.TITLES))
     parser.add_argument("--steps", type=int, default=400, help="DDP's steps (default: %(default)s)")
-    parser.add_argument("--seed", type=int, default=0, help="DDP's seed, which the other systems take over")
+    parser.add_argument("--seed", type=int, default=0, help="DDP's seed, which the other systems use too")
     parser.add_argument("--output", type=Path, default=plan.HERE, help="the directory of the results")
     arguments = parser.parse_args()
     systems = [each for each in plan.TITLES if each in arguments.systems]
