@@ -166,9 +166,9 @@ class PipeSGD(AveragedGradients):
         own, self._in_flight = self._own, deque[tuple[Tensor, float]]()
         self._length = own.pipeline_steps if is_late else 0
         self._rights = {
-            index: self._normal(shape[1], min(own.chosen_damped_rank, min(shape) // 4), index)
+            index: self._normal(shape[1], min(own.damped_rank, min(shape) // 4), index)
             for index, shape in enumerate(self._shapes)
-            if len(shape) == 2 and own.chosen_damped_rank
+            if len(shape) == 2 and own.damped_rank
         }
         self._factored = self._larger_than_factors(own.sent_rank) if own.sent_rank else {}
         self._residuals = {index: torch.zeros_like(each) for index, each in self._factored.items()}

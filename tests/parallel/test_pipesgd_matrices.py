@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import io
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 import hypothesis
 import numpy as np
 import pytest
 import torch
+import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 from linear_map import NUM_INPUTS, NUM_OUTPUTS, SGD, gradient, linear, set_gradient, train, vector
@@ -68,7 +69,7 @@ def assert_equal_to_oracle(
     np.testing.assert_allclose(ends, expected, rtol=1e-8, atol=1e-10)
     assert all(np.array_equal(ends[0], other) for other in ends)
     if len(ends) > 1:
-        assert len(traces[0][0]["damped"]) == (settings.chosen_damped_rank > 0)
+        assert len(traces[0][0]["damped"]) == (settings.damped_rank > 0)
         assert len(traces[0][0]["factored"]) == (settings.sent_rank is not None)
 
 
@@ -312,10 +313,16 @@ def test_the_spec_states_the_payload_size(settings):
 
 
 def test_damping_is_off_unless_one_of_its_settings_is_changed():
-    assert PipeSGDSettings().chosen_damped_rank == 0
-    assert PipeSGDSettings(damped_share=0.2).chosen_damped_rank == 4
-    assert replace(PipeSGDSettings(), damped_share=0.2).chosen_damped_rank == 4
-    assert parse("--algorithm pipesgd --damped-share 0.2".split()).of_algorithm.chosen_damped_rank == 4
+    assert PipeSGDSettings().damped_rank == 0
+    assert PipeSGDSettings(damped_share=0.2).damped_rank == 4
+    assert parse("--algorithm pipesgd --damped-share 0.2".split()).of_algorithm.damped_rank == 4
+
+
+def test_a_rank_that_was_not_given_follows_a_replaced_share_and_can_be_saved():
+    assert replace(PipeSGDSettings(), damped_share=0.2).damped_rank == 4
+    assert replace(PipeSGDSettings(damped_rank=2), damped_share=0.2).damped_rank == 2
+    assert replace(PipeSGDSettings(damped_share=0.2), damped_rank=0).damped_rank == 0
+    assert yaml.safe_load(yaml.safe_dump(asdict(PipeSGDSettings())))["damped_rank"] == 0
 
 
 def test_a_damped_state_does_not_lose_its_damping_silently():

@@ -414,7 +414,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if _CHOSEN in part:
                 self._automatic.resume(self._worker, Chosen(**part[_CHOSEN]))
             else:  # It belongs to an algorithm that auto has not chosen.
-                part = {**part, "own": None}
+                part = {**part, "algorithm": None, "own": None}
         algorithm_state.load(self._worker, self.name, part)
         self.wrapped.load_state_dict(
             {key: each for key, each in state_dict.items() if key != algorithm_state.KEY}

@@ -262,7 +262,7 @@ def test_a_switch_keeps_sparse_momentum_and_parameters_that_are_frozen_for_a_whi
 def test_the_defaults_in_an_earlier_release_s_file_do_not_reach_the_choice(tmp_path):
     (tmp_path / "old.yaml").write_text("pipesgd: {damped_rank: 4, damped_share: 0.1}\n")
     settings = parse(["--settings", str(tmp_path / "old.yaml"), "--algorithm", "auto"])
-    assert with_algorithm(settings, "--algorithm pipesgd").of_algorithm.chosen_damped_rank == 0
+    assert with_algorithm(settings, "--algorithm pipesgd").of_algorithm.damped_rank == 0
 
 
 @pytest.mark.parametrize(("rate", "peak", "outer"), [(1e-3, 5e-5, "nesterov"), (1e-5, 1e-3, "isoloco")])

@@ -35,9 +35,8 @@ def warn_of_changed_defaults(state: Content, settings: object) -> None:
     Args:
         settings: those of the algorithm that has loaded the state.
     """
-    may_be_damped = state.get("algorithm") == "pipesgd" and check_format(state, "the optimizer's state") < 3
-    is_default = [getattr(settings, name, 0) for name in ("damped_rank", "chosen_damped_rank")] == [None, 0]
-    if may_be_damped and is_default:
+    is_earlier = check_format(state, "the optimizer's state") < 3 and state.get("algorithm") == "pipesgd"
+    if is_earlier and state.get("size") != 1 and getattr(settings, "is_undamped_by_default", False):
         warnings.warn(
             "the state was saved by a release that damped Pipe-SGD by default, but continues without damping: pass "
             "damped_rank=4 to keep it, or damped_rank=0 to confirm",

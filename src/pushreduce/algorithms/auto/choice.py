@@ -32,7 +32,7 @@ _NEGLIGIBLE_SECONDS = 0.02
 """An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
 _WORTHWHILE_SPEED_UP = 1.1
 _OPTIMIZER_CLASS = re.compile(
-    r"(Fused|Paged|DeepSpeedCPU|SingleDevice)?(?P<family>Adam|SGD|Muon)W?(\d+bit|Fp8|WithAuxAdam)?"
+    r"(Distributed|Fused|Hybrid|Paged|DeepSpeedCPU|SingleDevice)*(?P<family>Adam|SGD|Muon)W?(\d+bit|Fp8|WithAuxAdam)?"
 )
 """It leaves out relatives with another update rule, such as Adamax, RAdam and ASGD."""
 

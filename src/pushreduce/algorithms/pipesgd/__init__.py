@@ -12,7 +12,7 @@ def _memory_model_sizes(settings: PipeSGDSettings) -> float:
     pipeline = (settings.pipeline_steps + 1.0) * (1 + settings.is_compressed)
     return (
         (2.0 if settings.chosen_compression.rank else pipeline)
-        + bool(settings.chosen_damped_rank)
+        + bool(settings.damped_rank)
         + (settings.look_ahead > 0)
     )
 

@@ -88,7 +88,7 @@ class PipeSGD(GradientAveraging):
         self.settings = settings = settings or PipeSGDSettings()
         is_alone = communicator.size == 1
         self._length = 0 if is_alone else settings.pipeline_steps
-        damped_rank = 0 if is_alone else settings.chosen_damped_rank
+        damped_rank = 0 if is_alone else settings.damped_rank or 0
         self._damping = Damping(self.parameters, damped_rank, settings.damped_share, seed)
         self._look_ahead = LookAhead(self.parameters, 0.0 if is_alone else settings.look_ahead)
         compression, num_slots = settings.chosen_compression, self._length + 1
@@ -242,7 +242,7 @@ class PipeSGD(GradientAveraging):
         remedy = "--compression" if state["slots"] else "--compression-rank or a lower one"
         refuse_lost_residuals(residuals, feedbacks, f"resume with the run's own {remedy}")
         super()._restore(state)
-        if state["rights"] and not self.settings.chosen_damped_rank:
+        if state["rights"] and self.settings.is_undamped_by_default:
             warnings.warn(
                 "the state was trained with damping, but continues without it: pass damped_rank=4 to keep it",
                 stacklevel=1,

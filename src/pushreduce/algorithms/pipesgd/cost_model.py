@@ -87,7 +87,7 @@ def variant_of(name: str, options: str, settings: PipeSGDSettings, demand: float
         return pipesgd(model, parameter_bytes, compute, settings.pipeline_steps, encoding=encoding)
 
     work = replace(_WORK, passes=_WORK.passes + _LOOK_AHEAD_PASSES * (settings.look_ahead > 0))
-    if rank := settings.chosen_damped_rank:
+    if rank := settings.damped_rank:
         passes = work.passes + _DAMPING_PASSES
         work = replace(work, passes=passes, product_ranks=(rank,) * 3, operations_per_parameter=5)
     plain = compressible(name, options, program, demand=demand, work=work, added_passes=_ADDED_PASSES)

@@ -99,7 +99,7 @@ class _Damped:
     def __init__(self, place: Sequence[int], settings: PipeSGDSettings, seed: int) -> None:
         index, first, rows, columns = place
         self.own, self._shape = slice(first, first + rows * columns), (rows, columns)
-        rank = min(min(rows, columns) // 4, settings.chosen_damped_rank)
+        rank = min(min(rows, columns) // 4, settings.damped_rank or 0)
         self._first_right = self._right = np.random.default_rng([seed, index]).standard_normal(
             (columns, rank)
         )

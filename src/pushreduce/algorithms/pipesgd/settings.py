@@ -11,6 +11,13 @@ from pushreduce.settings.section import Alias, SettingsError
 _DAMPED_RANK, _DAMPED_SHARE = 4, 0.1
 
 
+class _DefaultRank(int):
+    """A rank that was not given. `dataclasses.replace` passes it on, so it has to differ from one that was."""
+
+    def __deepcopy__(self, memo: object) -> int:
+        return int(self)  # The result of `dataclasses.asdict` can then be saved as YAML.
+
+
 @dataclass(frozen=True)
 class PipeSGDSettings(WireSettings):
     """Pipe-SGD (`--algorithm pipesgd`)."""
@@ -47,12 +54,15 @@ class PipeSGDSettings(WireSettings):
         "sent_rank": "[1, inf)",
     }
 
+    def __post_init__(self) -> None:
+        if self.damped_rank is None or isinstance(self.damped_rank, _DefaultRank):
+            rank = _DAMPED_RANK if self.damped_share != _DAMPED_SHARE else 0
+            object.__setattr__(self, "damped_rank", _DefaultRank(rank))
+
     @property
-    def chosen_damped_rank(self) -> int:
-        """The number of damped directions, which is 0 without damping."""
-        if self.damped_rank is not None:
-            return self.damped_rank
-        return _DAMPED_RANK if self.damped_share != _DAMPED_SHARE else 0
+    def is_undamped_by_default(self) -> bool:
+        """Whether no setting of damping was given. Earlier releases damped in that case."""
+        return isinstance(self.damped_rank, _DefaultRank) and self.damped_rank == 0
 
     def _compressions_given(self) -> dict[str, str]:
         given = super()._compressions_given()
