@@ -30,6 +30,7 @@ from experiments.speed import network_tables
 from experiments.speed import tables as speed_tables
 from experiments.tables import algorithm_table
 from experiments.task_suite import report as task_suite
+from experiments.time_to_loss import report as time_to_loss
 
 
 def regenerate() -> None:
@@ -48,6 +49,7 @@ def regenerate() -> None:
         module.main()
     algorithm_table.write_tables()
     task_suite.write_report()
+    time_to_loss.write_report()
 
 
 def copy_tables() -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from pushreduce.algorithms.auto.candidates import CANDIDATES
+
 HERE = Path(__file__).parent
 STEP_SECONDS, LATENCY_SECONDS = 0.5, 1e-3
 """Every task is simulated with this step time, at which GPT-2 can send 2.7 bits per parameter over 1 Gbit/s."""
@@ -29,6 +31,12 @@ class Rule:
     link_bits: float
     """The bits per parameter that the simulated link can average during one step."""
 
+    def has_made(self, options: str) -> bool:
+        """Returns whether a stored run's options are this rule's, or a choice that `auto` can still make."""
+        if self.options != "--algorithm auto":
+            return options == self.options
+        return any(options == each.options for family in CANDIDATES.values() for each in family)
+
 
 _SPARSELOCO = (
     "--algorithm localsgd --local-steps 15 --outer sparseloco --outer-lr 0.6 --outer-momentum 0.95 "
@@ -49,12 +57,15 @@ RULES = {
     "powersgd": Rule("PowerSGD", "--algorithm powersgd --residual feedback --compression-rank 4", 2.5),
     "diloco": Rule(
         "DiLoCo",
-        "--algorithm localsgd --local-steps 10 --outer nesterov --outer-lr 1.2 --outer-momentum 0.6",
+        "--algorithm localsgd --local-steps 10 --outer nesterov --outer-lr 1.0 --outer-momentum 0.25",
         2.5,
     ),
+    "pipesgd": Rule("Pipe-SGD", "--algorithm pipesgd", 2.5),
+    "compressed-lasgd": Rule("LASGD, 2 bits", "--algorithm lasgd --compression 2bit:hadamard", 2.5),
 }
 
 _MUON = "--optimizer muon --base-lr 0.02"
+_LARGE = "--model gpt-10m --autocast bfloat16 --epochs 0.1085"
 TASKS = {
     "adamw": Task("Pre-training, AdamW", "pretraining.yaml"),
     "muon": Task("Pre-training, Muon", "pretraining.yaml", _MUON),
@@ -63,6 +74,21 @@ TASKS = {
         "pretraining.yaml",
         f"{_MUON} --batch-size-per-rank 1",
         num_workers=16,
+        only=(UNTRAINED, BASELINE, "auto-2.5"),
+    ),
+    # These two confirm the result once. Their rates are the tuned ones, scaled by the root of the models' widths.
+    "adamw-10m": Task(
+        "Pre-training, AdamW, 11 M",
+        "pretraining.yaml",
+        f"{_LARGE} --base-lr 0.002",
+        seeds=(0,),
+        only=(UNTRAINED, BASELINE, "auto-0.25"),
+    ),
+    "muon-10m": Task(
+        "Pre-training, Muon, 11 M",
+        "pretraining.yaml",
+        f"{_LARGE} --optimizer muon --base-lr 0.008",
+        seeds=(0,),
         only=(UNTRAINED, BASELINE, "auto-2.5"),
     ),
     "fine-tuning": Task("Fine-tuning distilgpt2", "fine_tuning.yaml", num_workers=2, seeds=(0, 1)),

@@ -19,7 +19,9 @@ RESULTS = HERE / "results.csv"
 Row = dict[str, Any]
 Results = dict[tuple[str, str, int], Row]
 _TRAINED = [name for name in RULES if name != UNTRAINED]
-_MARKERS = "so^Dvx+"
+_AUTOMATIC = [name for name in _TRAINED if name == BASELINE or name.startswith("auto")]
+_OTHERS = [name for name in _TRAINED if name not in _AUTOMATIC]
+_MARKERS = "so^Dvx+1*"
 
 
 def read_results() -> Results:
@@ -61,8 +63,9 @@ def write_report() -> None:
     def traffic(rows: list[Row]) -> str:
         return f"{_mean(rows, 'bits'):.3g} ({100 * _mean(rows, 'blocked_share'):.0f} %)"
 
-    write_table(HERE / "losses.md", _table(results, loss))
-    write_table(HERE / "traffic.md", _table(results, traffic))
+    write_table(HERE / "losses.md", _table(results, _AUTOMATIC, loss))
+    write_table(HERE / "peers.md", _table(results, _OTHERS, loss))
+    write_table(HERE / "traffic.md", _table(results, _TRAINED[1:], traffic))
     _draw(results, HERE / "figure.png")
 
 
@@ -70,18 +73,19 @@ def _mean(rows: list[Row], column: str) -> float:
     return statistics.mean(float(row[column]) for row in rows)
 
 
-def _table(results: Results, cell: Callable[[list[Row]], str]) -> str:
+def _table(results: Results, rules: list[str], cell: Callable[[list[Row]], str]) -> str:
     lines = [
-        [task.title, *(cell(rows) if (rows := paired_rows(results, name, rule)) else "" for rule in _TRAINED)]
+        [task.title, *(cell(rows) if (rows := paired_rows(results, name, rule)) else "" for rule in rules)]
         for name, task in TASKS.items()
     ]
-    return markdown_table(["Task", *(RULES[rule].title for rule in _TRAINED)], lines)
+    headings = ["Task", *(RULES[rule].title for rule in rules)]
+    return markdown_table(headings, [line for line in lines if any(line[1:])])
 
 
 def _draw(results: Results, png: Path) -> None:
     """Plots each task's validation loss against the bits sent, with a marker for each run."""
     with matplotlib.rc_context(STYLE):
-        figure = Figure(figsize=(11, 5.6))
+        figure = Figure(figsize=(13, 5.8))
         axes, handles = figure.subplots(2, (len(TASKS) + 1) // 2, sharex=True), {}
         for axis, (name, task) in zip(axes.flat, TASKS.items(), strict=False):
             for rule, colour, marker in zip(_TRAINED, ["black", *COLOURS], _MARKERS, strict=False):
@@ -96,7 +100,7 @@ def _draw(results: Results, png: Path) -> None:
             axis.xaxis.set_minor_locator(NullLocator())
         shown = [rule for rule in _TRAINED if rule in handles]
         labels = [RULES[rule].title.replace("`", "") for rule in shown]
-        figure.legend([handles[rule] for rule in shown], labels, loc="outside upper center", ncols=4)
+        figure.legend([handles[rule] for rule in shown], labels, loc="outside upper center", ncols=5)
         figure.supxlabel("bits sent per parameter and step")
         figure.supylabel("validation loss")
         figure.savefig(png)

@@ -3,7 +3,7 @@
     python -m experiments.task_suite.run
     python -m experiments.task_suite.run --tasks lora --rules auto-0.25 --seeds 0
 
-Runs that are in results.csv are not repeated, so the command can be stopped and started again.
+Runs that are in results.csv are repeated only if their rule has changed, so the command can be stopped and resumed.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _ENVIRONMENT = {"OMP_NUM_THREADS": "1", "MALLOC_TRIM_THRESHOLD_": str(1 << 32), 
 def train(task_name: str, rule_name: str, seed: int) -> None:
     """Makes one run and adds its row to results.csv. Only the run's small files are kept."""
     task, rule, results = TASKS[task_name], RULES[rule_name], read_results()
-    if (task_name, rule_name, seed) in results:
+    if (stored := results.get((task_name, rule_name, seed))) and rule.has_made(stored["options"]):
         return
     folder = ROOT / "runs" / "task_suite" / f"{task_name}-{rule_name}-seed{seed}"
     shutil.rmtree(folder, ignore_errors=True)

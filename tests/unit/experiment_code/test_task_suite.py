@@ -26,6 +26,10 @@ def test_every_run_has_valid_settings_and_the_learning_rate_of_its_task():
             assert settings.optimizer == settings_of(task, BASELINE).optimizer
 
 
+def test_every_stored_run_has_the_current_options_of_its_rule():
+    assert [key for key, row in read_results().items() if not RULES[key[1]].has_made(row["options"])] == []
+
+
 def test_the_loss_reduction_is_paired_by_seed():
     losses = {(UNTRAINED, 0): 7.0, (BASELINE, 0): 1.0, (BASELINE, 1): 3.0, ("ours", 1): 4.0, ("ours", 2): 4.0}
     results = {
@@ -36,7 +40,8 @@ def test_the_loss_reduction_is_paired_by_seed():
 
 
 @pytest.mark.parametrize(
-    "task", [name for name, task in TASKS.items() if task.num_workers <= MAX_VALIDATED_WORKERS]
+    "task",
+    [name for name, task in TASKS.items() if task.num_workers <= MAX_VALIDATED_WORKERS and not task.only],
 )
 def test_every_candidate_has_passed_every_task_of_its_optimizer(task):
     results, optimizer = read_results(), settings_of(task, BASELINE).optimizer
