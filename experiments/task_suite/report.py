@@ -85,22 +85,24 @@ def _table(results: Results, rules: list[str], cell: Callable[[list[Row]], str])
 def _draw(results: Results, png: Path) -> None:
     """Plots each task's validation loss against the bits sent, with a marker for each run."""
     with matplotlib.rc_context(STYLE):
-        figure = Figure(figsize=(13, 5.8))
-        axes, handles = figure.subplots(2, (len(TASKS) + 1) // 2, sharex=True), {}
-        for axis, (name, task) in zip(axes.flat, TASKS.items(), strict=False):
+        tasks = {name: task for name, task in TASKS.items() if paired_rows(results, name, BASELINE)}
+        num_columns = max(1, (len(tasks) + 1) // 2)
+        figure = Figure(figsize=(2.75 * num_columns, 5.6))
+        axes, handles = figure.subplots(2, num_columns, sharex=True), {}
+        for axis, (name, task) in zip(axes.flat, tasks.items(), strict=False):
             for rule, colour, marker in zip(_TRAINED, ["black", *COLOURS], _MARKERS, strict=False):
                 if rows := paired_rows(results, name, rule):
                     points = ([float(row[column]) for row in rows] for column in ("bits", "validation_loss"))
                     (handles[rule],) = axis.plot(*points, marker, color=colour)
-            if rows := paired_rows(results, name, BASELINE):
-                axis.axhline(_mean(rows, "validation_loss"), color="black", linewidth=0.8, linestyle=":")
+            reference = _mean(paired_rows(results, name, BASELINE), "validation_loss")
+            axis.axhline(reference, color="black", linewidth=0.8, linestyle=":")
             axis.set(title=task.title, xscale="log")
             axis.margins(0.08, 0.15)
             axis.xaxis.set_major_formatter(StrMethodFormatter("{x:g}"))
             axis.xaxis.set_minor_locator(NullLocator())
         shown = [rule for rule in _TRAINED if rule in handles]
         labels = [RULES[rule].title.replace("`", "") for rule in shown]
-        figure.legend([handles[rule] for rule in shown], labels, loc="outside upper center", ncols=5)
+        figure.legend([handles[rule] for rule in shown], labels, loc="outside upper center", ncols=4)
         figure.supxlabel("bits sent per parameter and step")
         figure.supylabel("validation loss")
         figure.savefig(png)
