@@ -82,9 +82,7 @@ def test_all_ranks_load_the_consensus_state(stored: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("kind", ["own", "consensus"])
-@pytest.mark.parametrize(
-    ("settings", "num_warnings"), [({}, NUM_RANKS), ({"damped_rank": 4}, 0), ({"damped_rank": 0}, 0)]
-)
+@pytest.mark.parametrize(("settings", "num_warnings"), [({}, NUM_RANKS), ({"damped_rank": 4}, 0)])
 def test_a_state_of_pipe_sgd_does_not_lose_its_damping_silently(
     kind, settings, num_warnings, recwarn
 ) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import io
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Any
 
 import hypothesis
 import numpy as np
 import pytest
 import torch
-import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 from linear_map import NUM_INPUTS, NUM_OUTPUTS, SGD, gradient, linear, set_gradient, train, vector
@@ -318,11 +317,10 @@ def test_damping_is_off_unless_one_of_its_settings_is_changed():
     assert parse("--algorithm pipesgd --damped-share 0.2".split()).of_algorithm.damped_rank == 4
 
 
-def test_a_rank_that_was_not_given_follows_a_replaced_share_and_can_be_saved():
-    assert replace(PipeSGDSettings(), damped_share=0.2).damped_rank == 4
-    assert replace(PipeSGDSettings(damped_rank=2), damped_share=0.2).damped_rank == 2
-    assert replace(PipeSGDSettings(damped_share=0.2), damped_rank=0).damped_rank == 0
-    assert yaml.safe_load(yaml.safe_dump(asdict(PipeSGDSettings())))["damped_rank"] == 0
+def test_a_replaced_share_is_not_ignored_silently():
+    settings = replace(PipeSGDSettings(), damped_share=0.2)
+    with pytest.warns(UserWarning, match="also pass damped_rank=4"):
+        SimulatedCluster(2).run(lambda communicator: build(communicator, settings))
 
 
 def test_a_damped_state_does_not_lose_its_damping_silently():

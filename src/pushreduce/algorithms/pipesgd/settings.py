@@ -11,13 +11,6 @@ from pushreduce.settings.section import Alias, SettingsError
 _DAMPED_RANK, _DAMPED_SHARE = 4, 0.1
 
 
-class _DefaultRank(int):
-    """A rank that was not given. `dataclasses.replace` passes it on, so it has to differ from one that was."""
-
-    def __deepcopy__(self, memo: object) -> int:
-        return int(self)  # The result of `dataclasses.asdict` can then be saved as YAML.
-
-
 @dataclass(frozen=True)
 class PipeSGDSettings(WireSettings):
     """Pipe-SGD (`--algorithm pipesgd`)."""
@@ -55,14 +48,8 @@ class PipeSGDSettings(WireSettings):
     }
 
     def __post_init__(self) -> None:
-        if self.damped_rank is None or isinstance(self.damped_rank, _DefaultRank):
-            rank = _DAMPED_RANK if self.damped_share != _DAMPED_SHARE else 0
-            object.__setattr__(self, "damped_rank", _DefaultRank(rank))
-
-    @property
-    def is_undamped_by_default(self) -> bool:
-        """Whether no setting of damping was given. Earlier releases damped in that case."""
-        return isinstance(self.damped_rank, _DefaultRank) and self.damped_rank == 0
+        if self.damped_rank is None:
+            object.__setattr__(self, "damped_rank", _DAMPED_RANK * (self.damped_share != _DAMPED_SHARE))
 
     def _compressions_given(self) -> dict[str, str]:
         given = super()._compressions_given()
