@@ -96,6 +96,17 @@ class Rank:
         self._store.set(f"{self._num_gathers}.{self.number}", json.dumps(value))
         return [json.loads(self._store.get(f"{self._num_gathers}.{rank}")) for rank in range(self.size)]
 
+    def start_gloo(self) -> None:
+        """Starts torch.distributed's default process group, on which DDP runs."""
+        from torch.distributed import init_process_group
+
+        place = f"file://{self.directory}/gloo"
+        init_process_group("gloo", init_method=place, rank=self.number, world_size=self.size)
+
+    def link_bytes(self) -> int:
+        """Returns the bytes that this host's link has sent so far."""
+        return emulated_cluster.sent_by(self.cluster, self.number).num_bytes
+
     def report(self, rows: Sequence[Mapping[str, Any]]) -> None:
         """Passes rank 0's rows to the caller of `measure`."""
         if self.number == 0:

@@ -172,7 +172,7 @@ class Benchmark:
     def _time_block(self, system: str, trainer: Trainer, num_rounds: int) -> list[Timing]:
         self._set_rate(self._job["rate_mbit"])
         period = period_of(system)
-        sent = self._link_bytes()
+        sent = self._rank.link_bytes()
         is_pipelined = period == 1 and not system.startswith(("ddp", "allreduce"))
         self._rank.allgather()
         if is_pipelined:
@@ -183,7 +183,7 @@ class Benchmark:
             rounds = [self._time_period(trainer, period) for _ in range(num_rounds)]
         self._set_rate(self._untimed_mbit)
         self._wait_until_quiet()
-        link_bytes = (self._link_bytes() - sent) / (num_rounds * period + is_pipelined)
+        link_bytes = (self._rank.link_bytes() - sent) / (num_rounds * period + is_pipelined)
         link_bytes = statistics.mean(self._rank.allgather(link_bytes))
         return [each | {"link_bytes": link_bytes} for each in rounds]
 
@@ -225,16 +225,13 @@ class Benchmark:
         self._rate_mbit = mbit
         self._rank.allgather()
 
-    def _link_bytes(self) -> int:
-        return emulated_cluster.sent_by(self._rank.cluster, self._rank.number).num_bytes
-
     def _wait_until_quiet(self) -> None:
         """Waits until the last messages have arrived. `finish()` would also do that, but would empty the pipeline."""
         seconds, is_quiet = 0.04 + 2e-3 * self._job["delay_ms"], False
         while not all(self._rank.allgather(is_quiet)):
-            sent = self._link_bytes()
+            sent = self._rank.link_bytes()
             time.sleep(seconds)
-            is_quiet = self._link_bytes() - sent < 100_000  # An idle backend also sends a little.
+            is_quiet = self._rank.link_bytes() - sent < 100_000  # An idle backend also sends a little.
 
 
 def main() -> None:
@@ -242,8 +239,7 @@ def main() -> None:
     benchmark = Benchmark(rank)
     # The peers run before a backend has started, so that its threads cannot slow them.
     if of_pytorch := [system for system in rank.job["systems"] if system in PEERS]:
-        place = f"file://{rank.directory}/gloo"
-        distributed.init_process_group("gloo", init_method=place, rank=rank.number, world_size=rank.size)
+        rank.start_gloo()
         for system in of_pytorch:
             benchmark.run(system)
         distributed.destroy_process_group()

@@ -15,7 +15,6 @@ import torch
 from torch import distributed, nn
 
 import pushreduce
-from experiments.harness import emulated_cluster
 from experiments.real_size import peers
 from experiments.real_size.rank_jobs import Rank
 from experiments.time_to_loss import plan
@@ -71,7 +70,7 @@ class Training:
         """Trains until one of the job's limits is reached. The time includes the set-up and all evaluations."""
         rank, job, rows = self._rank, self._job, []
         rank.allgather()
-        start, sent = time.monotonic(), self._link_bytes()
+        start, sent = time.monotonic(), rank.link_bytes()
         with self._wrapped() as (net, optimizer):
             for step in itertools.count(1):
                 self._step(net, optimizer)
@@ -82,7 +81,7 @@ class Training:
                     parts = self._validation.split(plan.BATCH_SIZE)
                     loss = statistics.mean(_loss(self._model, each).item() for each in parts)
                 now = time.monotonic()
-                own = loss, now - start, now - evaluation_start, self._link_bytes() - sent
+                own = loss, now - start, now - evaluation_start, rank.link_bytes() - sent
                 losses, seconds, evaluations, num_bytes = zip(*rank.allgather(own), strict=True)
                 row: dict[str, Any] = {"step": step, "seconds": max(seconds), "loss": statistics.mean(losses)}
                 # An evaluation is the same work in every system, so its time shows whether the machine kept its speed.
@@ -113,14 +112,10 @@ class Training:
                         "torchft discarded an outer step, which makes it look slower: run it again"
                     )
         else:
-            place = f"file://{rank.directory}/gloo"
-            distributed.init_process_group("gloo", init_method=place, rank=rank.number, world_size=rank.size)
+            rank.start_gloo()
             with peers.ddp(model, system.partition("+")[2], plan.POWER_SGD_RANK) as net:
                 yield net, optimizer
             distributed.destroy_process_group()
-
-    def _link_bytes(self) -> int:
-        return emulated_cluster.sent_by(self._rank.cluster, self._rank.number).num_bytes
 
 
 def _loss(net: nn.Module, sequences: torch.Tensor) -> torch.Tensor:
