@@ -76,7 +76,7 @@ TASKS = {
         num_workers=16,
         only=(UNTRAINED, BASELINE, "auto-2.5"),
     ),
-    # These two confirm the result once. Their rates are the tuned ones, scaled by the root of the models' widths.
+    # These two check the result on a larger model. Their tuned rates are divided by the root of the ratio of widths.
     "adamw-10m": Task(
         "Pre-training, AdamW, 11 M",
         "pretraining.yaml",
