@@ -317,10 +317,21 @@ def test_damping_is_off_unless_one_of_its_settings_is_changed():
     assert parse("--algorithm pipesgd --damped-share 0.2".split()).of_algorithm.damped_rank == 4
 
 
-def test_a_replaced_share_is_not_ignored_silently():
-    settings = replace(PipeSGDSettings(), damped_share=0.2)
-    with pytest.warns(UserWarning, match="also pass damped_rank=4"):
-        SimulatedCluster(2).run(lambda communicator: build(communicator, settings))
+def test_replace_treats_the_default_rank_as_the_constructor_does():
+    assert replace(PipeSGDSettings(), damped_share=0.2) == PipeSGDSettings(damped_rank=4, damped_share=0.2)
+    assert replace(replace(PipeSGDSettings(), pipeline_steps=2), damped_share=0.2).damped_rank == 4
+    assert replace(PipeSGDSettings(), damped_rank=2).damped_rank == 2
+    assert replace(PipeSGDSettings(damped_rank=0), damped_share=0.2).damped_rank == 0
+
+
+@pytest.mark.filterwarnings("error")
+def test_damping_can_be_turned_off_for_a_damped_state_without_a_warning():
+    def body(communicator):
+        undamped = build(communicator, PipeSGDSettings(damped_rank=0))
+        undamped.load_state_dict(build(communicator, DAMPED).state_dict())
+        return undamped.state_dict()["rights"]
+
+    assert SimulatedCluster(2).run(body) == [[], []]
 
 
 def test_a_damped_state_does_not_lose_its_damping_silently():

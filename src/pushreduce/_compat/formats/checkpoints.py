@@ -36,7 +36,7 @@ def warn_of_changed_defaults(state: Content, settings: object) -> None:
         settings: those of the algorithm that has loaded the state.
     """
     is_earlier = check_format(state, "the optimizer's state") < 3 and state.get("algorithm") == "pipesgd"
-    if is_earlier and state.get("size") != 1 and getattr(settings, "damped_rank", None) == 0:
+    if is_earlier and state.get("size") != 1 and getattr(settings, "is_undamped_by_default", False):
         warnings.warn(
             "the state was saved by a release that damped Pipe-SGD by default, but continues without damping: pass "
             "damped_rank=4 to keep it",

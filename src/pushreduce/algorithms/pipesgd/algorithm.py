@@ -86,9 +86,6 @@ class PipeSGD(GradientAveraging):
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
         self.settings = settings = settings or PipeSGDSettings()
-        if settings.damped_rank == 0 and settings.damped_share != PipeSGDSettings.damped_share:
-            # `dataclasses.replace` gives such settings, because it keeps the default rank of 0.
-            warnings.warn("damped_share has no effect without damping: also pass damped_rank=4", stacklevel=2)
         is_alone = communicator.size == 1
         self._length = 0 if is_alone else settings.pipeline_steps
         damped_rank = 0 if is_alone else settings.damped_rank or 0
@@ -245,7 +242,7 @@ class PipeSGD(GradientAveraging):
         remedy = "--compression" if state["slots"] else "--compression-rank or a lower one"
         refuse_lost_residuals(residuals, feedbacks, f"resume with the run's own {remedy}")
         super()._restore(state)
-        if state["rights"] and not self.settings.damped_rank:
+        if state["rights"] and self.settings.is_undamped_by_default:
             warnings.warn(
                 "the state was trained with damping, but continues without it: pass damped_rank=4 to keep it",
                 stacklevel=1,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from typing import ClassVar, Literal
 
 from pushreduce.algorithms.base.shared_settings import COMPRESSION_RANK, STALENESS, WireSettings
@@ -33,6 +33,9 @@ class PipeSGDSettings(WireSettings):
     """Compute each gradient at the weights plus this many times the last update, to make up for its delay. A value
     equal to --staleness predicts the weights to which the gradient will be applied.
     """
+    # `dataclasses.replace` passes this on, so that it can tell the default rank of 0 from a chosen one. It is not a
+    # field, and so not a setting. Python 3.10 cannot evaluate the annotation `InitVar[bool]`.
+    _is_rank_unset: InitVar = field(default=False, kw_only=True)
 
     ALIASES = (Alias(STALENESS, "pipeline_steps"), Alias(COMPRESSION_RANK, "sent_rank"))
     FORMER_DEFAULTS: ClassVar[dict[str, object]] = {
@@ -47,9 +50,15 @@ class PipeSGDSettings(WireSettings):
         "sent_rank": "[1, inf)",
     }
 
-    def __post_init__(self) -> None:
-        if self.damped_rank is None:
+    def __post_init__(self, _is_rank_unset: bool) -> None:
+        if self.damped_rank is None or (_is_rank_unset and self.damped_rank == 0):
             object.__setattr__(self, "damped_rank", _DAMPED_RANK * (self.damped_share != _DAMPED_SHARE))
+            object.__setattr__(self, "_is_rank_unset", self.damped_rank == 0)
+
+    @property
+    def is_undamped_by_default(self) -> bool:
+        """Whether there is no damping although nobody has turned it off."""
+        return bool(vars(self).get("_is_rank_unset"))
 
     def _compressions_given(self) -> dict[str, str]:
         given = super()._compressions_given()

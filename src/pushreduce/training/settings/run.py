@@ -226,7 +226,7 @@ def _sections_of(name: str, settings: type[Section]) -> dict[str, type[Section]]
             frozen=True,
             # This section lacks the shared values, so `Settings.check` checks the algorithm's whole settings instead.
             # It also leaves unset values as they are, because later options may change what they stand for.
-            namespace={"__doc__": settings.__doc__, "check": Section.check, "__post_init__": lambda _: None},
+            namespace={"__doc__": settings.__doc__, "check": Section.check, "__post_init__": lambda *_: None},
         )
     return found
 
