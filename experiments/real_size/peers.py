@@ -145,3 +145,9 @@ def torchft_diloco(
         ):
             yield manager
         allgather(None)  # No rank may need the lighthouse when it stops.
+
+
+def check_outer_steps(manager: Any, expected: int) -> None:
+    """Raises RuntimeError if torchft's manager has not taken that many outer steps. It discards one after an error."""
+    if manager.current_step() != expected:
+        raise RuntimeError("torchft discarded an outer step, so its results are wrong: run it again")

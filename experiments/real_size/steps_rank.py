@@ -139,10 +139,7 @@ class Benchmark:
                 model, optimizer, diloco, rank.number, rank.size, rank.allgather
             ) as manager:
                 yield Trainer(kind, model, optimizer)
-                if manager.current_step() != 1 + self._job["rounds"]:
-                    raise RuntimeError(
-                        "torchft discarded an outer step, so its times are wrong: run it again"
-                    )
+                peers.check_outer_steps(manager, 1 + self._job["rounds"])
         elif system == "bare":
             with peers.bare_allreduce(model, optimizer):
                 yield Trainer(kind, model, optimizer)

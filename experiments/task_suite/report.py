@@ -21,7 +21,8 @@ Results = dict[tuple[str, str, int], Row]
 _TRAINED = [name for name in RULES if name != UNTRAINED]
 _AUTOMATIC = [name for name in _TRAINED if name == BASELINE or name.startswith("auto")]
 _OTHERS = [name for name in _TRAINED if name not in _AUTOMATIC]
-_MARKERS = "so^Dvx+1*"
+_COLOURS = ["black", *COLOURS[:6], "#882255", "#777777"]
+_MARKERS = "so^DvxP<*"
 
 
 def read_results() -> Results:
@@ -90,7 +91,7 @@ def _draw(results: Results, png: Path) -> None:
         figure = Figure(figsize=(2.75 * num_columns, 5.6))
         axes, handles = figure.subplots(2, num_columns, sharex=True), {}
         for axis, (name, task) in zip(axes.flat, tasks.items(), strict=False):
-            for rule, colour, marker in zip(_TRAINED, ["black", *COLOURS], _MARKERS, strict=False):
+            for rule, colour, marker in zip(_TRAINED, _COLOURS, _MARKERS, strict=True):
                 if rows := paired_rows(results, name, rule):
                     points = ([float(row[column]) for row in rows] for column in ("bits", "validation_loss"))
                     (handles[rule],) = axis.plot(*points, marker, color=colour)
@@ -102,7 +103,7 @@ def _draw(results: Results, png: Path) -> None:
             axis.xaxis.set_minor_locator(NullLocator())
         shown = [rule for rule in _TRAINED if rule in handles]
         labels = [RULES[rule].title.replace("`", "") for rule in shown]
-        figure.legend([handles[rule] for rule in shown], labels, loc="outside upper center", ncols=4)
+        figure.legend([handles[rule] for rule in shown], labels, loc="outside upper center", ncols=5)
         figure.supxlabel("bits sent per parameter and step")
         figure.supylabel("validation loss")
         figure.savefig(png)

@@ -104,13 +104,8 @@ class Training:
                 model, optimizer, settings, rank.number, rank.size, rank.allgather
             ) as manager:
                 yield model, optimizer
-                if (
-                    manager.current_step()
-                    != self._schedule.last_epoch * settings.num_fragments // settings.period
-                ):
-                    raise RuntimeError(
-                        "torchft discarded an outer step, which makes it look slower: run it again"
-                    )
+                num_steps = self._schedule.last_epoch
+                peers.check_outer_steps(manager, num_steps * settings.num_fragments // settings.period)
         else:
             rank.start_gloo()
             with peers.ddp(model, system.partition("+")[2], plan.POWER_SGD_RANK) as net:

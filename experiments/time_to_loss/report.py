@@ -50,10 +50,11 @@ def table_of(curves: dict[str, Curve]) -> str:
             reached = [f"{seconds:.0f}", f"{reference / seconds:.1f}", f"{steps:.0f}"]
         # The first evaluation is left out of the rates, because it includes the set-up.
         spent = {key: float(last[key]) - float(first[key]) for key in ("step", "seconds", "link_bytes")}
-        num_steps = spent["step"] or float("nan")
-        bits = 8 * spent["link_bytes"] / num_steps / int(end["parameters"])
-        evaluation = statistics.median(float(row["evaluation_seconds"]) for row in curve)
-        rates = [f"{spent['seconds'] / num_steps:.2f}", f"{bits:.2g}", f"{evaluation:.2f}"]
+        rates = ["", ""]
+        if num_steps := spent["step"]:
+            bits = 8 * spent["link_bytes"] / num_steps / int(end["parameters"])
+            rates = [f"{spent['seconds'] / num_steps:.2f}", f"{bits:.2g}"]
+        rates.append(f"{statistics.median(float(row['evaluation_seconds']) for row in curve):.2f}")
         lines.append([TITLES[name], *reached, *rates])
     headings = ["System", "Time, s", "Speed-up", "Steps", "s per step", "Bits per parameter and step"]
     return (
