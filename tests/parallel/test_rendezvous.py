@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import least_squares
 import numpy as np
 import pytest
@@ -71,6 +73,25 @@ def test_weights_that_rank_0_loaded_are_kept_on_all_ranks(ranks):
         return least_squares.vector(model)
 
     assert all((own == 7.0).all() for own in ranks.run(body))
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_frozen_base_model_is_sent_only_if_it_differs(ranks, is_replaced):
+    def body(communicator):
+        base = torch.nn.Linear(200, 200).requires_grad_(False)
+        model, optimizer, meeting = build(communicator, "sgp", {})
+        torch.nn.init.constant_(base.weight, 1.0 + (is_replaced and communicator.rank == 0))
+        meeting.end()
+        meeting.enter_consensus()
+        with mock.patch.object(communicator, "broadcast", wraps=communicator.broadcast) as broadcast:
+            meeting.keep(torch.nn.ModuleList([base, model]))
+        optimizer.finish()
+        optimizer.close()
+        is_sent = any(call.args[0].nbytes >= base.weight.nbytes for call in broadcast.call_args_list)
+        return is_sent, base.weight.mean().item()
+
+    if ranks.size > 1:
+        assert ranks.run(body) == [(is_replaced, 1.0 + is_replaced)] * ranks.size
 
 
 def test_different_points_raise_an_error_instead_of_deadlocking(ranks):

@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import nn
 
+from pushreduce.communication.interface.broadcast import broadcast_differing
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import CoordinationError
 from pushreduce.integrations.collectives.coordinator import coordinator_of, without_autograd
@@ -103,14 +104,19 @@ class Rendezvous:
         These are the weights of the consensus model, unless the trainer has since loaded others, such as its best ones.
         """
         with without_autograd():
-            tensors = [*model.named_parameters(), *model.named_buffers()]
-            kept = [tensor.detach().clone() for _, tensor in tensors]
+            # Leaving the context does not change a frozen base model, which may be too large to copy.
+            shared = {
+                each for optimizer in self._optimizers for each in optimizer.algorithm.parameters.parameters
+            }
+            changing = [each for each in model.parameters() if each.requires_grad or each in shared]
+            tensors = [*changing, *model.buffers()]
+            kept = [each.detach().clone() for each in tensors]
             for optimizer in self._optimizers:
                 optimizer.reset()
             self.leave_consensus()
-            for (name, tensor), value in zip(tensors, kept, strict=True):
+            for tensor, value in zip(tensors, kept, strict=True):
                 tensor.copy_(value)
-                self.communicator.broadcast(tensor.data, f"kept.{name}")
+            broadcast_differing(self.communicator, [*model.parameters(), *model.buffers()], "kept")
 
 
 def _different_points(purposes: Sequence[str]) -> CoordinationError:

@@ -19,7 +19,6 @@ from typing import Any
 from unittest import mock
 
 import torch
-from torch import nn
 
 from pushreduce.settings.extras import explain_missing_extras
 
@@ -217,7 +216,7 @@ class PushReduceCallback(transformers.TrainerCallback):
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         run, self._run = self._run, None
         assert run is not None
-        run.at_end(lambda: run.rendezvous.keep(_changing_part(kwargs["model"])))
+        run.at_end(lambda: run.rendezvous.keep(kwargs["model"]))
         if self.closes_optimizer:
             run.optimizer.close()
 
@@ -304,16 +303,6 @@ class _Run:
     def _exchange_counts(self, own: float | None) -> list[float]:
         told = coordinator_of(self.optimizer.communicator).meet("the trainer's count of tokens", own)
         return [each for each in told if each is not None]
-
-
-def _changing_part(model: nn.Module) -> nn.Module:
-    """Returns the model without the frozen weights under an adapter, which are large and need not be sent."""
-    if not hasattr(model, "peft_config"):
-        return model
-    part = nn.ParameterList(each for each in model.parameters() if each.requires_grad)
-    for index, buffer in enumerate(model.buffers()):
-        part.register_buffer(f"buffer{index}", buffer)
-    return part
 
 
 def _callback_of(handler: CallbackHandler) -> PushReduceCallback | None:
