@@ -93,6 +93,14 @@ TASKS = {
     ),
     "fine-tuning": Task("Fine-tuning distilgpt2", "fine_tuning.yaml", num_workers=2, seeds=(0, 1)),
     "lora": Task("LoRA on SmolLM2", "lora.yaml", num_workers=2, seeds=(0, 1)),
+    # It checks the settings for Adam at low rates on a second task. `--recipe lora` has this rate on 2 workers.
+    "lora-slow": Task(
+        "LoRA, half the rate, 4 workers",
+        "lora.yaml",
+        "--base-lr 2.5e-4 --batch-size-per-rank 1",
+        seeds=(0,),
+        only=(UNTRAINED, BASELINE, "auto-2.5", "auto-0.25"),
+    ),
     "translation": Task("Translation, Adam", "translation.yaml"),
     "convolutional": Task("CNN with BatchNorm, SGD", "convolutional.yaml"),
     "perceptron": Task("Perceptron, SGD", "perceptron.yaml"),

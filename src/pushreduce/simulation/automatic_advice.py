@@ -78,5 +78,6 @@ def _paragraph(first: int, chosen: Prediction, reference: Prediction) -> str:
         f"{ranks}: use --algorithm {algorithms.AUTO}, or {chosen.variant.options}. With {last} ranks, that setting is "
         f"predicted to be {chosen.speed_up:.2f} times as fast, because it waits {waiting(chosen)} per iteration where "
         f"{name} waits {waiting(reference)}. With up to {MAX_VALIDATED_WORKERS} workers and IID data, it reached at "
-        f"least {100 * MIN_LOSS_REDUCTION:.0f} % of all-reduce's loss reduction on every task of the suite.{limit}"
+        f"least {100 * MIN_LOSS_REDUCTION:.0f} % of all-reduce's loss reduction on the suite's tasks for its "
+        f"optimizer.{limit}"
     )

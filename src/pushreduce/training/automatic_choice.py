@@ -37,7 +37,7 @@ def choose_algorithm(
     )
     for group in optimizer.param_groups:
         group["lr"] = schedule.peak
-    chooser = Chooser(communicator, model, optimizer)
+    chooser = Chooser(communicator, model, optimizer, workload.is_full_fine_tuning)
     if communicator.size == 1:
         return chooser.choose(0.0)
     seconds = agree(communicator, lambda: _step_seconds(settings, communicator, workload, model, optimizer))

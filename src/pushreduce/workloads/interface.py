@@ -57,6 +57,8 @@ class Workload(ABC):
     """What the user should know about the data, such as files that are not used. Each warning is one line."""
     exports: bool = False
     """Whether the final model is also saved with `export`."""
+    is_full_fine_tuning: bool = False
+    """Whether it trains all weights of a pretrained model. `--algorithm auto` takes that into account."""
 
     @property
     @abstractmethod

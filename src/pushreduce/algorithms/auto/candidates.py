@@ -87,11 +87,13 @@ _MAX_SLOW_RATE = 2.5e-4
 """It leaves room for rates of full fine-tuning that have been scaled up with the batch."""
 
 
-def family_of(optimizer: str, learning_rate: float) -> str:
+def family_of(optimizer: str, learning_rate: float, is_full_fine_tuning: bool = False) -> str:
     """Returns the key of `CANDIDATES` for a value of --optimizer, given its peak learning rate.
 
     IsoLoCo shrinks the largest directions of an update. At Adam's rates for pre-training, that prevents overshooting.
-    At the low rates of full fine-tuning nothing overshoots, and those directions hold most of the progress.
+    At the low rates of full fine-tuning nothing overshoots, and those directions hold most of the progress. IsoLoCo
+    has failed the suite's full fine-tuning, so a run that is known to be of that kind never gets it.
     """
     family = optimizer.replace("adamw", "adam")
-    return "slow adam" if family == "adam" and learning_rate <= _MAX_SLOW_RATE else family
+    is_slow = is_full_fine_tuning or learning_rate <= _MAX_SLOW_RATE
+    return "slow adam" if family == "adam" and is_slow else family

@@ -45,11 +45,20 @@ class Choice:
 
 
 class Chooser:
-    """Looks at the model and the optimizer, and measures the link. The constructor is collective."""
+    """Looks at the model and the optimizer, and measures the link. The constructor is collective.
+
+    Args:
+        is_full_fine_tuning: whether all weights of a pretrained model are known to be trained.
+    """
 
     def __init__(
-        self, communicator: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer
+        self,
+        communicator: Communicator,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        is_full_fine_tuning: bool = False,
     ) -> None:
+        self._is_full_fine_tuning = is_full_fine_tuning
         self._parameters = parameters = [each for each in model.parameters() if each.requires_grad]
         self._matrices = hidden_matrices(model)
         self._optimizer_name = " and ".join(
@@ -75,18 +84,21 @@ class Chooser:
                 self._seconds_per_product = measure_isotropic_step(communicator, self._matrices)
 
     def _candidates(self, learning_rate: float) -> tuple[Candidate, ...]:
-        return CANDIDATES.get(family_of(self._kind, learning_rate), ())
+        return CANDIDATES.get(family_of(self._kind, learning_rate, self._is_full_fine_tuning), ())
 
     def fits(self, candidate: Candidate, parameters: Sequence[nn.Parameter]) -> bool:
         """Returns whether a candidate can synchronise these parameters."""
         has_matrices = not set(self._matrices).isdisjoint(parameters)
         return candidate.num_fragments <= len(parameters) and (has_matrices or not candidate.is_isotropic)
 
-    def choose(self, step_seconds: float, parameters: Sequence[nn.Parameter] | None = None) -> Choice:
+    def choose(
+        self, step_seconds: float, parameters: Sequence[nn.Parameter] | None = None, num_passes: int = 1
+    ) -> Choice:
         """Returns the choice for steps that take this long without communication. It is the same on all ranks.
 
         Args:
             parameters: those that the algorithm will synchronise. The default is all trainable ones.
+            num_passes: the backward passes in a step after which all-reduce SGD would average the gradients.
         """
         if self._link is None:
             return _choice(ALL_REDUCE, "there is only one worker")
@@ -96,6 +108,11 @@ class Chooser:
         candidates = [each for each in self._candidates(self.learning_rate) if self.fits(each, parameters)]
         seconds = self._link.average_seconds(sum(sizes))
         facts = f"an all-reduce takes {_duration(seconds)} and a step {_duration(step_seconds)}"
+        if num_passes > 1:
+            facts += (
+                f" with {num_passes} backward passes outside no_sync(), each of which needs an all-reduce"
+            )
+            seconds *= num_passes
         lost = {ALL_REDUCE: seconds - _OVERLAPPED_SHARE * step_seconds}  # These are seconds per step.
         if seconds < _NEGLIGIBLE_SECONDS or _share(lost[ALL_REDUCE], step_seconds) <= MAX_BLOCKED_SHARE:
             return _choice(ALL_REDUCE, f"{facts}, so the link is fast enough")

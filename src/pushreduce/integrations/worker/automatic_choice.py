@@ -18,6 +18,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.integrations.collectives.coordinator import RESTART, without_autograd
+from pushreduce.integrations.worker.backward_hook import BackwardHook
 from pushreduce.integrations.worker.initial_state import broadcast_optimizer_state
 from pushreduce.integrations.worker.worker import Worker
 
@@ -33,6 +34,25 @@ class Chosen(NamedTuple):
     reason: str
 
 
+class _PassCounter:
+    """Counts the backward passes outside `no_sync()`. Under all-reduce SGD, each of them would send all gradients."""
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker, self._count = worker, 0
+        self.by_step: list[int] = []
+        trainable = [each for each in worker.parameters if each.requires_grad]
+        self.hook = BackwardHook(trainable, -1, lambda: False, lambda _: None, self._after_backward)
+
+    def end_step(self) -> None:
+        self.by_step.append(self._count)
+        self._count = 0
+
+    def _after_backward(self) -> None:
+        self._count += self._worker.syncs_after_backward
+        if self._worker.is_closed:
+            self.hook.remove()
+
+
 class AutomaticChoice:
     """Holds the current choice, by which the worker builds its algorithm. The constructor is collective."""
 
@@ -42,7 +62,8 @@ class AutomaticChoice:
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
         self._chooser = Chooser(communicator, model, optimizer)
         self._parameters: list[nn.Parameter] | None = None
-        self._chosen_for_seconds = _ASSUMED_STEP_SECONDS
+        self._chosen_for_seconds, self._num_passes = _ASSUMED_STEP_SECONDS, 1
+        self._passes: _PassCounter | None = None
         self.chosen = self._choose()
         self.is_final = self._has_begun = False
         self._step_seconds: list[float] = []
@@ -78,6 +99,10 @@ class AutomaticChoice:
         if self._last_end is not None:
             self._step_seconds.append(max(end - self._last_end, 0.0))
         self._last_end = end
+        if self._passes is None:
+            self._passes = _PassCounter(worker)
+        else:
+            self._passes.end_step()
         if len(self._step_seconds) < NUM_TIMED_STEPS - 1:
             return
         # The lower median ignores steps that include an evaluation or a compilation.
@@ -94,8 +119,10 @@ class AutomaticChoice:
         if self.is_final:
             return
         count = len(self._step_seconds) + (self._last_end is not None)
-        own = self._own_seconds, count, peak_rate(self._optimizer, self._chooser.learning_rate)
-        seconds, counts, rates = zip(*self._communicator.allgather(own), strict=True)
+        num_passes = median_low(self._passes.by_step) if self._passes and self._passes.by_step else 1
+        own = self._own_seconds, count, peak_rate(self._optimizer, self._chooser.learning_rate), num_passes
+        seconds, counts, rates, passes = zip(*self._communicator.allgather(own), strict=True)
+        self._num_passes = max(passes)
         self._seconds_by_rank, self._chooser.learning_rate = list(seconds), max(rates)
         if len(set(counts)) > 1:  # All count again, so that they are ready in the same step.
             self._step_seconds, self._last_end = [], None
@@ -119,6 +146,8 @@ class AutomaticChoice:
     def _adopt(self, worker: Worker, chosen: Chosen, when: str = "") -> None:
         before, self.chosen = self.chosen, chosen
         self.is_final = self._has_begun = True
+        if self._passes is not None:
+            self._passes.hook.remove()
         if self._communicator.rank == 0:
             say(f"pushreduce: {when}{chosen.reason}")
         if chosen[:2] == before[:2]:
@@ -138,5 +167,5 @@ class AutomaticChoice:
                 broadcast_optimizer_state(self._communicator, self._optimizer, always=True)
 
     def _choose(self) -> Chosen:
-        choice = self._chooser.choose(self._chosen_for_seconds, self._parameters)
+        choice = self._chooser.choose(self._chosen_for_seconds, self._parameters, self._num_passes)
         return Chosen(choice.candidate.algorithm, dict(choice.candidate.settings), choice.reason)

@@ -79,6 +79,11 @@ class Worker:
     def has_loaded_state(self) -> bool:
         return self.loaded is not None
 
+    @property
+    def syncs_after_backward(self) -> bool:
+        """Whether all-reduce SGD would average the gradients after a backward pass that ends now."""
+        return self._syncs_after_backward and self.coordinator.communicator.can_wait_in_backward
+
     def of_same_model(self) -> list[Worker]:
         """Returns this worker and the others that were created for the same model."""
         return [each for each in workers_of(self.coordinator) if each._model is self._model]

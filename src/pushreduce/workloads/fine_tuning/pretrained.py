@@ -31,6 +31,7 @@ class Pretrained:
 
     def __init__(self, name: str, lora_rank: int | None) -> None:
         self.name, self._lora_rank = name, lora_rank
+        self.has_adapters = lora_rank is not None
         path = Path(name)
         if not path.is_dir() and (path.exists() or name.startswith((".", "/"))):
             raise ValueError(

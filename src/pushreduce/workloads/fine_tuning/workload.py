@@ -88,6 +88,7 @@ class FineTuning(Workload):
         self.num_train_samples, self.num_validation_samples = len(examples.train), len(examples.validation)
         self.shard_sizes, self.batch_size_per_rank = [len(shard) for shard in shards], batch_size
         self.data_warnings = examples.warnings
+        self.is_full_fine_tuning = not pretrained.has_adapters
         self._pretrained, self._are_chats = pretrained, examples.are_chats
         self._train = examples.train.select(shards[rank])
         self._validation = examples.validation.select(np.arange(rank, len(examples.validation), len(shards)))

@@ -14,7 +14,10 @@ from tiny_pretrained import END, chat, save_chats, save_model, save_rows
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from pushreduce.communication.interface.agreement import AgreedError
+from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.training.automatic_choice import choose_algorithm
 from pushreduce.training.model import check_export_path, initial_model
 from pushreduce.training.settings.command_line import parse
 from pushreduce.workloads import build_workload
@@ -230,6 +233,19 @@ def test_only_frozen_weights_may_be_bfloat16(folder, tmp_path):
     assert workload.loss(model, next(workload.train_batches())).isfinite()
     with pytest.raises(ValueError, match="use --autocast bfloat16"):
         initial_model(full, workload_for(full), cpu)
+
+
+@pytest.mark.parametrize(("recipe", "outer"), [("fine-tune", "nesterov"), ("lora", "isoloco")])
+def test_auto_gives_full_fine_tuning_diloco_even_at_a_high_rate(folder, tmp_path, recipe, outer):
+    options = "--algorithm auto --base-lr 0.01 --emulated-step-seconds 1".split()
+    settings = settings_for(folder, save_chats(tmp_path / "a.jsonl"), *options, recipe=recipe)
+
+    def body(communicator):
+        workload = workload_for(settings, communicator.rank, 2)
+        return choose_algorithm(settings, communicator, workload, workload.build_model()).candidate
+
+    chosen, _ = simulated_cluster(ClusterModel(2, 1e4, latency_seconds=1e-3, step_seconds=1.0)).run(body)
+    assert chosen.settings["outer"] == outer
 
 
 def test_hosts_with_different_weights_are_refused(folder, tmp_path):

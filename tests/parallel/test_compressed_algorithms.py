@@ -11,6 +11,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 from pushreduce import algorithms
+from pushreduce.algorithms.auto.candidates import CANDIDATES
 from pushreduce.algorithms.oracles.global_view import SGD
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.integrations.choice import settings_of
@@ -85,6 +86,17 @@ def train(algorithm, steps):
 
 @each_case
 def test_equals_its_oracle(name, options):
+    compare_with_oracle(SimulatedCluster(3), name, options)
+
+
+@pytest.mark.parametrize(
+    "candidate", [each for family in CANDIDATES.values() for each in family], ids=lambda each: each.options
+)
+def test_a_candidate_of_auto_equals_its_oracle(ranks, candidate):
+    compare_with_oracle(ranks, candidate.algorithm, candidate.settings)
+
+
+def compare_with_oracle(cluster, name, options):
     """The ranks have different batch sizes and numbers of steps, and training continues after a `finish()`."""
 
     def body(communicator):
@@ -92,9 +104,10 @@ def test_equals_its_oracle(name, options):
         algorithm = build(communicator, name, options, recorder=events.append)
         train(algorithm, range(11))
         train(algorithm, range(11, 20 + 2 * communicator.rank))
+        algorithm.close()
         return vector(algorithm.model), events
 
-    finals, traces = zip(*SimulatedCluster(3).run(body), strict=True)
+    finals, traces = zip(*cluster.run(body), strict=True)
     replay = algorithms.load(algorithms.spec(name).oracle)
     expected = replay(vector(new_model()), traces, gradient, SGD(), settings_of(name, options), seed=3)
     np.testing.assert_allclose(finals, expected, rtol=0, atol=1e-10)
