@@ -23,7 +23,9 @@ PYTHON = [sys.executable, "-I", "-S"]
 
 
 @contextmanager
-def watched_host() -> Iterator[tuple[subprocess.Popen, list[subprocess.Popen], socket.socket]]:
+def watched_host(
+    has_own_output=False,
+) -> Iterator[tuple[subprocess.Popen, list[subprocess.Popen], socket.socket]]:
     """Yields a watchdog, its ranks 3 and 4, and the far end of its connection to a host with ranks 0, 1 and 2."""
     with ExitStack() as stack:
         watched: dict[socket.socket, Watched] = {}
@@ -44,7 +46,8 @@ def watched_host() -> Iterator[tuple[subprocess.Popen, list[subprocess.Popen], s
         stack.callback(dog.kill)
         assert dog.stdin is not None
         task = [{"connection": connection.fileno(), **asdict(each)} for connection, each in watched.items()]
-        dog.stdin.write(json.dumps({"watched": task, "silence_seconds": 20, "launchers": []}).encode())
+        options = {"silence_seconds": 20, "launchers": [], "has_own_output": has_own_output}
+        dog.stdin.write(json.dumps({"watched": task, **options}).encode())
         for connection in watched:
             connection.close()
         yield dog, ranks, there
@@ -77,6 +80,18 @@ def test_a_report_from_another_host_is_not_repeated(message) -> None:
             assert [rank.poll() for rank in ranks] == [None] * 2
         else:
             assert [rank.wait(60) for rank in ranks] == [-signal.SIGKILL] * 2
+
+
+def test_hosts_with_their_own_launchers_each_show_the_report() -> None:
+    with watched_host(has_own_output=True) as (dog, ranks, there):
+        ranks[0].kill()
+        report = dog.communicate(timeout=60)[1]
+        message = there.recv(1000)
+    assert report.startswith(b"error: rank 3 on here is gone")
+    with watched_host(has_own_output=True) as (dog, ranks, there):
+        there.send(message)
+        assert dog.communicate(timeout=60)[1] == report
+        assert [rank.wait(60) for rank in ranks] == [-signal.SIGKILL] * 2
 
 
 def test_a_late_watchdog_reports_the_first_lost_rank() -> None:

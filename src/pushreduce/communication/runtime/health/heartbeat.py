@@ -28,7 +28,7 @@ from typing import Any
 from pushreduce.communication.runtime import emulated_host
 from pushreduce.communication.runtime.health import watchdog
 from pushreduce.communication.runtime.health.watchdog import Watched
-from pushreduce.communication.runtime.launch import BRIDGE
+from pushreduce.communication.runtime.launch import BRIDGE, is_torchrun
 
 SILENCE_SECONDS = 20.0
 """A host counts as lost if it has not answered for this long. Shorter outages are tolerated."""
@@ -216,6 +216,7 @@ def _start_watchdog(watched: Mapping[socket.socket, Watched]) -> None:
         ],
         "silence_seconds": _silence_seconds(),
         "launchers": _launchers(),
+        "has_own_output": is_torchrun(os.environ),
     }
     with process.stdin as file:
         file.write(json.dumps(task).encode())

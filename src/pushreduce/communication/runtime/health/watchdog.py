@@ -24,7 +24,11 @@ from dataclasses import dataclass
 from typing import Any, NoReturn, cast
 
 OVER, LOST = b"o", b"l"
-"""The messages. OVER: the job ends normally or with a reported error. LOST: a lost rank has been reported."""
+"""The messages. OVER: the job ends normally or with a reported error. LOST: a lost rank has been reported.
+
+If each host has its own output, LOST is followed by the report.
+"""
+_MAX_MESSAGE_BYTES = 1 << 16
 _SECONDS_TO_END = 3
 """The time that a launcher gets to exit after its ranks are gone."""
 _SECONDS_TO_FORWARD = 0.5
@@ -57,11 +61,17 @@ class Watchdog:
         watched: the peer of each connection.
         silence_seconds: the time without an answer after which a connection to another host fails.
         launchers: the local processes that wait for the ranks, and may wait forever for those of a lost host.
+        has_own_output: whether each host has its own launcher, so that users see only one host's output at a time.
     """
 
     def __init__(
-        self, watched: dict[socket.socket, Watched], silence_seconds: float, launchers: Sequence[int]
+        self,
+        watched: dict[socket.socket, Watched],
+        silence_seconds: float,
+        launchers: Sequence[int],
+        has_own_output: bool = False,
     ) -> None:
+        self._has_own_output = has_own_output
         self._watched, self._silence_seconds = watched, silence_seconds
         self._ranks = {each.pid: _started(each.pid) for each in watched.values() if each.pid is not None}
         self._launchers = {pid: _started(pid) for pid in launchers}
@@ -73,18 +83,19 @@ class Watchdog:
         """Watches until the job ends, normally or not."""
         message, lost, why = self.wait()
         if message:
+            _report(message[1:])
             self._end(message)
-        if lost.is_announced:
+        announcement = b""
+        if lost.is_announced or self._has_own_output:
             subject = f"rank {lost.ranks[0]} on {lost.host} is"
             if len(lost.ranks) > 1:
                 subject = f"ranks {', '.join(map(str, lost.ranks))} on {lost.host} are"
             announcement = (
                 f"error: {subject} gone ({why}), so all other ranks are stopped: restart the job (`pushreduce train` "
                 "continues with --resume)\n"
-            )
-            with suppress(OSError):  # No process is left to read it.
-                os.write(2, announcement.encode())
-        self._end(LOST)
+            ).encode()
+        _report(announcement)
+        self._end(LOST + (announcement if self._has_own_output else b""))
 
     def wait(self) -> tuple[bytes, Watched, str]:
         """Waits for the first event, and returns its message (empty for a loss), the peer, and the cause of a loss."""
@@ -104,7 +115,7 @@ class Watchdog:
     def _read_message(self, connection: socket.socket) -> tuple[bytes, str]:
         """Reads one message, which is empty if the peer is lost. It also returns the cause of such a loss."""
         try:
-            return connection.recv(1), _KILLED
+            return connection.recv(_MAX_MESSAGE_BYTES), _KILLED
         except ConnectionError:
             return b"", _KILLED
         except OSError:  # The connection timed out, or there is no route to the host.
@@ -115,7 +126,7 @@ class Watchdog:
         for connection in self._watched:
             with suppress(OSError):  # That peer is exiting too.
                 connection.send(message)
-        if message == LOST:
+        if message.startswith(LOST):
             # Suspend the ranks first, or each would print a long error about the peer that it cannot reach.
             _signal(self._ranks, signal.SIGSTOP)
             time.sleep(_SECONDS_TO_FORWARD)
@@ -128,6 +139,11 @@ class Watchdog:
                 if _signal(self._launchers, number):
                     time.sleep(1)
         os._exit(0)
+
+
+def _report(announcement: bytes) -> None:
+    with suppress(OSError):  # No process is left to read it.
+        os.write(2, announcement)
 
 
 def _started(pid: int) -> str:
@@ -172,7 +188,7 @@ def main() -> NoReturn:
     """Reads the task that `heartbeat.py` writes to standard input, and runs the watchdog."""
     task: dict[str, Any] = json.load(sys.stdin)
     watched = {socket.socket(fileno=each.pop("connection")): Watched(**each) for each in task["watched"]}
-    Watchdog(watched, task["silence_seconds"], task["launchers"]).run()
+    Watchdog(watched, task["silence_seconds"], task["launchers"], task["has_own_output"]).run()
 
 
 if __name__ == "__main__":
