@@ -81,8 +81,8 @@ def check_model_files(workload: Workload, directory: Path) -> None:
         path = directory / name
         if path.is_file() and path.read_bytes() != content:
             raise ValueError(
-                f"{path} does not match the current {workload.name} data, which the model would misinterpret: "
-                "use the same --data-dir, --model and data options as the run that trained it"
+                f"{path} does not match the current {workload.name} data or pretrained model: use the same --data-dir, "
+                "--model and data options as the run that saved it, and its working directory if they are relative"
             )
 
 

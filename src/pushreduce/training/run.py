@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
+from functools import cached_property, partial
 
 import torch
 from torch import nn
@@ -132,3 +132,8 @@ class Run:
         if replica is not None and replica.identity.is_replicated:
             return ReplicatedCheckpoints(directory, replica, keep=keep, worker_of_rank=workers)
         return Checkpoints(directory, self.communicator, keep=keep, worker_of_rank=workers)
+
+    @cached_property
+    def data_description(self) -> dict[str, int | str]:
+        """The workload's facts about its data, which every checkpoint records."""
+        return self.workload.describe_data()

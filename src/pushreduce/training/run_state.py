@@ -53,6 +53,7 @@ def save(run: Run, *, in_background: bool = False) -> Path:
             "steps_by_rank": run.communicator.allgather(run.num_steps),
             "wall_seconds": run.wall_seconds,
             "milestones": run.milestones.state_dict(),
+            "data": run.data_description,
         },
         in_background=in_background,
     )
@@ -88,6 +89,8 @@ def restore(run: Run) -> int:
                 f"{loaded.path} was saved with {given}: resume with that option, or start a new run in another "
                 "--run-dir"
             )
+    if run.communicator.rank == 0:
+        _warn_of_other_data(loaded.path, facts.get("data", {}), run.data_description)
     run.milestones.load_state_dict(facts["milestones"])
     run.wall_seconds = facts["wall_seconds"]
     steps_by_rank = dict(enumerate(facts["steps_by_rank"]))
@@ -110,6 +113,18 @@ def restore(run: Run) -> int:
         if run.moving_average is not None:
             run.moving_average.begin()
     return int(facts["samples"])
+
+
+def _warn_of_other_data(path: Path, saved: dict[str, int | str], current: dict[str, int | str]) -> None:
+    """Warns if a checkpoint was trained on other data. That is allowed, because a user may have added some."""
+    for subject, value in current.items():
+        if saved.get(subject, value) != value:
+            logger.warning(
+                "%s was trained on other data (the %s was %s and is now %s): unless you intend that, stop the run and "
+                "check --data-dir and the working directory",
+                *(path, subject, saved[subject], value),
+            )
+            return
 
 
 def describe_workers(num_workers: int, num_ranks: int) -> str:

@@ -221,6 +221,16 @@ def test_processes_resume_from_the_consensus_of_hosts(tmp_path, caplog):
     assert "by 2 workers on 4 ranks, so the run resumes with 4 ranks from its consensus model" in caplog.text
 
 
+@pytest.mark.parametrize("num_samples", [400, 480])
+def test_a_resumed_run_warns_only_if_its_data_has_changed(tmp_path, caplog, num_samples):
+    settings = with_run_dir(tmp_path)
+    train(SimulatedCluster(2), settings, lambda rank: 0.01, stop_after=10)
+    images = replace(settings.images, num_synthetic_samples=num_samples)
+    train(SimulatedCluster(3), replace(settings, resume=True, images=images), lambda rank: 0.01)
+    assert caplog.text.count("other data (the number of training images was 400") == (num_samples != 400)
+    assert caplog.text.count("other data") <= (num_samples != 400)
+
+
 def test_another_number_of_ranks_resumes_from_the_consensus(tmp_path):
     settings = with_run_dir(tmp_path)
     train(SimulatedCluster(2), settings, lambda rank: 0.01 * (rank + 1), stop_after=10)

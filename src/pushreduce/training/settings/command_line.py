@@ -286,7 +286,9 @@ def _check_resume(given: Mapping[str, Any]) -> None:
             "--resume needs an existing run, but --auto-resume may start a new one: remove one"
         )
     if named := _named_files(given):
-        raise SettingsError(f"--resume uses the settings saved with the run: remove {' and '.join(named)}")
+        raise SettingsError(
+            f"--resume uses the settings saved with the run: remove {' and '.join(named)}, or use --auto-resume instead"
+        )
     if given.get("run_dir") is None:
         raise SettingsError("--resume needs the directory of the run: add --run-dir")
 
