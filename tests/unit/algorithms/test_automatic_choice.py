@@ -279,6 +279,36 @@ def test_the_peak_of_a_later_scheduler_decides_among_the_settings_for_adam(rate,
     assert cluster(2.5).run(body) == [outer] * 2
 
 
+@pytest.mark.parametrize(
+    ("created_with", "peak", "is_misjudged"),
+    [(1e-3, 2e-5, True), (0.0, 1e-3, True), (1e-3, 1e-3, False), (2e-5, 2e-5, False)],
+)
+def test_rates_that_contradict_the_choice_give_one_warning(created_with, peak, is_misjudged, recwarn):
+    def body(communicator):
+        model = network()
+        inner = torch.optim.AdamW(model.parameters(), created_with)
+        optimizer = DistributedOptimizer(inner, model, "auto", communicator=communicator)
+        for step in range(60):
+            optimizer.param_groups[0]["lr"] = peak * min(step / 30, 1.0)
+            train(communicator, model, optimizer, [step], 1.0)
+        optimizer.finish()
+
+    cluster(2.5).run(body)
+    assert sum("calls for another setting" in str(each.message) for each in recwarn) == is_misjudged
+
+
+def test_evaluations_inside_consensus_do_not_count_as_step_time():
+    def body(communicator):
+        model, optimizer = wrapped(communicator, "adam")
+        for step in range(NUM_TIMED_STEPS):
+            train(communicator, model, optimizer, [step], 1.0)
+            with optimizer.consensus():
+                communicator.clock.sleep(1000.0)
+        return optimizer.name
+
+    assert cluster(2.5).run(body) == ["localsgd"] * 2
+
+
 def test_a_small_group_with_a_high_rate_does_not_count_as_pre_training():
     def with_head(model):
         return torch.optim.AdamW(

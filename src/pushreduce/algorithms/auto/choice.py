@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import Any
 
 import torch
 from torch import nn
@@ -65,8 +66,9 @@ class Chooser:
             dict.fromkeys(type(each).__name__ for each in parts_of(optimizer))
         )
         self._kind = _kind_of(optimizer)
+        percent = 100 * (1 - MIN_LOSS_REDUCTION)
         self._cost = (
-            f"in our tests, it cost up to {100 * (1 - MIN_LOSS_REDUCTION):.0f} % of the loss reduction"
+            f"it cost up to {percent:.0f} % of the loss reduction on our tasks, and may cost more on yours"
         )
         if communicator.size > MAX_VALIDATED_WORKERS:
             self._cost = f"it is validated for up to {MAX_VALIDATED_WORKERS} workers, so check its loss"
@@ -85,6 +87,10 @@ class Chooser:
 
     def _candidates(self, learning_rate: float) -> tuple[Candidate, ...]:
         return CANDIDATES.get(family_of(self._kind, learning_rate, self._is_full_fine_tuning), ())
+
+    def suits_rate(self, learning_rate: float) -> bool:
+        """Returns whether this peak rate leads to the same candidates as `self.learning_rate`."""
+        return self._candidates(learning_rate) == self._candidates(self.learning_rate)
 
     def fits(self, candidate: Candidate, parameters: Sequence[nn.Parameter]) -> bool:
         """Returns whether a candidate can synchronise these parameters."""
@@ -156,9 +162,18 @@ def peak_rate(optimizer: torch.optim.Optimizer, earlier: float = 0.0) -> float:
     Args:
         earlier: an earlier result. It counts unless one of torch's schedulers has recorded its peak in the group.
     """
-    group = max(optimizer.param_groups, key=lambda group: sum(each.numel() for each in group["params"]))
+    group = _largest_group(optimizer)
     peaks = [float(group[key]) for key in ("initial_lr", "max_lr") if key in group]
-    return max(*(peaks or [earlier]), float(group.get("lr") or 0.0))
+    return max(*(peaks or [earlier]), current_rate(optimizer))
+
+
+def current_rate(optimizer: torch.optim.Optimizer) -> float:
+    """Returns the learning rate of the largest parameter group."""
+    return float(_largest_group(optimizer).get("lr") or 0.0)
+
+
+def _largest_group(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    return max(optimizer.param_groups, key=lambda group: sum(each.numel() for each in group["params"]))
 
 
 def _kind_of(optimizer: torch.optim.Optimizer) -> str:

@@ -6,14 +6,15 @@ time, and replace the algorithm if the result differs. A wrong first choice thus
 
 from __future__ import annotations
 
+import warnings
 from statistics import median_low
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
-from pushreduce.algorithms.auto.candidates import Candidate
-from pushreduce.algorithms.auto.choice import Chooser, peak_rate
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate
+from pushreduce.algorithms.auto.choice import Chooser, current_rate, peak_rate
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
@@ -24,6 +25,8 @@ from pushreduce.integrations.worker.worker import Worker
 
 NUM_TIMED_STEPS = 5
 _ASSUMED_STEP_SECONDS = 1.0
+_STEPS_AFTER_PEAK = 20
+"""A learning rate that has not risen for this many steps is taken to have had its peak."""
 
 
 class Chosen(NamedTuple):
@@ -53,6 +56,32 @@ class _PassCounter:
             self.hook.remove()
 
 
+class _RateCheck:
+    """Warns if the rates that steps use contradict the peak rate for which the choice was made.
+
+    A script that sets its rates by hand, or scales a nominal rate of 1, does not reveal its peak in advance.
+    """
+
+    def __init__(self, chooser: Chooser, optimizer: torch.optim.Optimizer) -> None:
+        self._chooser, self._optimizer = chooser, optimizer
+        self._highest, self._steps_since_highest = 0.0, 0
+        self.may_warn = False
+
+    def after_step(self) -> None:
+        rate, assumed = current_rate(self._optimizer), self._chooser.learning_rate
+        self._steps_since_highest = 0 if rate > self._highest else self._steps_since_highest + 1
+        self._highest = max(self._highest, rate)
+        has_peaked = self._highest > 0 and self._steps_since_highest >= _STEPS_AFTER_PEAK
+        if self.may_warn and (has_peaked or rate > assumed) and not self._chooser.suits_rate(self._highest):
+            self.may_warn = False
+            warnings.warn(
+                f"auto chose for a peak learning rate of {assumed:.2g}, but the highest rate so far is "
+                f"{self._highest:.2g}, which calls for another setting: if {assumed:.2g} is not the peak, create the "
+                "optimizer with its peak rate as lr",
+                stacklevel=1,
+            )
+
+
 class AutomaticChoice:
     """Holds the current choice, by which the worker builds its algorithm. The constructor is collective."""
 
@@ -64,10 +93,13 @@ class AutomaticChoice:
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = _ASSUMED_STEP_SECONDS, 1
         self._passes: _PassCounter | None = None
+        self._rate_check = _RateCheck(self._chooser, optimizer)
         self.chosen = self._choose()
         self.is_final = self._has_begun = False
         self._step_seconds: list[float] = []
-        self._last_end: float | None = None  # It is measured on a clock that stops during communication.
+        self._last_end: float | None = (
+            None  # It is measured on a clock that stops during communication and evaluations.
+        )
         self._own_seconds: float | None = None
         self._seconds_by_rank: list[float | None] = []
 
@@ -89,6 +121,8 @@ class AutomaticChoice:
 
     def after_step(self, worker: Worker) -> None:
         """Times the step that has just ended, and makes the final choice when enough steps have been timed."""
+        if self._rate_check.may_warn or not self.is_final:
+            self._rate_check.after_step()
         if self.is_final:
             return
         self._has_begun = True
@@ -96,6 +130,7 @@ class AutomaticChoice:
         if algorithm.device_timer is not None:
             algorithm.device_timer.read(wait=True)
         end = self._communicator.clock.now() - stats.blocked_seconds - stats.communication_seconds
+        end -= worker.consensus_seconds
         if self._last_end is not None:
             self._step_seconds.append(max(end - self._last_end, 0.0))
         self._last_end = end
@@ -113,6 +148,8 @@ class AutomaticChoice:
         if None not in self._seconds_by_rank:
             self._chosen_for_seconds = max(each or 0.0 for each in self._seconds_by_rank)
             self._adopt(worker, self._choose())
+            is_lossy = self.chosen.algorithm != ALL_REDUCE.algorithm
+            self._rate_check.may_warn = is_lossy and self._communicator.rank == 0
 
     def at_drain(self) -> None:
         """Finds out whether all ranks are ready to choose. All ranks call it."""

@@ -38,10 +38,12 @@ def _visit(worker: Worker) -> Iterator[None]:
         checksum = None if algorithm.replicas_are_identical else flat.checksum()
         versions = _versions(worker)
     worker.is_in_consensus = True
+    start = algorithm.communicator.clock.now()
     try:
         yield
     finally:
         worker.is_in_consensus = False
+        worker.consensus_seconds += algorithm.communicator.clock.now() - start
         with without_autograd():
             if not worker.is_closed:
                 flat.reclaim()

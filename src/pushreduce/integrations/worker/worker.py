@@ -52,6 +52,8 @@ class Worker:
         self._syncs_after_backward = True
         self._has_stepped = False
         self._steps_to_skip = 0
+        self.consensus_seconds = 0.0
+        """The time that the script's own code has spent inside `consensus()`."""
         self.at_drain: Callable[[], None] = lambda: None
         """Called on all ranks at the end of every drain."""
         self._start(self._claim_parameters())
