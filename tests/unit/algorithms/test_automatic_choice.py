@@ -297,6 +297,20 @@ def test_rates_that_contradict_the_choice_give_one_warning(created_with, peak, i
     assert sum("calls for another setting" in str(each.message) for each in recwarn) == is_misjudged
 
 
+@pytest.mark.parametrize(("rate", "factor", "is_misjudged"), [(1e-3, 0.1, False), (1.0, 5e-5, True)])
+def test_a_scheduler_s_peak_is_trusted_unless_it_is_only_a_factor(rate, factor, is_misjudged, recwarn):
+    def body(communicator):
+        model = network()
+        inner = torch.optim.AdamW(model.parameters(), rate)
+        optimizer = DistributedOptimizer(inner, model, "auto", communicator=communicator)
+        torch.optim.lr_scheduler.LambdaLR(optimizer, lambda epoch: factor)
+        train(communicator, model, optimizer, range(30), 1.0)
+        optimizer.finish()
+
+    cluster(2.5).run(body)
+    assert sum("calls for another setting" in str(each.message) for each in recwarn) == is_misjudged
+
+
 def test_evaluations_inside_consensus_do_not_count_as_step_time():
     def body(communicator):
         model, optimizer = wrapped(communicator, "adam")

@@ -113,12 +113,9 @@ class Chooser:
         isotropic_seconds = self._seconds_per_product * sum(num_products(each.shape) for each in matrices)
         candidates = [each for each in self._candidates(self.learning_rate) if self.fits(each, parameters)]
         seconds = self._link.average_seconds(sum(sizes))
-        facts = f"an all-reduce takes {_duration(seconds)} and a step {_duration(step_seconds)}"
-        if num_passes > 1:
-            facts += (
-                f" with {num_passes} backward passes outside no_sync(), each of which needs an all-reduce"
-            )
-            seconds *= num_passes
+        repeats = f" (for each of {num_passes} backward passes, unless you use no_sync())" * (num_passes > 1)
+        facts = f"an all-reduce takes {_duration(seconds)}{repeats} and a step {_duration(step_seconds)}"
+        seconds *= max(num_passes, 1)
         lost = {ALL_REDUCE: seconds - _OVERLAPPED_SHARE * step_seconds}  # These are seconds per step.
         if seconds < _NEGLIGIBLE_SECONDS or _share(lost[ALL_REDUCE], step_seconds) <= MAX_BLOCKED_SHARE:
             return _choice(ALL_REDUCE, f"{facts}, so the link is fast enough")
@@ -162,9 +159,13 @@ def peak_rate(optimizer: torch.optim.Optimizer, earlier: float = 0.0) -> float:
     Args:
         earlier: an earlier result. It counts unless one of torch's schedulers has recorded its peak in the group.
     """
+    return max(scheduled_peak(optimizer) or earlier, current_rate(optimizer))
+
+
+def scheduled_peak(optimizer: torch.optim.Optimizer) -> float:
+    """Returns the peak rate that one of torch's schedulers has recorded in the largest parameter group, or 0."""
     group = _largest_group(optimizer)
-    peaks = [float(group[key]) for key in ("initial_lr", "max_lr") if key in group]
-    return max(*(peaks or [earlier]), current_rate(optimizer))
+    return max(float(group.get(key, 0.0)) for key in ("initial_lr", "max_lr"))
 
 
 def current_rate(optimizer: torch.optim.Optimizer) -> float:

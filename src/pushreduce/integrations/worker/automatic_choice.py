@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate
-from pushreduce.algorithms.auto.choice import Chooser, current_rate, peak_rate
+from pushreduce.algorithms.auto.choice import Chooser, current_rate, peak_rate, scheduled_peak
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
@@ -51,8 +51,9 @@ class _PassCounter:
         self._count = 0
 
     def _after_backward(self) -> None:
-        self._count += self._worker.syncs_after_backward
-        if self._worker.is_closed:
+        worker = self._worker
+        self._count += worker.syncs_after_backward and worker.coordinator.communicator.can_wait_in_backward
+        if worker.is_closed:
             self.hook.remove()
 
 
@@ -71,7 +72,9 @@ class _RateCheck:
         rate, assumed = current_rate(self._optimizer), self._chooser.learning_rate
         self._steps_since_highest = 0 if rate > self._highest else self._steps_since_highest + 1
         self._highest = max(self._highest, rate)
-        has_peaked = self._highest > 0 and self._steps_since_highest >= _STEPS_AFTER_PEAK
+        # A scheduler may stay low for whole epochs, so its recorded peak is trusted unless that is only a factor.
+        is_scheduled = 0 < scheduled_peak(self._optimizer) < 1
+        has_peaked = not is_scheduled and self._highest > 0 and self._steps_since_highest >= _STEPS_AFTER_PEAK
         if self.may_warn and (has_peaked or rate > assumed) and not self._chooser.suits_rate(self._highest):
             self.may_warn = False
             warnings.warn(
@@ -97,9 +100,8 @@ class AutomaticChoice:
         self.chosen = self._choose()
         self.is_final = self._has_begun = False
         self._step_seconds: list[float] = []
-        self._last_end: float | None = (
-            None  # It is measured on a clock that stops during communication and evaluations.
-        )
+        # It is measured on a clock that stops during communication and evaluations.
+        self._last_end: float | None = None
         self._own_seconds: float | None = None
         self._seconds_by_rank: list[float | None] = []
 

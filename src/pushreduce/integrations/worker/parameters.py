@@ -1,10 +1,13 @@
-"""Rejects models and optimizers that cannot be synchronised."""
+"""Rejects models and optimizers that cannot be synchronised, and warns of parameters that no optimizer updates."""
 
 from __future__ import annotations
+
+import warnings
 
 import torch
 from torch import nn
 
+from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.errors import UsageError
 
 # The classes are matched by name, so that none of these libraries has to be imported.
@@ -42,3 +45,15 @@ def layout_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[object
     tensors = [*model.parameters(), *model.buffers()]
     groups = [len(group["params"]) for group in optimizer.param_groups]
     return [[(tuple(each.shape), str(each.dtype), each.requires_grad) for each in tensors], groups]
+
+
+def warn_of_uncovered(algorithm: Algorithm, covered: set[nn.Parameter]) -> None:
+    """Warns if a parameter of the algorithm has a gradient, but is not among those of the wrapped optimizers."""
+    parameters = algorithm.parameters.parameters
+    if uncovered := [each for each in parameters if each not in covered and each.grad is not None]:
+        warnings.warn(
+            f"{algorithm.name_of(uncovered[0])} requires a gradient but is in no wrapped optimizer "
+            f"({len(uncovered)} in all): pass every optimizer, as in DistributedOptimizer([muon, adamw], model), "
+            "or freeze the parameters that are not trained",
+            stacklevel=6,
+        )

@@ -22,7 +22,7 @@ from pushreduce.integrations.worker.clipping import DeferredClipping
 from pushreduce.integrations.worker.deferred_change import DeferredChange
 from pushreduce.integrations.worker.drift import DriftCheck
 from pushreduce.integrations.worker.initial_state import broadcast_optimizer_state
-from pushreduce.integrations.worker.parameters import refuse_sharded
+from pushreduce.integrations.worker.parameters import refuse_sharded, warn_of_uncovered
 from pushreduce.integrations.worker.replaced_weights import replaced_weights_of
 from pushreduce.integrations.worker.restart import LoadedState, Report, is_needed, restart
 from pushreduce.integrations.worker.updates import Updates
@@ -49,7 +49,7 @@ class Worker:
         self._deferred: DeferredChange | None = None
         self._report: Report | None = None
         self._written: list[torch.Tensor] = []
-        self._syncs_after_backward = True
+        self.syncs_after_backward = True
         self._has_stepped = False
         self._steps_to_skip = 0
         self.consensus_seconds = 0.0
@@ -80,11 +80,6 @@ class Worker:
     @property
     def has_loaded_state(self) -> bool:
         return self.loaded is not None
-
-    @property
-    def syncs_after_backward(self) -> bool:
-        """Whether all-reduce SGD would average the gradients after a backward pass that ends now."""
-        return self._syncs_after_backward and self.coordinator.communicator.can_wait_in_backward
 
     def of_same_model(self) -> list[Worker]:
         """Returns this worker and the others that were created for the same model."""
@@ -210,20 +205,20 @@ class Worker:
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         """Returns a context in which `backward()` only accumulates this rank's gradients."""
-        before, self._syncs_after_backward = self._syncs_after_backward, False
+        before, self.syncs_after_backward = self.syncs_after_backward, False
         try:
             yield
         finally:
-            self._syncs_after_backward = before
+            self.syncs_after_backward = before
 
     def _after_gradient(self, index: int) -> None:
         # A loaded state restarts the algorithm when the pass ends, which would discard what has been sent.
-        may_send = self._syncs_after_backward and not self.is_in_consensus and self.loaded is None
+        may_send = self.syncs_after_backward and not self.is_in_consensus and self.loaded is None
         if may_send and self.early_average is not None:
             self.early_average.after_accumulating(index)
 
     def _after_backward(self) -> None:
-        if self._syncs_after_backward:
+        if self.syncs_after_backward:
             self.average_gradients()
 
     def _check_first_step(self) -> None:
@@ -231,14 +226,7 @@ class Worker:
         covered = {
             each for worker in workers_of(self.coordinator) for each in parameters_of(worker._optimizer)
         }
-        uncovered = [each for each in self.parameters if each not in covered and each.grad is not None]
-        if uncovered:
-            warnings.warn(
-                f"{self.algorithm.name_of(uncovered[0])} requires a gradient but is in no wrapped optimizer "
-                f"({len(uncovered)} in all): pass every optimizer, as in DistributedOptimizer([muon, adamw], model), "
-                "or freeze the parameters that are not trained",
-                stacklevel=5,
-            )
+        warn_of_uncovered(self.algorithm, covered)
 
     # -- drains ----------------------------------------------------------------------------------------------------
 

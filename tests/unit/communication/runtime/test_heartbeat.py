@@ -71,12 +71,12 @@ def test_a_loss_is_reported_once_and_ends_all_other_ranks(lost, expected_text) -
             assert there.recv(9) == LOST
 
 
-@pytest.mark.parametrize("message", [OVER, LOST])
+@pytest.mark.parametrize("message", [OVER, OVER + OVER, LOST])
 def test_a_report_from_another_host_is_not_repeated(message) -> None:
     with watched_host() as (dog, ranks, there):
         there.send(message)
         assert dog.communicate(timeout=60)[1] == b""
-        if message == OVER:
+        if message != LOST:
             assert [rank.poll() for rank in ranks] == [None] * 2
         else:
             assert [rank.wait(60) for rank in ranks] == [-signal.SIGKILL] * 2

@@ -82,8 +82,9 @@ class Watchdog:
     def run(self) -> NoReturn:
         """Watches until the job ends, normally or not."""
         message, lost, why = self.wait()
+        if message.startswith(LOST):
+            _report(message.removeprefix(LOST))
         if message:
-            _report(message[1:])
             self._end(message)
         announcement = b""
         if lost.is_announced or self._has_own_output:
