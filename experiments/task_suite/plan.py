@@ -74,7 +74,7 @@ TASKS = {
         "pretraining.yaml",
         f"{_MUON} --batch-size-per-rank 1",
         num_workers=16,
-        only=(UNTRAINED, BASELINE, "auto-2.5"),
+        only=(UNTRAINED, BASELINE, "auto-2.5", "compressed-lasgd"),
     ),
     # These two check the result on a larger model. Their tuned rates are divided by the root of the ratio of widths.
     "adamw-10m": Task(
