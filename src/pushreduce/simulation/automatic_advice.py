@@ -14,7 +14,6 @@ from pushreduce.algorithms.auto.candidates import (
     CANDIDATES,
     MAX_BLOCKED_SHARE,
     MAX_VALIDATED_WORKERS,
-    MIN_LOSS_REDUCTION,
 )
 from pushreduce.communication.simulated.cluster.timeline import Variant
 from pushreduce.settings.file import dataclass_from_values
@@ -72,12 +71,14 @@ def _paragraph(first: int, chosen: Prediction, reference: Prediction) -> str:
     limit = " Compare its loss with all-reduce's, because more workers may lose more." * (
         last > MAX_VALIDATED_WORKERS
     )
+    every = (each for family in CANDIDATES.values() for each in family)
+    share = min(each.loss_reduction for each in every if each.options == chosen.variant.options)
     if "isoloco" in chosen.variant.options:
         limit += " It needs a model with hidden linear layers, such as a Transformer."
     return (
         f"{ranks}: use --algorithm {algorithms.AUTO}, or {chosen.variant.options}. With {last} ranks, that setting is "
         f"predicted to be {chosen.speed_up:.2f} times as fast, because it waits {waiting(chosen)} per iteration where "
         f"{name} waits {waiting(reference)}. With up to {MAX_VALIDATED_WORKERS} workers and IID data, it reached at "
-        f"least {100 * MIN_LOSS_REDUCTION:.0f} % of all-reduce's loss reduction on the suite's tasks for its "
+        f"least {100 * share:.0f} % of all-reduce's loss reduction on the suite's tasks for its "
         f"optimizer.{limit}"
     )

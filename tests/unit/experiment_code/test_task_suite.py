@@ -54,3 +54,12 @@ def test_every_candidate_has_passed_every_task_of_its_optimizer(task):
         ]
         assert rows, f"run the suite for {candidate.options}"
         assert statistics.mean(loss_reduction(results, row) for row in rows) >= MIN_LOSS_REDUCTION
+
+
+@pytest.mark.parametrize("task", TASKS)
+def test_no_stored_result_is_below_the_share_that_users_are_told(task):
+    results = read_results()
+    for candidate in (each for family in CANDIDATES.values() for each in family):
+        rows = [row for rule in RULES for row in paired_rows(results, task, rule)]
+        if shares := [loss_reduction(results, row) for row in rows if row["options"] == candidate.options]:
+            assert statistics.mean(shares) >= candidate.loss_reduction

@@ -13,7 +13,7 @@ from pushreduce.settings.section import option
 MAX_BLOCKED_SHARE = 0.1
 """A candidate hides its communication if workers are predicted to wait for at most this share of their time."""
 MIN_LOSS_REDUCTION = 0.95
-"""The share of all-reduce SGD's loss reduction that a candidate must reach on every task of the suite."""
+"""The share of all-reduce SGD's loss reduction that a candidate should reach on every task of the suite."""
 MAX_VALIDATED_WORKERS = 4
 """The largest number of workers with which all candidates have run."""
 
@@ -24,6 +24,8 @@ class Candidate:
 
     algorithm: str
     settings: dict[str, Any]
+    loss_reduction: float = MIN_LOSS_REDUCTION
+    """The share of all-reduce SGD's loss reduction that it has reached on all its tasks. Users are told this."""
 
     @property
     def options(self) -> str:
@@ -57,8 +59,9 @@ class Candidate:
         return self.settings.get("outer") == "isoloco"
 
 
-def _pipelined(look_ahead: float) -> Candidate:
-    return Candidate("pipesgd", {"staleness": 1, "look_ahead": look_ahead, "compression": "2bit:hadamard"})
+def _pipelined(look_ahead: float, loss_reduction: float = MIN_LOSS_REDUCTION) -> Candidate:
+    settings = {"staleness": 1, "look_ahead": look_ahead, "compression": "2bit:hadamard"}
+    return Candidate("pipesgd", settings, loss_reduction)
 
 
 def _streaming(
@@ -77,7 +80,7 @@ def _streaming(
 
 ALL_REDUCE = Candidate("allreduce", {})
 CANDIDATES: dict[str, tuple[Candidate, ...]] = {
-    "muon": (_pipelined(2.0), _streaming("isoloco", 4, 1, 2, 0.8, 0.5)),
+    "muon": (_pipelined(2.0, loss_reduction=0.87), _streaming("isoloco", 4, 1, 2, 0.8, 0.5)),
     "adam": (_streaming("isoloco", 5, 2, 4, 0.8, 0.7), _streaming("isoloco", 10, 4, 2, 1.2, 0.6)),
     "slow adam": (_streaming("nesterov", 5, 2, 4, 1.0, 0.5), _streaming("nesterov", 10, 4, 2, 1.0, 0.5)),
     "sgd": (_pipelined(1.0), _streaming("nesterov", 10, 4, 2, 1.0, 0.0)),

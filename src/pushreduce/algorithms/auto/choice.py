@@ -17,7 +17,6 @@ from pushreduce.algorithms.auto.candidates import (
     CANDIDATES,
     MAX_BLOCKED_SHARE,
     MAX_VALIDATED_WORKERS,
-    MIN_LOSS_REDUCTION,
     Candidate,
     family_of,
 )
@@ -66,12 +65,7 @@ class Chooser:
             dict.fromkeys(type(each).__name__ for each in parts_of(optimizer))
         )
         self._kind = _kind_of(optimizer)
-        percent = 100 * (1 - MIN_LOSS_REDUCTION)
-        self._cost = (
-            f"it cost up to {percent:.0f} % of the loss reduction on our tasks, and may cost more on yours"
-        )
-        if communicator.size > MAX_VALIDATED_WORKERS:
-            self._cost = f"it is validated for up to {MAX_VALIDATED_WORKERS} workers, so check its loss"
+        self._num_workers = communicator.size
         self.learning_rate: float = max(communicator.allgather(peak_rate(optimizer)))
         """The peak learning rate for which to choose. A caller may change it in the same way on all ranks."""
         self._link: Link | None = None
@@ -132,13 +126,19 @@ class Chooser:
             if _share(blocked[each], step_seconds) <= MAX_BLOCKED_SHARE and lost[each] < lost[ALL_REDUCE]:
                 optimizer = f"{self._optimizer_name} at a rate of {self.learning_rate:.2g}"
                 why = f"this is the least lossy setting for {optimizer} that hides the communication"
-                return _choice(each, f"{facts}, and {why} ({self._cost})")
+                return _choice(each, f"{facts}, and {why} ({self._cost(each)})")
         # A lossier candidate has to be clearly faster.
         shortest = _WORTHWHILE_SPEED_UP * (step_seconds + min(lost.values()))
         best = next(each for each in lost if step_seconds + lost[each] <= shortest)
         percent = 100 * _share(blocked[best], step_seconds)
         why = f"no setting is faster, although this one waits {percent:.0f} % of the time"
-        return _choice(best, f"{facts}, and {why}" + ("" if best is ALL_REDUCE else f" ({self._cost})"))
+        return _choice(best, f"{facts}, and {why}" + ("" if best is ALL_REDUCE else f" ({self._cost(best)})"))
+
+    def _cost(self, candidate: Candidate) -> str:
+        if self._num_workers > MAX_VALIDATED_WORKERS:
+            return f"it is validated for up to {MAX_VALIDATED_WORKERS} workers, so check its loss"
+        percent = 100 * (1 - candidate.loss_reduction)
+        return f"it cost up to {percent:.0f} % of the loss reduction on our tasks, and may cost more on yours"
 
 
 def _blocked_seconds(link: Link, candidate: Candidate, sizes: Sequence[int], step_seconds: float) -> float:
