@@ -89,7 +89,7 @@ TASKS = {
         "pretraining.yaml",
         f"{_LARGE} --optimizer muon --base-lr 0.008",
         seeds=(0,),
-        only=(UNTRAINED, BASELINE, "auto-2.5"),
+        only=(UNTRAINED, BASELINE, "auto-2.5", "compressed-lasgd"),
     ),
     "fine-tuning": Task("Fine-tuning distilgpt2", "fine_tuning.yaml", num_workers=2, seeds=(0, 1)),
     "lora": Task("LoRA on SmolLM2", "lora.yaml", num_workers=2, seeds=(0, 1)),

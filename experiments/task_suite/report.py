@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Callable
 from pathlib import Path
@@ -22,6 +23,7 @@ _TRAINED = [name for name in RULES if name != UNTRAINED]
 _AUTOMATIC = [name for name in _TRAINED if name == BASELINE or name.startswith("auto")]
 _OTHERS = [name for name in _TRAINED if name not in _AUTOMATIC]
 _COLOURS = ["black", *COLOURS[:6], "#882255", "#777777"]
+_NUM_COLUMNS = 4
 _MARKERS = "so^DvxP<*"
 
 
@@ -87,9 +89,11 @@ def _draw(results: Results, png: Path) -> None:
     """Plots each task's validation loss against the bits sent, with a marker for each run."""
     with matplotlib.rc_context(STYLE):
         tasks = {name: task for name, task in TASKS.items() if paired_rows(results, name, BASELINE)}
-        num_columns = max(1, (len(tasks) + 1) // 2)
-        figure = Figure(figsize=(2.75 * num_columns, 5.6))
-        axes, handles = figure.subplots(2, num_columns, sharex=True), {}
+        num_rows = max(1, math.ceil(len(tasks) / _NUM_COLUMNS))
+        figure = Figure(figsize=(2.75 * _NUM_COLUMNS, 0.8 + 2.3 * num_rows))
+        axes, handles = figure.subplots(num_rows, _NUM_COLUMNS, sharex=True), {}
+        for axis in axes.flat[len(tasks) :]:
+            axis.remove()
         for axis, (name, task) in zip(axes.flat, tasks.items(), strict=False):
             for rule, colour, marker in zip(_TRAINED, _COLOURS, _MARKERS, strict=True):
                 if rows := paired_rows(results, name, rule):
@@ -98,6 +102,7 @@ def _draw(results: Results, png: Path) -> None:
             reference = _mean(paired_rows(results, name, BASELINE), "validation_loss")
             axis.axhline(reference, color="black", linewidth=0.8, linestyle=":")
             axis.set(title=task.title, xscale="log")
+            axis.tick_params(labelbottom=True)
             axis.margins(0.08, 0.15)
             axis.xaxis.set_major_formatter(StrMethodFormatter("{x:g}"))
             axis.xaxis.set_minor_locator(NullLocator())
