@@ -122,7 +122,10 @@ def _warn_of_other_data(path: Path, saved: dict[str, int | str], current: dict[s
             logger.warning(
                 "%s was trained on other data (the %s was %s and is now %s): unless you intend that, stop the run and "
                 "check --data-dir and the working directory",
-                *(path, subject, saved[subject], value),
+                path,
+                subject,
+                saved[subject],
+                value,
             )
             return
 

@@ -72,10 +72,12 @@ class _RateCheck:
         rate, assumed = current_rate(self._optimizer), self._chooser.learning_rate
         self._steps_since_highest = 0 if rate > self._highest else self._steps_since_highest + 1
         self._highest = max(self._highest, rate)
+        if not self.may_warn or self._chooser.suits_rate(self._highest):
+            return
         # A scheduler may stay low for whole epochs, so its recorded peak is trusted unless that is only a factor.
         is_scheduled = 0 < scheduled_peak(self._optimizer) < 1
         has_peaked = not is_scheduled and self._highest > 0 and self._steps_since_highest >= _STEPS_AFTER_PEAK
-        if self.may_warn and (has_peaked or rate > assumed) and not self._chooser.suits_rate(self._highest):
+        if has_peaked or rate > assumed:
             self.may_warn = False
             warnings.warn(
                 f"auto chose for a peak learning rate of {assumed:.2g}, but the highest rate so far is "
