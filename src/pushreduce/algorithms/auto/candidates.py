@@ -95,7 +95,7 @@ def family_of(optimizer: str, learning_rate: float, is_full_fine_tuning: bool = 
 
     IsoLoCo shrinks the largest directions of an update. At Adam's rates for pre-training, that prevents overshooting.
     At the low rates of full fine-tuning nothing overshoots, and those directions hold most of the progress. IsoLoCo
-    has failed the suite's full fine-tuning, so a run that is known to be of that kind never gets it.
+    has failed the suite's full fine-tuning, so with Adam, a run that is known to be of that kind never gets it.
     """
     family = optimizer.replace("adamw", "adam")
     is_slow = is_full_fine_tuning or learning_rate <= _MAX_SLOW_RATE
