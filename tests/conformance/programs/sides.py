@@ -83,6 +83,8 @@ def main(between=lambda: None):
     os.environ.update({name: str(value) for name, value in place.items()}, GLOO_SOCKET_IFNAME="lo")
     dist.init_process_group("gloo", init_method=Path("store").resolve().as_uri(), rank=RANK, world_size=SIZE)
     under_ddp = _run(_compared, is_ddp=True, between=between)
+    # If no scenario has run, another rank may still be connecting, and would fail if this one closed its sockets.
+    dist.barrier()
     dist.destroy_process_group()
     for name in os.environ.keys() - before.keys():
         del os.environ[name]
