@@ -31,11 +31,12 @@ class Rule:
     link_bits: float
     """The bits per parameter that the simulated link can average during one step."""
 
-    def has_made(self, options: str) -> bool:
+    def has_made(self, options: str, num_workers: int) -> bool:
         """Returns whether a stored run's options are this rule's, or a choice that `auto` can still make."""
         if self.options != "--algorithm auto":
             return options == self.options
-        return any(options == each.options for family in CANDIDATES.values() for each in family)
+        candidates = (each for family in CANDIDATES.values() for each in family)
+        return any(options == each.options and each.suits(num_workers) for each in candidates)
 
 
 _SPARSELOCO = (
@@ -61,6 +62,11 @@ RULES = {
         2.5,
     ),
     "pipesgd": Rule("Pipe-SGD", "--algorithm pipesgd", 2.5),
+    "look-ahead": Rule(
+        "Pipe-SGD, 2 bits",
+        "--algorithm pipesgd --staleness 1 --look-ahead 2.0 --compression 2bit:hadamard",
+        2.5,
+    ),
     "compressed-lasgd": Rule("LASGD, 2 bits", "--algorithm lasgd --compression 2bit:hadamard", 2.5),
 }
 
@@ -89,7 +95,7 @@ TASKS = {
         "pretraining.yaml",
         f"{_LARGE} --optimizer muon --base-lr 0.008",
         seeds=(0,),
-        only=(UNTRAINED, BASELINE, "auto-2.5", "compressed-lasgd"),
+        only=(UNTRAINED, BASELINE, "auto-2.5", "look-ahead"),
     ),
     "fine-tuning": Task("Fine-tuning distilgpt2", "fine_tuning.yaml", num_workers=2, seeds=(0, 1)),
     "lora": Task("LoRA on SmolLM2", "lora.yaml", num_workers=2, seeds=(0, 1)),

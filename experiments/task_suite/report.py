@@ -22,9 +22,9 @@ Results = dict[tuple[str, str, int], Row]
 _TRAINED = [name for name in RULES if name != UNTRAINED]
 _AUTOMATIC = [name for name in _TRAINED if name == BASELINE or name.startswith("auto")]
 _OTHERS = [name for name in _TRAINED if name not in _AUTOMATIC]
-_COLOURS = ["black", *COLOURS[:6], "#882255", "#777777"]
+_COLOURS = ["black", *COLOURS[:6], "#882255", "#999933", "#777777"]
 _NUM_COLUMNS = 4
-_MARKERS = "so^DvxP<*"
+_MARKERS = "so^DvxP<>*"
 
 
 def read_results() -> Results:

@@ -45,7 +45,8 @@ _ENVIRONMENT = {"OMP_NUM_THREADS": "1", "MALLOC_TRIM_THRESHOLD_": str(1 << 32), 
 def train(task_name: str, rule_name: str, seed: int) -> None:
     """Makes one run and adds its row to results.csv. Only the run's small files are kept."""
     task, rule, results = TASKS[task_name], RULES[rule_name], read_results()
-    if (stored := results.get((task_name, rule_name, seed))) and rule.has_made(stored["options"]):
+    stored = results.get((task_name, rule_name, seed))
+    if stored and rule.has_made(stored["options"], task.num_workers):
         return
     folder = ROOT / "runs" / "task_suite" / f"{task_name}-{rule_name}-seed{seed}"
     shutil.rmtree(folder, ignore_errors=True)

@@ -10,17 +10,14 @@ from collections.abc import Sequence
 from itertools import groupby
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import (
-    CANDIDATES,
-    MAX_BLOCKED_SHARE,
-    MAX_VALIDATED_WORKERS,
-)
+from pushreduce.algorithms.auto.candidates import CANDIDATES, MAX_BLOCKED_SHARE
 from pushreduce.communication.simulated.cluster.timeline import Variant
 from pushreduce.settings.file import dataclass_from_values
 from pushreduce.simulation.planning import Prediction, baseline
 from pushreduce.simulation.recommendation import MIN_SPEED_UP, waiting
 
 _TITLES = {"isoloco": "IsoLoCo", "nesterov": "DiLoCo"}
+_CANDIDATE_OF_OPTIONS = {each.options: each for family in CANDIDATES.values() for each in family}
 
 
 def candidate_variants(family: str) -> list[Variant]:
@@ -40,10 +37,11 @@ def candidate_variants(family: str) -> list[Variant]:
 def advise(predictions: Sequence[Prediction], candidates: Sequence[Variant]) -> list[str]:
     """Returns a paragraph for each range of rank counts that has the same choice. `predictions` are in that order."""
     choices = []
-    for _, same_size in groupby(predictions, lambda each: each.num_ranks):
+    for num_ranks, same_size in groupby(predictions, lambda each: each.num_ranks):
         of_variant = {each.variant: each for each in same_size}
         reference = of_variant[baseline()]
-        choices.append((_choose(reference, [of_variant[each] for each in candidates]), reference))
+        suitable = [each for each in candidates if _CANDIDATE_OF_OPTIONS[each.options].suits(num_ranks)]
+        choices.append((_choose(reference, [of_variant[each] for each in suitable]), reference))
     ranges = [list(group) for _, group in groupby(choices, lambda each: each[0].variant)]
     return [_paragraph(each[0][0].num_ranks, *each[-1]) for each in ranges]
 
@@ -68,17 +66,15 @@ def _paragraph(first: int, chosen: Prediction, reference: Prediction) -> str:
             f"{ranks}: use PyTorch DDP or {reference.variant.options}, because no validated setting is predicted to "
             f"gain enough. With {last} ranks, {name} waits {waiting(reference)} per iteration."
         )
-    limit = " Compare its loss with all-reduce's, because more workers may lose more." * (
-        last > MAX_VALIDATED_WORKERS
-    )
-    every = (each for family in CANDIDATES.values() for each in family)
-    share = min(each.loss_reduction for each in every if each.options == chosen.variant.options)
-    if "isoloco" in chosen.variant.options:
+    candidate = _CANDIDATE_OF_OPTIONS[chosen.variant.options]
+    most, share = candidate.validated_workers, candidate.loss_reduction
+    limit = " Compare its loss with all-reduce's, because more workers may lose more." * (last > most)
+    if candidate.is_isotropic:
         limit += " It needs a model with hidden linear layers, such as a Transformer."
     return (
         f"{ranks}: use --algorithm {algorithms.AUTO}, or {chosen.variant.options}. With {last} ranks, that setting is "
         f"predicted to be {chosen.speed_up:.2f} times as fast, because it waits {waiting(chosen)} per iteration where "
-        f"{name} waits {waiting(reference)}. With up to {MAX_VALIDATED_WORKERS} workers and IID data, it reached at "
+        f"{name} waits {waiting(reference)}. With up to {most} workers and IID data, it reached at "
         f"least {100 * share:.0f} % of all-reduce's loss reduction on the suite's tasks for its "
         f"optimizer.{limit}"
     )

@@ -41,22 +41,20 @@ def network():
     return nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(NUM_LAYERS)))
 
 
-def cluster(bits_per_second, latency_seconds=1e-4):
-    """Returns two hosts whose link averages this many bits per parameter in a second."""
-    model = ClusterModel(
-        2, bits_per_second * NUM_PARAMETERS, latency_seconds=latency_seconds, step_seconds=0.0
-    )
+def cluster(bits_per_second, latency_seconds=1e-4, num_hosts=2):
+    """Returns hosts whose links average this many bits per parameter in a second."""
+    link = bits_per_second * NUM_PARAMETERS * 2 * (num_hosts - 1) / num_hosts
+    model = ClusterModel(num_hosts, link, latency_seconds=latency_seconds, step_seconds=0.0)
     return simulated_cluster(model)
 
 
-def choice_of(make_optimizer, bits, make_model=network):
+def choice_of(make_optimizer, bits, make_model=network, num_hosts=2):
     def body(communicator):
         model = make_model()
         return Chooser(communicator, model, make_optimizer(model)).choose(1.0)
 
-    first, second = cluster(bits).run(body)
-    assert first == second
-    return first
+    (choice,) = set(cluster(bits, num_hosts=num_hosts).run(body))
+    return choice
 
 
 @pytest.mark.parametrize("latency_seconds", [1e-4, 0.025])
@@ -81,6 +79,20 @@ def test_slower_links_get_lossier_candidates(family):
         r"auto chose `.*`, because an all-reduce takes 12\.\d s and a step 1\.00 s, .*", slow.reason
     )
     assert re.search(r"waits [89]\d % of the time", hopeless.reason)
+
+
+@pytest.mark.parametrize(
+    ("family", "num_hosts", "algorithm", "cost"),
+    [
+        ("muon", 4, "lasgd", "5 % of the loss reduction on our tasks, and may cost more on yours"),
+        ("muon", 5, "pipesgd", "13 % of the loss reduction on our tasks, and may cost more on yours"),
+        ("sgd", 5, "pipesgd", "5 % of the loss reduction on our tasks, but is validated only for up to 4"),
+    ],
+)
+def test_the_choice_and_its_stated_cost_depend_on_the_number_of_workers(family, num_hosts, algorithm, cost):
+    choice = choice_of(OPTIMIZERS[family], 2.5, num_hosts=num_hosts)
+    assert choice.candidate.algorithm == algorithm
+    assert f"it cost up to {cost}" in choice.reason
 
 
 def test_an_optimizer_or_a_model_without_a_validated_setting_gets_all_reduce():

@@ -27,7 +27,8 @@ def test_every_run_has_valid_settings_and_the_learning_rate_of_its_task():
 
 
 def test_every_stored_run_has_the_current_options_of_its_rule():
-    assert [key for key, row in read_results().items() if not RULES[key[1]].has_made(row["options"])] == []
+    for (task, rule, seed), row in read_results().items():
+        assert RULES[rule].has_made(row["options"], TASKS[task].num_workers), (task, rule, seed)
 
 
 def test_the_loss_reduction_is_paired_by_seed():
@@ -54,6 +55,15 @@ def test_every_candidate_has_passed_every_task_of_its_optimizer(task):
         ]
         assert rows, f"run the suite for {candidate.options}"
         assert statistics.mean(loss_reduction(results, row) for row in rows) >= MIN_LOSS_REDUCTION
+
+
+@pytest.mark.parametrize("task", TASKS)
+def test_whatever_auto_has_chosen_has_passed(task):
+    results = read_results()
+    for rule in (each for each in TASKS[task].only or RULES if each.startswith("auto")):
+        shares = [loss_reduction(results, row) for row in paired_rows(results, task, rule)]
+        assert len(shares) == len(TASKS[task].seeds), f"run the suite for {rule}"
+        assert statistics.mean(shares) >= MIN_LOSS_REDUCTION
 
 
 @pytest.mark.parametrize("task", TASKS)

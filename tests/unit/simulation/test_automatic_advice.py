@@ -39,6 +39,14 @@ def test_more_workers_than_were_validated_come_with_a_warning(monkeypatch):
     assert "more workers may lose more." in paragraph
 
 
+def test_muon_gets_another_algorithm_on_many_workers(monkeypatch):
+    few, many = advice(monkeypatch, "muon", 5.0, counts=(2, 4, 8, 16))
+    assert few.startswith("2 to 4 ranks: use --algorithm auto, or --algorithm lasgd ")
+    assert "With up to 4 workers and IID data, it reached at least 95 %" in few
+    assert many.startswith("8 to 16 ranks: use --algorithm auto, or --algorithm pipesgd ")
+    assert "With up to 16 workers and IID data, it reached at least 87 %" in many
+
+
 def test_the_outer_step_of_isoloco_is_not_worth_a_small_gain_on_a_cpu(monkeypatch):
     assert "auto" in advice(monkeypatch, "adam", 25.0)[0]
     assert "allreduce" in advice(monkeypatch, "adam", 25.0, device="cpu")[0]

@@ -5,7 +5,8 @@ experiments/task_suite validates each of them, and a test checks that its stored
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, replace
 from typing import Any
 
 from pushreduce.settings.section import option
@@ -26,6 +27,14 @@ class Candidate:
     settings: dict[str, Any]
     loss_reduction: float = MIN_LOSS_REDUCTION
     """The share of all-reduce SGD's loss reduction that it has reached on all its tasks. Users are told this."""
+    validated_workers: int = MAX_VALIDATED_WORKERS
+    """The largest number of workers among those tasks."""
+    min_workers: int = 1
+    max_workers: float = math.inf
+
+    def suits(self, num_workers: int) -> bool:
+        """Returns whether `auto` may choose it for this many workers."""
+        return self.min_workers <= num_workers <= self.max_workers
 
     @property
     def options(self) -> str:
@@ -59,9 +68,8 @@ class Candidate:
         return self.settings.get("outer") == "isoloco"
 
 
-def _pipelined(look_ahead: float, loss_reduction: float = MIN_LOSS_REDUCTION) -> Candidate:
-    settings = {"staleness": 1, "look_ahead": look_ahead, "compression": "2bit:hadamard"}
-    return Candidate("pipesgd", settings, loss_reduction)
+def _pipelined(look_ahead: float) -> Candidate:
+    return Candidate("pipesgd", {"staleness": 1, "look_ahead": look_ahead, "compression": "2bit:hadamard"})
 
 
 def _streaming(
@@ -79,8 +87,12 @@ def _streaming(
 
 
 ALL_REDUCE = Candidate("allreduce", {})
+# With LASGD, each worker orthogonalises its own gradient, which gets noisier as a batch is split among more workers.
+# Pipe-SGD orthogonalises the mean gradient, but its delay costs more.
+_MUON_ON_FEW = Candidate("lasgd", {"staleness": 1, "compression": "2bit:hadamard"}, max_workers=4)
+_MUON_ON_MANY = replace(_pipelined(2.0), loss_reduction=0.87, validated_workers=16, min_workers=5)
 CANDIDATES: dict[str, tuple[Candidate, ...]] = {
-    "muon": (_pipelined(2.0, loss_reduction=0.87), _streaming("isoloco", 4, 1, 2, 0.8, 0.5)),
+    "muon": (_MUON_ON_FEW, _MUON_ON_MANY, _streaming("isoloco", 4, 1, 2, 0.8, 0.5)),
     "adam": (_streaming("isoloco", 5, 2, 4, 0.8, 0.7), _streaming("isoloco", 10, 4, 2, 1.2, 0.6)),
     "slow adam": (_streaming("nesterov", 5, 2, 4, 1.0, 0.5), _streaming("nesterov", 10, 4, 2, 1.0, 0.5)),
     "sgd": (_pipelined(1.0), _streaming("nesterov", 10, 4, 2, 1.0, 0.0)),

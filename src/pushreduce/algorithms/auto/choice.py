@@ -16,7 +16,6 @@ from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
     CANDIDATES,
     MAX_BLOCKED_SHARE,
-    MAX_VALIDATED_WORKERS,
     Candidate,
     family_of,
 )
@@ -80,7 +79,8 @@ class Chooser:
                 self._seconds_per_product = measure_isotropic_step(communicator, self._matrices)
 
     def _candidates(self, learning_rate: float) -> tuple[Candidate, ...]:
-        return CANDIDATES.get(family_of(self._kind, learning_rate, self._is_full_fine_tuning), ())
+        family = family_of(self._kind, learning_rate, self._is_full_fine_tuning)
+        return tuple(each for each in CANDIDATES.get(family, ()) if each.suits(self._num_workers))
 
     def suits_rate(self, learning_rate: float) -> bool:
         """Returns whether this peak rate leads to the same candidates as `self.learning_rate`."""
@@ -135,10 +135,11 @@ class Chooser:
         return _choice(best, f"{facts}, and {why}" + ("" if best is ALL_REDUCE else f" ({self._cost(best)})"))
 
     def _cost(self, candidate: Candidate) -> str:
-        if self._num_workers > MAX_VALIDATED_WORKERS:
-            return f"it is validated for up to {MAX_VALIDATED_WORKERS} workers, so check its loss"
-        percent = 100 * (1 - candidate.loss_reduction)
-        return f"it cost up to {percent:.0f} % of the loss reduction on our tasks, and may cost more on yours"
+        percent, most = 100 * (1 - candidate.loss_reduction), candidate.validated_workers
+        cost = f"it cost up to {percent:.0f} % of the loss reduction on our tasks"
+        if self._num_workers > most:
+            return f"{cost}, but is validated only for up to {most} workers, so check its loss"
+        return f"{cost}, and may cost more on yours"
 
 
 def _blocked_seconds(link: Link, candidate: Candidate, sizes: Sequence[int], step_seconds: float) -> float:

@@ -12,6 +12,7 @@ SPEC = AlgorithmSpec(
     defaults_of_run=lambda settings, *run: {"gradient_point": settings.point_for(*run)},
     oracle="pushreduce.algorithms.lasgd.oracle:replay",
     cost_model="pushreduce.algorithms.lasgd.cost_model:VARIANTS",
+    cost_model_of_settings="pushreduce.algorithms.lasgd.cost_model:variant_of",
     shows=(
         # tau_max + 1 means that it was not done after tau_max steps, as in the last column of the paper's Table 2.
         Quantity("steps_per_allreduce", "local steps per all-reduce", "distribution", "local steps"),

@@ -14,12 +14,13 @@ from dataclasses import replace
 
 import numpy as np
 
+from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.simulated.cluster.encoding import FLOAT32, Encoding
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline, Variant
 from pushreduce.communication.simulated.cluster.weight_averages import CONTROL_COUNTER_BYTES, weights_seconds
 from pushreduce.communication.simulated.cluster.work import ADD, COPY, Work
-from pushreduce.compression.cost_model import EncodedProgram, compressible, in_bfloat16
+from pushreduce.compression.cost_model import EncodedProgram, compressible, in_bfloat16, with_own_compression
 
 
 def lasgd(
@@ -92,6 +93,12 @@ def _variant(name: str, options: str, tau_max: int, demand: float) -> Variant:
     return compressible(
         name, options, _program(tau_max), demand=demand, work=work, added_passes=3 * ADD + COPY
     )
+
+
+def variant_of(name: str, options: str, settings: LASGDSettings, demand: float = 35.0) -> Variant:
+    """Returns the variant for these settings."""
+    plain = _variant(name, options, settings.tau_max, demand)
+    return with_own_compression(plain, settings.chosen_compression)
 
 
 _LASGD = replace(_variant("LASGD(1)", "--algorithm lasgd", 1, 10.0), among_hosts=True)

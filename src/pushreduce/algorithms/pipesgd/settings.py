@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import InitVar, dataclass, field
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 from pushreduce.algorithms.base.shared_settings import COMPRESSION_RANK, STALENESS, WireSettings
 from pushreduce.settings.section import Alias, SettingsError
@@ -50,7 +50,23 @@ class PipeSGDSettings(WireSettings):
         "sent_rank": "[1, inf)",
     }
 
-    def __post_init__(self, _is_rank_unset: bool) -> None:
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Hides `_is_rank_unset` from a subclass's own `__post_init__`, which does not expect that argument."""
+        super().__init_subclass__(**options)
+        own = cls.__post_init__
+        if own is PipeSGDSettings.__post_init__ or hasattr(own, "hides_unset_rank"):
+            return
+
+        def post_init(self: PipeSGDSettings, *values: Any) -> None:
+            if type(self).__post_init__ is post_init:  # Otherwise a subclass has called it through super().
+                PipeSGDSettings.__post_init__(self, values[0])
+                values = values[1:]
+            own(self, *values)
+
+        vars(post_init)["hides_unset_rank"] = True
+        cls.__post_init__ = post_init  # type: ignore[method-assign, assignment]
+
+    def __post_init__(self, _is_rank_unset: bool = False) -> None:
         if self.damped_rank is None or (_is_rank_unset and self.damped_rank == 0):
             object.__setattr__(self, "damped_rank", _DAMPED_RANK * (self.damped_share != _DAMPED_SHARE))
             object.__setattr__(self, "_is_rank_unset", self.damped_rank == 0)

@@ -225,9 +225,10 @@ def _sections_of(name: str, settings: type[Section]) -> dict[str, type[Section]]
             bases=(settings,),
             frozen=True,
             # This section lacks the shared values, so `Settings.check` checks the algorithm's whole settings instead.
-            # It also leaves unset values as they are, because later options may change what they stand for.
-            namespace={"__doc__": settings.__doc__, "check": Section.check, "__post_init__": lambda *_: None},
+            namespace={"__doc__": settings.__doc__, "check": Section.check},
         )
+        # The section leaves unset values as they are, because later options may change what they stand for.
+        found[name].__post_init__ = lambda *_: None  # type: ignore[attr-defined]
     return found
 
 
