@@ -348,6 +348,30 @@ def test_a_subclass_of_the_settings_may_have_its_own_post_init():
     assert Labelled(damped_rank=2, label="a").seen == Plain(damped_rank=2, label="a").seen == [2, "a"]
 
 
+def test_the_post_init_of_a_mixin_runs_and_may_change_the_damped_share():
+    @dataclass(frozen=True)
+    class Mixin:
+        percent: InitVar[int] = 10
+
+        def __post_init__(self, percent):
+            object.__setattr__(self, "damped_share", percent / 100)
+
+    @dataclass(frozen=True)
+    class Mixed(PipeSGDSettings, Mixin):
+        pass
+
+    @dataclass(frozen=True)
+    class WithoutHook(PipeSGDSettings):
+        label: InitVar[str] = ""
+
+    settings = Mixed(percent=20)
+    assert (settings.damped_rank, settings.damped_share) == (4, 0.2)
+    settings.__post_init__(percent=30)
+    assert settings.damped_share == 0.3
+    assert Mixed().is_undamped_by_default
+    assert WithoutHook(label="a").is_undamped_by_default
+
+
 @pytest.mark.filterwarnings("error")
 def test_damping_can_be_turned_off_for_a_damped_state_without_a_warning():
     def body(communicator):

@@ -34,14 +34,19 @@ def candidate_variants(family: str) -> list[Variant]:
     return found
 
 
+def suitable(candidates: Sequence[Variant], num_ranks: int) -> list[Variant]:
+    """Returns those of the candidates that auto may choose for this many ranks."""
+    return [each for each in candidates if _CANDIDATE_OF_OPTIONS[each.options].suits(num_ranks)]
+
+
 def advise(predictions: Sequence[Prediction], candidates: Sequence[Variant]) -> list[str]:
     """Returns a paragraph for each range of rank counts that has the same choice. `predictions` are in that order."""
     choices = []
     for num_ranks, same_size in groupby(predictions, lambda each: each.num_ranks):
         of_variant = {each.variant: each for each in same_size}
         reference = of_variant[baseline()]
-        suitable = [each for each in candidates if _CANDIDATE_OF_OPTIONS[each.options].suits(num_ranks)]
-        choices.append((_choose(reference, [of_variant[each] for each in suitable]), reference))
+        options = [of_variant[each] for each in suitable(candidates, num_ranks)]
+        choices.append((_choose(reference, options), reference))
     ranges = [list(group) for _, group in groupby(choices, lambda each: each[0].variant)]
     return [_paragraph(each[0][0].num_ranks, *each[-1]) for each in ranges]
 

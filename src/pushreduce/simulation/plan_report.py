@@ -12,7 +12,7 @@ from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.error_text import listed
 from pushreduce.simulation.accuracy import Accuracies
-from pushreduce.simulation.automatic_advice import advise, candidate_variants
+from pushreduce.simulation.automatic_advice import advise, candidate_variants, suitable
 from pushreduce.simulation.planning import baseline, num_draws_of, predict
 
 BYTES_PER_ELEMENT = 4
@@ -50,7 +50,7 @@ def report_plan(
                 seed=seed,
                 tick=tick,
                 compressions=compressions,
-                further=candidates,
+                further=suitable(candidates, num_ranks),
             )
 
     # Importing matplotlib takes a second.

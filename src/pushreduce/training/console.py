@@ -15,6 +15,7 @@ from typing import Any
 from tqdm import tqdm
 
 from pushreduce import algorithms
+from pushreduce.algorithms.auto.candidates import family_of, too_many_workers
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.settings.atomic_file import write_atomically
@@ -128,7 +129,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
             "the run evaluates and saves a moving average of the consensus model over about %.3g epochs",
             samples / workload.num_train_samples,
         )
-    for line in (*warm_up_warnings(run), *emulated_host_notes(settings, environment)):
+    for line in (*warm_up_warnings(run), *_worker_warnings(run), *emulated_host_notes(settings, environment)):
         logger.warning(line)
     for metric in workload.metrics:
         if metric.definition:
@@ -157,6 +158,17 @@ def warm_up_warnings(run: Run) -> list[str]:
         f"warning: the run ends before its learning-rate warm-up of {schedule.warmup_epochs:.3g} epochs is complete: "
         f"lower {name} or raise --epochs"
     ]
+
+
+def _worker_warnings(run: Run) -> list[str]:
+    """Returns a warning if the settings are a choice of `auto` for fewer workers, as after a resume on more hosts."""
+    settings = run.settings
+    if (own := settings.of_algorithm) is None:
+        return []
+    values = dict(leaves(own)) | {each.shared.name: getattr(own, each.setting) for each in own.ALIASES}
+    family = family_of(settings.optimizer.optimizer, run.learning_rate.peak)
+    warning = too_many_workers(family, settings.algorithm, values, run.algorithm.communicator.size)
+    return [f"warning: {warning}"] if warning else []
 
 
 def options_by_default(settings: Settings, num_workers: int) -> list[str]:

@@ -86,7 +86,7 @@ def test_slower_links_get_lossier_candidates(family):
     [
         ("muon", 4, "lasgd", "5 % of the loss reduction on our tasks, and may cost more on yours"),
         ("muon", 5, "pipesgd", "13 % of the loss reduction on our tasks, and may cost more on yours"),
-        ("sgd", 5, "pipesgd", "5 % of the loss reduction on our tasks, but is validated only for up to 4"),
+        ("sgd", 5, "pipesgd", "5 % of the loss reduction on our tasks, which had at most 4 workers"),
     ],
 )
 def test_the_choice_and_its_stated_cost_depend_on_the_number_of_workers(family, num_hosts, algorithm, cost):
@@ -126,6 +126,20 @@ def test_another_implementation_of_adam_counts_as_adam(name, base):
         torch.optim.Optimizer.__init__(self, model.parameters(), {"lr": 1e-3})
 
     assert choice_of(type(name, (base,), {"__init__": initialise}), 2.5).candidate == CANDIDATES["adam"][0]
+
+
+@pytest.mark.parametrize(
+    ("name", "algorithm"),
+    [("SingleDeviceMuonWithAuxAdam", "lasgd"), ("Muon", "allreduce"), ("MuonWithAuxAdam", "allreduce")],
+)
+def test_a_muon_that_may_share_its_matrices_among_the_ranks_gets_all_reduce(name, algorithm):
+    def initialise(self, model):
+        torch.optim.Optimizer.__init__(self, model.parameters(), {"lr": 1e-3})
+
+    optimizer_class = type(name, (torch.optim.Optimizer,), {"__init__": initialise})
+    choice = choice_of(optimizer_class, 2.5)
+    assert choice.candidate.algorithm == algorithm
+    assert ("not torch.optim.Muon" in choice.reason) == (algorithm == "allreduce")
 
 
 @pytest.mark.parametrize("candidate", [each for family in CANDIDATES.values() for each in family])
@@ -246,7 +260,7 @@ def test_two_optimizers_of_one_model_each_choose_for_their_own_parameters():
         return [each.name for each in both], weights(model)
 
     (names, first), (_, second) = cluster(2.5).run(body)
-    assert names == ["pipesgd", "allreduce"]  # The output layer is no hidden matrix.
+    assert names == ["lasgd", "allreduce"]  # The output layer is no hidden matrix.
     assert torch.equal(first, second)
 
 
@@ -394,6 +408,23 @@ def test_a_loaded_state_keeps_its_choice_on_another_link_and_resumes_exactly(fam
         assert torch.equal(resumed, expected)
 
 
+def test_a_choice_for_few_workers_warns_when_its_state_is_loaded_on_many():
+    def save(communicator):
+        model, optimizer = wrapped(communicator, "muon")
+        train(communicator, model, optimizer, range(NUM_TIMED_STEPS + 1), 1.0)
+        with optimizer.consensus():
+            return copy.deepcopy(optimizer.state_dict())
+
+    def resume(communicator):
+        _, optimizer = wrapped(communicator, "muon")
+        optimizer.load_state_dict(copy.deepcopy(state))
+        return optimizer.name
+
+    state = cluster(2.5).run(save)[0]
+    with pytest.warns(UserWarning, match="suits at most 4 workers, and may end at a much higher loss with 5"):
+        assert cluster(2.5, num_hosts=5).run(resume) == ["lasgd"] * 5
+
+
 def test_settings_of_an_algorithm_are_refused():
     with pytest.raises(SettingsError, match="--compression has an effect only with"):
         parse(["--algorithm", "auto", "--compression", "2bit"])
@@ -405,12 +436,36 @@ def test_settings_of_an_algorithm_are_refused():
     cluster(1.0).run(body)
 
 
-def test_a_run_equals_one_with_the_chosen_options_and_resumes_with_them(tmp_path, monkeypatch):
-    """The model has BatchNorm, whose statistics the trial steps must not change."""
+@pytest.fixture
+def without_signals_and_plots(monkeypatch):
     monkeypatch.setattr(
         "pushreduce.simulation.simulated_run.stop_signals.install_signal_flag", lambda *_: lambda: None
     )
     monkeypatch.setattr("pushreduce.training.console.draw_curves", lambda *_: None)
+
+
+@pytest.mark.usefixtures("without_signals_and_plots")
+def test_a_run_with_a_choice_for_few_workers_warns_when_it_resumes_on_many(tmp_path):
+    command = (
+        "--dataset synthetic --model mlp --image-size 4 --num-synthetic-samples 80 --batch-size-per-rank 4 "
+        "--optimizer muon --algorithm auto --emulated-step-seconds 1 --no-background-checkpoints --auto-resume "
+        f"--warmup-epochs 0 --run-dir {tmp_path / 'run'}"
+    )
+
+    def log_after(epochs, num_hosts, link_bits_per_second):
+        model = ClusterModel(num_hosts, link_bits_per_second, latency_seconds=1e-3, step_seconds=1.0)
+        train_simulated(parse(f"{command} --epochs {epochs}".split()), model)
+        return (tmp_path / "run" / "log.txt").read_text()
+
+    first = log_after(1, 2, 5e4)
+    assert "auto chose `--algorithm lasgd" in first
+    assert "suits at most" not in first
+    assert "suits at most 4 workers, and may end at a much higher loss with 5" in log_after(2, 5, 5e4)
+
+
+@pytest.mark.usefixtures("without_signals_and_plots")
+def test_a_run_equals_one_with_the_chosen_options_and_resumes_with_them(tmp_path):
+    """The model has BatchNorm, whose statistics the trial steps must not change."""
     common = (
         "--dataset synthetic --model cnn --image-size 8 --num-synthetic-samples 200 --batch-size-per-rank 8 "
         "--epochs 1 --emulated-step-seconds 1 --no-background-checkpoints --auto-resume"

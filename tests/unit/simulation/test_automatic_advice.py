@@ -6,7 +6,7 @@ from pushreduce.algorithms.auto.candidates import CANDIDATES
 from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.simulation import planning
-from pushreduce.simulation.automatic_advice import advise, candidate_variants
+from pushreduce.simulation.automatic_advice import advise, candidate_variants, suitable
 
 PARAMETER_BYTES = [10**7] * 10
 
@@ -19,7 +19,9 @@ def advice(monkeypatch, family, bits_per_parameter, counts=(2,), device="gpu"):
     predictions = [
         each
         for count in counts
-        for each in planning.predict(model, PARAMETER_BYTES, count, seed=0, further=candidates)
+        for each in planning.predict(
+            model, PARAMETER_BYTES, count, seed=0, further=suitable(candidates, count)
+        )
     ]
     return advise(predictions, candidates)
 

@@ -6,6 +6,7 @@ experiments/task_suite validates each of them, and a test checks that its stored
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -87,8 +88,8 @@ def _streaming(
 
 
 ALL_REDUCE = Candidate("allreduce", {})
-# With LASGD, each worker orthogonalises its own gradient, which gets noisier as a batch is split among more workers.
-# Pipe-SGD orthogonalises the mean gradient, but its delay costs more.
+# With LASGD, each worker orthogonalises its own gradient. That failed with the suite's batch split among 16 workers,
+# probably because those gradients are noisier. Pipe-SGD orthogonalises the mean gradient, but its delay costs more.
 _MUON_ON_FEW = Candidate("lasgd", {"staleness": 1, "compression": "2bit:hadamard"}, max_workers=4)
 _MUON_ON_MANY = replace(_pipelined(2.0), loss_reduction=0.87, validated_workers=16, min_workers=5)
 CANDIDATES: dict[str, tuple[Candidate, ...]] = {
@@ -112,3 +113,21 @@ def family_of(optimizer: str, learning_rate: float, is_full_fine_tuning: bool = 
     family = optimizer.replace("adamw", "adam")
     is_slow = is_full_fine_tuning or learning_rate <= _MAX_SLOW_RATE
     return "slow adam" if family == "adam" and is_slow else family
+
+
+def too_many_workers(family: str, algorithm: str, settings: Mapping[str, Any], num_workers: int) -> str:
+    """Returns a warning if these are the settings of a candidate for fewer workers, or else "".
+
+    That happens if a run keeps its choice when it resumes on a larger cluster.
+
+    Args:
+        settings: the algorithm's settings, under the names that the candidates use.
+    """
+    for each in CANDIDATES.get(family, ()):
+        is_same = each.algorithm == algorithm and each.settings.items() <= settings.items()
+        if is_same and num_workers > each.max_workers:
+            return (
+                f"with this optimizer, `{each.options}` suits at most {each.max_workers} workers, and may end at a "
+                f"much higher loss with {num_workers}: use fewer workers, or start a new run with auto"
+            )
+    return ""

@@ -18,6 +18,7 @@ from pushreduce.algorithms.auto.candidates import (
     MAX_BLOCKED_SHARE,
     Candidate,
     family_of,
+    too_many_workers,
 )
 from pushreduce.algorithms.auto.measurement import Link, measure_isotropic_step, measure_link, num_products
 from pushreduce.algorithms.components.combined_optimizer import parts_of
@@ -31,9 +32,13 @@ _NEGLIGIBLE_SECONDS = 0.02
 """An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
 _WORTHWHILE_SPEED_UP = 1.1
 _OPTIMIZER_CLASS = re.compile(
-    r"(Distributed|Fused|Hybrid|Paged|DeepSpeedCPU|SingleDevice)*(?P<family>Adam|SGD|Muon)W?(\d+bit|Fp8|WithAuxAdam)?"
+    r"(Distributed|Fused|Hybrid|Paged|DeepSpeedCPU)*(?P<family>Adam|SGD)W?(\d+bit|Fp8)?"
 )
 """It leaves out relatives with another update rule, such as Adamax, RAdam and ASGD."""
+_LOCAL_MUON_CLASSES = ("SingleDeviceMuon", "SingleDeviceMuonWithAuxAdam")
+"""Other libraries' classes that are called just Muon often share the matrices out among the ranks. Each matrix would
+then learn from one rank's data alone, unless the gradients have been averaged.
+"""
 
 
 @dataclass(frozen=True)
@@ -61,7 +66,7 @@ class Chooser:
         self._parameters = parameters = [each for each in model.parameters() if each.requires_grad]
         self._matrices = hidden_matrices(model)
         self._optimizer_name = " and ".join(
-            dict.fromkeys(type(each).__name__ for each in parts_of(optimizer))
+            dict.fromkeys(_title_of(type(each)) for each in parts_of(optimizer))
         )
         self._kind = _kind_of(optimizer)
         self._num_workers = communicator.size
@@ -81,6 +86,11 @@ class Chooser:
     def _candidates(self, learning_rate: float) -> tuple[Candidate, ...]:
         family = family_of(self._kind, learning_rate, self._is_full_fine_tuning)
         return tuple(each for each in CANDIDATES.get(family, ()) if each.suits(self._num_workers))
+
+    def warning_about(self, algorithm: str, settings: dict[str, Any]) -> str:
+        """Returns a warning if an earlier choice was made for fewer workers and does not suit these, or else ""."""
+        family = family_of(self._kind, self.learning_rate, self._is_full_fine_tuning)
+        return too_many_workers(family, algorithm, settings, self._num_workers)
 
     def suits_rate(self, learning_rate: float) -> bool:
         """Returns whether this peak rate leads to the same candidates as `self.learning_rate`."""
@@ -138,7 +148,7 @@ class Chooser:
         percent, most = 100 * (1 - candidate.loss_reduction), candidate.validated_workers
         cost = f"it cost up to {percent:.0f} % of the loss reduction on our tasks"
         if self._num_workers > most:
-            return f"{cost}, but is validated only for up to {most} workers, so check its loss"
+            return f"{cost}, which had at most {most} workers, so check its loss"
         return f"{cost}, and may cost more on yours"
 
 
@@ -180,13 +190,25 @@ def _largest_group(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
 
 def _kind_of(optimizer: torch.optim.Optimizer) -> str:
     """Returns "muon", "adam", "sgd" or "". It goes by class names, to include other libraries' implementations."""
-    families = set()
-    for part in parts_of(optimizer):
-        matches = (_OPTIMIZER_CLASS.fullmatch(each.__name__) for each in type(part).__mro__)
-        families.add(next((each["family"].lower() for each in matches if each), ""))
+    families = {_kind_of_class(type(each)) for each in parts_of(optimizer)}
     if families == {"muon", "adam"}:
         return "muon"
     return families.pop() if len(families) == 1 else ""
+
+
+def _kind_of_class(optimizer_class: type) -> str:
+    for each in optimizer_class.__mro__:
+        if each.__name__ in _LOCAL_MUON_CLASSES or each is getattr(torch.optim, "Muon", None):
+            return "muon"
+        if match := _OPTIMIZER_CLASS.fullmatch(each.__name__):
+            return match["family"].lower()
+    return ""
+
+
+def _title_of(optimizer_class: type) -> str:
+    name = optimizer_class.__name__
+    is_other_muon = "Muon" in name and not _kind_of_class(optimizer_class)
+    return f"{name} (which is not torch.optim.Muon)" if is_other_muon else name
 
 
 def _share(blocked_seconds: float, compute_seconds: float) -> float:

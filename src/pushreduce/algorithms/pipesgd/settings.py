@@ -9,6 +9,11 @@ from pushreduce.algorithms.base.shared_settings import COMPRESSION_RANK, STALENE
 from pushreduce.settings.section import Alias, SettingsError
 
 _DAMPED_RANK, _DAMPED_SHARE = 4, 0.1
+_GIVEN, _UNSET = "damped_rank was given", "damped_rank was unset"
+
+
+def _is_origin(value: object) -> bool:
+    return isinstance(value, str) and value in (_GIVEN, _UNSET)
 
 
 @dataclass(frozen=True)
@@ -34,8 +39,8 @@ class PipeSGDSettings(WireSettings):
     equal to --staleness predicts the weights to which the gradient will be applied.
     """
     # `dataclasses.replace` passes this on, so that it can tell the default rank of 0 from a chosen one. It is not a
-    # field, and so not a setting. Python 3.10 cannot evaluate the annotation `InitVar[bool]`.
-    _is_rank_unset: InitVar = field(default=False, kw_only=True)
+    # field, and so not a setting. Python 3.10 cannot evaluate the annotation `InitVar[str]`.
+    _rank_origin: InitVar = field(default=_GIVEN, kw_only=True)
 
     ALIASES = (Alias(STALENESS, "pipeline_steps"), Alias(COMPRESSION_RANK, "sent_rank"))
     FORMER_DEFAULTS: ClassVar[dict[str, object]] = {
@@ -51,30 +56,30 @@ class PipeSGDSettings(WireSettings):
     }
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Hides `_is_rank_unset` from a subclass's own `__post_init__`, which does not expect that argument."""
+        """Hides `_rank_origin` from the `__post_init__` of a subclass or its mixins, which do not expect it."""
         super().__init_subclass__(**options)
-        own = cls.__post_init__
-        if own is PipeSGDSettings.__post_init__ or hasattr(own, "hides_unset_rank"):
+        hooks = (vars(each).get("__post_init__") for each in cls.__mro__ if each is not PipeSGDSettings)
+        if (own := next(filter(None, hooks), None)) is None:
             return
 
-        def post_init(self: PipeSGDSettings, *values: Any) -> None:
-            if type(self).__post_init__ is post_init:  # Otherwise a subclass has called it through super().
-                PipeSGDSettings.__post_init__(self, values[0])
-                values = values[1:]
-            own(self, *values)
+        def post_init(self: PipeSGDSettings, *values: Any, **keywords: Any) -> None:
+            PipeSGDSettings.__post_init__(self, *values)
+            own(self, *(each for each in values if not _is_origin(each)), **keywords)
+            PipeSGDSettings.__post_init__(self)  # The subclass may have changed the share.
 
-        vars(post_init)["hides_unset_rank"] = True
-        cls.__post_init__ = post_init  # type: ignore[method-assign, assignment]
+        cls.__post_init__ = post_init  # type: ignore[method-assign]
 
-    def __post_init__(self, _is_rank_unset: bool = False) -> None:
-        if self.damped_rank is None or (_is_rank_unset and self.damped_rank == 0):
+    def __post_init__(self, *values: Any) -> None:
+        """Resolves an unset rank. `values` are those of all InitVars, to which a subclass may have added some."""
+        origin = next(filter(_is_origin, values), self._rank_origin)
+        if self.damped_rank is None or (origin == _UNSET and self.damped_rank == 0):
             object.__setattr__(self, "damped_rank", _DAMPED_RANK * (self.damped_share != _DAMPED_SHARE))
-            object.__setattr__(self, "_is_rank_unset", self.damped_rank == 0)
+            object.__setattr__(self, "_rank_origin", _GIVEN if self.damped_rank else _UNSET)
 
     @property
     def is_undamped_by_default(self) -> bool:
         """Whether there is no damping although nobody has turned it off."""
-        return bool(vars(self).get("_is_rank_unset"))
+        return bool(self._rank_origin == _UNSET and self.damped_rank == 0)
 
     def _compressions_given(self) -> dict[str, str]:
         given = super()._compressions_given()

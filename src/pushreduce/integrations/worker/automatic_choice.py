@@ -183,6 +183,8 @@ class AutomaticChoice:
                 "the ranks have loaded states for which auto chose differently: load those of one run"
             )
         self._adopt(worker, saved, "when the loaded state was trained, ")
+        if self._communicator.rank == 0 and (warning := self._chooser.warning_about(*saved[:2])):
+            warnings.warn(warning, stacklevel=1)
 
     def _adopt(self, worker: Worker, chosen: Chosen, when: str = "") -> None:
         before, self.chosen = self.chosen, chosen
