@@ -46,7 +46,8 @@ class ClockTimes:
     def end_step(self, use: Callable[[Times], None]) -> None:
         """Calls `use` with the step's times, as soon as they are known."""
         for name, before in self._before.items():
-            self._times[name] = getattr(self._stats, name) - before
+            # Subtracting nested times can leave a rounding error below 0.
+            self._times[name] = max(0.0, getattr(self._stats, name) - before)
         use(self._times)
 
     def read(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import deque
 from dataclasses import asdict
 from typing import Any
 
@@ -23,6 +24,7 @@ CONSENSUS_DISTANCE_LIMIT = 4.0
 """The consensus distance, in updates, above which a run warns. See experiments/consensus_distance for the evidence."""
 # Steps are displayed in batches, because code that runs once per step finds the CPU caches cold.
 _INTERVAL_SECONDS = 0.1
+_NUM_RECENT_STEPS = 10
 
 
 class RunView:
@@ -40,6 +42,7 @@ class RunView:
     ) -> None:
         self._settings, self._run_metadata = settings, run_metadata
         self._pending: list[dict[str, Any]] = []
+        self._recent_rates: deque[float] = deque(maxlen=_NUM_RECENT_STEPS)
         self._may_warn = not algorithms.spec(settings.algorithm).has_outer_step(settings.of_algorithm)
         self._bar = ProgressBar(num_samples, run_metadata, initial_samples=resumed_from_samples)
         self._tensorboard = TensorBoardView(
@@ -52,6 +55,7 @@ class RunView:
     def step(self, record: dict[str, Any]) -> None:
         """Buffers a step, and displays the buffered steps if the interval has elapsed."""
         self._pending.append(record)
+        self._recent_rates.append(record["learning_rate"])
         if record["wall_seconds"] - self._pending[0]["wall_seconds"] >= _INTERVAL_SECONDS:
             self._show_steps()
 
@@ -68,7 +72,10 @@ class RunView:
             math.nan if loss is None else loss,
             f", consensus distance {distance:.3g} updates" if distance else "",
         )
-        if distance > CONSENSUS_DISTANCE_LIMIT and self._may_warn:
+        # Where a schedule falls to 0, the distance stems from earlier steps that were much larger than the last one.
+        highest = max(self._recent_rates, default=0.0)
+        decay = self._recent_rates[-1] / highest if highest else 1.0
+        if decay * distance > CONSENSUS_DISTANCE_LIMIT and self._may_warn:
             self._may_warn = False
             logger.warning(
                 "warning: the workers' models are %.3g updates away from their mean, and in our experiments accuracy "

@@ -81,6 +81,29 @@ def test_a_run_warns_once_where_accuracy_will_suffer(
     view.close({})
 
 
+@pytest.mark.parametrize(("schedule", "warns"), [("cosine", False), ("constant", True)])
+def test_the_tiny_last_step_of_a_schedule_causes_no_warning(schedule, warns, tmp_path, caplog):
+    """Both runs exceed the limit, but only one of them does so because its workers are far apart."""
+    options = "--algorithm localsgd --local-steps 100" if warns else "--algorithm lasgd --compression 2bit"
+    settings = replace(
+        parse(options.split()),
+        data=SETTINGS.data,
+        images=SETTINGS.images,
+        training=SETTINGS.training,
+        optimizer=replace(PLAIN_SGD, schedule=schedule),
+    )
+    SimulatedCluster(4).run(lambda communicator: build(settings, communicator, tmp_path).run())
+    view = RunView(settings, RunDirectory(tmp_path), DECLARED, num_samples=400, resumed_from_samples=0)
+    for record in read_records(tmp_path / "run" / "metrics.rank0.jsonl"):
+        if record["kind"] == "step":
+            view.step(record)
+        elif record["kind"] == "evaluation":
+            view.evaluation(last := record | {"shown": Stats().shown(DECLARED.shows)}, None)
+    view.close({})
+    assert last["consensus_distance_updates"] > CONSENSUS_DISTANCE_LIMIT
+    assert ("updates away from their mean" in caplog.text) == warns
+
+
 def test_a_large_update_is_estimated_without_sending_all_of_it():
     def body(communicator):
         model = torch.nn.Linear(1000, 1000)
