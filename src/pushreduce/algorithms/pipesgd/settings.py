@@ -71,7 +71,7 @@ class PipeSGDSettings(WireSettings):
 
     def __post_init__(self, *values: Any) -> None:
         """Resolves an unset rank. `values` are those of all InitVars, to which a subclass may have added some."""
-        origin = next(filter(_is_origin, values), self._rank_origin)
+        origin = next(filter(_is_origin, values), vars(self).get("_rank_origin"))
         if self.damped_rank is None or (origin == _UNSET and self.damped_rank == 0):
             object.__setattr__(self, "damped_rank", _DAMPED_RANK * (self.damped_share != _DAMPED_SHARE))
             object.__setattr__(self, "_rank_origin", _GIVEN if self.damped_rank else _UNSET)
@@ -79,7 +79,7 @@ class PipeSGDSettings(WireSettings):
     @property
     def is_undamped_by_default(self) -> bool:
         """Whether there is no damping although nobody has turned it off."""
-        return bool(self._rank_origin == _UNSET and self.damped_rank == 0)
+        return vars(self).get("_rank_origin") == _UNSET and self.damped_rank == 0
 
     def _compressions_given(self) -> dict[str, str]:
         given = super()._compressions_given()
