@@ -38,8 +38,9 @@ saved = torch.load(checkpoint.best_model_path, weights_only=False)
 best = example["Classifier"]()
 best.load_state_dict(saved["state_dict"])
 assert close(loss_of(best), checkpoint.best_model_score.item())
-assert sorted(path.name for path in Path("lightning_logs").iterdir()) == ["version_0"]
-assert len(list(Path("checkpoints").iterdir())) == 1
+logs = Path("runs/lightning_module/lightning_logs")
+assert sorted(path.name for path in logs.iterdir()) == ["version_0"]
+assert len(list((logs / "version_0/checkpoints").iterdir())) == 1
 assert close(trainer.validate(model, held_out, verbose=False)[0]["validation_loss"], loss_of(model))
 
 

@@ -73,8 +73,7 @@ def again(*callbacks, lr=1e-2, own=None, algorithm="lasgd", schedule=None, **arg
     )
 
 
-# The remaining checks use pushreduce's own arguments and let the script shard the data, whichever form the example
-# shows.
+# The remaining checks use pushreduce's own arguments and let the script shard the data.
 first = again(max_steps=20, eval_strategy="steps", eval_steps=10, save_steps=10, load_best_model_at_end=True)
 first.train()
 assert all_equal(digest(first.model))

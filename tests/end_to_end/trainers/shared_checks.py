@@ -1,4 +1,4 @@
-"""Helpers for the checks of all trainers, which run an example from the docs and compare the ranks' results."""
+"""Helpers for the checks of all trainers, which run an example and compare the ranks' results."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ import pushreduce
 from pushreduce.integrations import process
 
 
-def run_example() -> dict[str, Any]:
-    """Runs the example that the command line names, and returns its global variables."""
-    return runpy.run_path(sys.argv[1], run_name="__main__")
+def run_example(*arguments: str) -> dict[str, Any]:
+    """Runs the example that the command line names with `arguments`, and returns its global variables."""
+    sys.argv[:] = [sys.argv[1], *arguments]
+    return runpy.run_path(sys.argv[0], run_name="__main__")
 
 
 def all_equal(value: Any) -> bool:
