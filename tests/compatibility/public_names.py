@@ -53,6 +53,7 @@ def _class_entries(cls: ast.ClassDef) -> Iterator[str]:
             if isinstance(node, ast.AnnAssign)
             and _is_public(node.target.id)
             and "ClassVar" not in ast.unparse(node.annotation)
+            and "init=False" not in ast.unparse(node)
         ]
         # Inherited fields come first, so only the names of a subclass's own fields are known.
         is_derived = any(ast.unparse(base) not in ("Section", "NamedTuple") for base in cls.bases)

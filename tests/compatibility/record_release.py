@@ -18,6 +18,7 @@ import re
 import runpy
 import shutil
 import socket
+import subprocess
 import sys
 import tarfile
 import tempfile
@@ -29,7 +30,7 @@ import torch._dynamo  # Every optimizer imports it, so the forks should inherit 
 from output_keys import output_keys
 from public_names import list_names
 from script_flags import flags_of, list_scripts
-from stored import RELEASES
+from stored import RELEASES, on_private_disks
 
 import pushreduce
 
@@ -46,6 +47,18 @@ FIRST_RUNS = {
     "sgp-overlap": "--num-workers 2 -- --algorithm sgp --tau 1",
 }
 """The runs of a release that had only these three algorithms."""
+SLOW_CLUSTER = "num_hosts: 2\nlink_bits_per_second: 1.0e+4\nlatency_seconds: 1.0e-3\nstep_seconds: 0.1\n"
+COMPRESSED_RUNS = {
+    "auto": "--num-workers 2 --cluster slow.yaml -- --algorithm auto",
+    "allreduce-2bit": "--num-workers 2 -- --algorithm allreduce --compression 2bit:hadamard",
+    "lasgd-4bit": "--num-workers 2 -- --algorithm lasgd --compression 4bit",
+    "sparseloco": "--num-workers 2 -- --algorithm localsgd --local-steps 2 --outer sparseloco --compression topk:0.1",
+}
+"""The further runs of a release that has `auto` and `--compression`."""
+LORA = (
+    "--recipe lora --model ../base --data-dir ../chats.jsonl --lora-rank 2 --base-lr 0.04 --warmup-steps 1 "
+    "--checkpoint-every-epochs 1 --algorithm allreduce --compression bfloat16"
+)
 RUNS_WITH_OUTPUT_KEYS = ("lasgd", "sgp")
 MORE_OPTIMIZERS = {
     "allreduce-rounded": {"algorithm": "allreduce", "wire_dtype": "bfloat16"},
@@ -55,6 +68,14 @@ MORE_OPTIMIZERS = {
     "powersgd-feedback": {"algorithm": "powersgd", "matrix_rank": 1, "gradient_rest": "feedback"},
 }
 """Settings with which an algorithm keeps more state than with its defaults."""
+COMPRESSED_OPTIMIZERS = {
+    "auto": {"algorithm": "auto"},
+    "allreduce-2bit": {"algorithm": "allreduce", "compression": "2bit"},
+    "allreduce-low-rank": {"algorithm": "allreduce", "compression": "lowrank:1"},
+    "lasgd-4bit": {"algorithm": "lasgd", "compression": "4bit"},
+    "diloco-2bit": {"algorithm": "localsgd", "local_steps": 2, "outer": "nesterov", "compression": "2bit"},
+    "pipesgd-look-ahead": {"algorithm": "pipesgd", "look_ahead": 1.0, "compression": "2bit:hadamard"},
+}
 
 
 def main(name: str, tree: Path) -> None:
@@ -73,7 +94,13 @@ def main(name: str, tree: Path) -> None:
         runs = {each: f"--num-workers 2 -- --algorithm {each}" for each in specs()} | {
             each: runs[each] for each in RUNS_WITH_OUTPUT_KEYS
         }
-        record_optimizers({each: {"algorithm": each} for each in specs()} | MORE_OPTIMIZERS, folder)
+        optimizers = {each: {"algorithm": each} for each in specs()} | MORE_OPTIMIZERS
+        if hasattr(pushreduce.algorithms, "AUTO"):
+            runs |= COMPRESSED_RUNS
+            optimizers |= COMPRESSED_OPTIMIZERS
+            record_private_disks(tree, folder)
+        record_optimizers(optimizers, folder)
+        shutil.copy(tree / "tests" / "end_to_end" / "toy.py", folder)
     runs = {run: options.replace(" -- ", f" -- {SMALL} ") for run, options in runs.items()}
     interface = {
         "scripts": {command: flags_of(tree, command) for command in list_scripts(tree)},
@@ -109,7 +136,7 @@ def table_columns(tree: Path) -> dict[str, list[str]]:
     """Returns the columns of the CSV files that scripts/plan and scripts/experiment write for images."""
     from pushreduce.simulation.plan_view import CSV_FIELDS
 
-    if (tree / "src" / "pushreduce" / "programs").is_dir():
+    if hasattr(pushreduce, "DistributedOptimizer"):
         from experiments.harness.experiment import COLUMNS_AFTER, COLUMNS_BEFORE
 
         columns = [*COLUMNS_BEFORE, "top1_percent", *COLUMNS_AFTER]
@@ -124,6 +151,7 @@ def record_runs(runs: dict[str, str], tree: Path, folder: Path) -> dict[str, Any
     keys = {}
     with tempfile.TemporaryDirectory() as temporary:
         work = Path(temporary)
+        (work / "slow.yaml").write_text(SLOW_CLUSTER)
 
         def simulate(options: str) -> None:
             """Runs the release's script in a fork, which saves importing torch for every run."""
@@ -143,10 +171,39 @@ def record_runs(runs: dict[str, str], tree: Path, folder: Path) -> dict[str, Any
             if name in RUNS_WITH_OUTPUT_KEYS:
                 keys[name] = output_keys(work / name)
             remove_machine_details(work / name, tree, keep_tensorboard=name == "lasgd")
-        with tarfile.open(folder / "runs.tar.xz", "w:xz") as archive:
-            for path in sorted(work.iterdir()):
-                archive.add(path, path.name, filter=without_owner)
+        pack(work, folder / "runs.tar.xz")
     return keys
+
+
+def record_private_disks(tree: Path, folder: Path) -> None:
+    """Stores a LoRA run of two real ranks with a disk each, its inputs, and the model after another epoch."""
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    def train(work: Path, options: str) -> None:
+        program = on_private_disks(["python", str(tree / "src" / "train.py"), *options.split()])
+        subprocess.run(["mpirun", "-np", "2", *program], cwd=work, timeout=600, check=True)
+
+    support = runpy.run_path(str(tree / "tests" / "unit" / "support" / "tiny_pretrained.py"))
+    with tempfile.TemporaryDirectory() as temporary:
+        work, resumed = Path(temporary, "first"), Path(temporary, "resumed")
+        base = support["save_model"](work / "base")
+        smaller = AutoConfig.from_pretrained(base, hidden_size=8, head_dim=4, intermediate_size=8)
+        AutoModelForCausalLM.from_config(smaller).save_pretrained(base)
+        support["save_chats"](work / "chats.jsonl")
+        train(work, LORA)
+        shutil.copytree(work, resumed)
+        train(resumed, "--resume --epochs 2")
+        shutil.copy(resumed / "disk0" / "run" / "model.pt", work / "resumed.pt")
+        for run in work.glob("disk*/run"):
+            remove_machine_details(run, tree, keep_tensorboard=False)
+        shutil.rmtree(work / "disk0" / "run" / "model")  # It names the base model's absolute path.
+        pack(work, folder / "private_disks.tar.xz")
+
+
+def pack(work: Path, target: Path) -> None:
+    with tarfile.open(target, "w:xz") as archive:
+        for path in sorted(work.iterdir()):
+            archive.add(path, path.name, filter=without_owner)
 
 
 def run_script(command: list[str], folder: Path) -> None:
@@ -163,14 +220,22 @@ def without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
 def remove_machine_details(run: Path, tree: Path, *, keep_tensorboard: bool) -> None:
     """Removes paths and host names, and large files that no release reads."""
     for name in ("log.txt", "curves.png", ".lock"):
-        (run / name).unlink()
+        (run / name).unlink(missing_ok=True)
     environment = run / "environment.json"
     text = environment.read_text().replace(f'"{socket.gethostname()}"', '"host"')
     environment.write_text(text.replace(f"{tree}/", ""))
-    (events,) = (run / "tensorboard").iterdir()
-    events.rename(events.with_name("events.out.tfevents.0.host"))
-    if not keep_tensorboard:
+    if keep_tensorboard:
+        (events,) = (run / "tensorboard").iterdir()
+        events.rename(events.with_name("events.out.tfevents.0.host"))
+    elif (run / "tensorboard").exists():
         shutil.rmtree(run / "tensorboard")
+
+
+def slow_cluster(num_hosts: int) -> Any:
+    from pushreduce.communication.simulated.cluster.model import ClusterModel
+    from pushreduce.communication.simulated.cluster.transport import simulated_cluster
+
+    return simulated_cluster(ClusterModel(num_hosts, 1e3, latency_seconds=1e-3, step_seconds=0.0))
 
 
 def record_optimizers(optimizers: dict[str, dict[str, Any]], folder: Path) -> None:
@@ -189,7 +254,9 @@ def record_optimizers(optimizers: dict[str, dict[str, Any]], folder: Path) -> No
             with optimizer.consensus():
                 return own, copy.deepcopy((model.state_dict(), optimizer.state_dict()))
 
-        own, consensus = zip(*SimulatedCluster(NUM_RANKS).run(run_rank), strict=True)
+        # On a fast link, auto would choose all-reduce SGD.
+        cluster = slow_cluster(NUM_RANKS) if name == "auto" else SimulatedCluster(NUM_RANKS)
+        own, consensus = zip(*cluster.run(run_rank), strict=True)
         stored[name] = {"options": options, "own": own, "consensus": consensus[0]}
     file = io.BytesIO()
     torch.save(stored, file)

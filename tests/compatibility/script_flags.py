@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from unittest import mock
 
+_MAIN = "src/pushreduce/__main__.py"
 _SUBCOMMANDS = {"scripts/emulated_cluster": ("up", "run", "change", "status", "down")}
 
 
@@ -25,6 +26,10 @@ def list_scripts(root: Path) -> list[str]:
         for path in paths
         if path.suffix != ".py" or "__main__" in path.read_text()
     ]
+    if (root / "src" / "pushreduce" / "cli" / "main.py").exists():
+        from pushreduce.cli.main import COMMANDS
+
+        names += [f"{_MAIN} {each}" for each in COMMANDS]
     return [*names, *(f"{name} {each}" for name in names for each in _SUBCOMMANDS.get(name, ()))]
 
 
@@ -35,7 +40,7 @@ def flags_of(root: Path, command: str) -> list[str]:
     """
     name, *subcommand = command.split()
     path = root / name
-    if path.suffix and name != "src/train.py":
+    if path.suffix and name not in ("src/train.py", _MAIN):
         usage = re.findall(rf"^#? +(?:python )?{re.escape(name)} (.*)", path.read_text(), flags=re.MULTILINE)
         return sorted(set(re.findall(r"--[a-z][\w-]*", " ".join(each.split("  ")[0] for each in usage))))
     hidden: list[str] = []

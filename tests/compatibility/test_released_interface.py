@@ -73,7 +73,9 @@ def test_tables_have_all_earlier_columns(release: str, runs_of, tmp_path: Path) 
     shutil.copy(run.path / "settings.yaml", tmp_path)
     experiment.write_results(tmp_path, [run], None)
     (row,) = csv.DictReader((tmp_path / "results.csv").read_text().splitlines())
-    assert [name for name in columns["results.csv"] if not row.get(name)] == ["group", "commit"]
+    commit = json.loads((run.path / "summary.json").read_text())["commit"]
+    empty = [name for name in columns["results.csv"] if not row.get(name)]
+    assert empty == (["group"] if commit else ["group", "commit"])
 
 
 @pytest.mark.parametrize(
@@ -114,4 +116,4 @@ def test_nothing_else_in_the_package_uses_a_removed_module() -> None:
 
 @every_release
 def test_the_stored_files_are_small(release: str) -> None:
-    assert sum(path.stat().st_size for path in (RELEASES / release).rglob("*.*")) < 600_000
+    assert sum(path.stat().st_size for path in (RELEASES / release).rglob("*.*")) < 1_000_000

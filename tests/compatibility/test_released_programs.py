@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
 from launch import ROOT, launched, python, run_command
-from stored import RELEASES
+from stored import RELEASE_NAMES, RELEASES
 
 RUN_ALL = """
 import os, runpy, sys
@@ -38,18 +39,18 @@ def run_in_one_launch(programs: list[Path], folder: Path) -> str:
 def test_programs_that_use_an_algorithm_directly(tmp_path: Path) -> None:
     for program in RELEASES.glob("*/programs/documented_script.py"):
         (percent,) = re.findall(
-            r"consensus of 2 workers: ([\d.]+) % right", run_in_one_launch([program], tmp_path)
+            r"consensus of 2 workers: ([\d.]+) % (?:right|accuracy)", run_in_one_launch([program], tmp_path)
         )
         assert float(percent) > 95
 
 
-def test_programs_that_use_the_distributed_optimizer(tmp_path: Path) -> None:
-    programs = sorted(
-        set(RELEASES.glob("*/programs/*.py")) - set(RELEASES.glob("*/programs/documented_script.py"))
-    )
+@pytest.mark.parametrize("release", [each for each in RELEASE_NAMES if each != "fa42fe1"])
+def test_programs_that_use_the_distributed_optimizer(release: str, tmp_path: Path) -> None:
+    folder = RELEASES / release / "programs"
+    programs = sorted(set(folder.glob("*.py")) - {folder / "documented_script.py"})
     assert len(programs) >= 4
     output = run_in_one_launch(programs, tmp_path)
-    assert float(re.findall(r"([\d.]+) % right", output)[0]) > 90
+    assert float(re.findall(r"([\d.]+) % (?:right|accuracy)", output)[0]) > 90
     assert float(re.findall(r"rate [\d.]+, loss ([\d.]+)", output)[0]) < 0.2
     assert list(tmp_path.glob("documented_lightning.py.work/checkpoints/*.ckpt"))
     assert list(tmp_path.glob("documented_transformers.py.work/checkpoints/*/model.safetensors"))

@@ -46,6 +46,9 @@ def test_the_released_example_of_a_new_algorithm_equals_the_current_one() -> Non
     torch.testing.assert_close(
         train(old["make_page"](), old["ToySettings"](2, 0.5)), expected, rtol=0, atol=0
     )
+    third = runpy.run_path(str(RELEASES / "a5a8bcc" / "toy.py"))
+    weights = train(third["make_implementation"](), third["ToySettings"](2, 0.5))
+    torch.testing.assert_close(weights, expected, rtol=0, atol=0)
     assert old["ROOM"].implementation == old["ROOM"].page
     assert old["ROOM"].cost_model == old["ROOM"].timing
 

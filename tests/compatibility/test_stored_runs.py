@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sys
+import tarfile
 from pathlib import Path
 
 import pytest
 import torch
 import yaml
-from launch import ROOT, run
-from stored import RELEASE_NAMES, interface_of
+from launch import ROOT, TRAIN, launched, python, run, run_command
+from stored import RELEASE_NAMES, RELEASES, interface_of, on_private_disks
 
 from pushreduce._compat.formats.version import FORMAT
 from pushreduce.cli import compare, replay
@@ -70,6 +72,23 @@ def test_a_run_of_the_first_release_resumes_on_real_ranks(runs_of, tmp_path: Pat
     finished = run(2, options, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
     assert finished.exit_code == 0, finished.output
     assert distance() < 0.3 * before
+
+
+@pytest.mark.parametrize("lost", ["disk0", pytest.param(None, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "stored", sorted(RELEASES.glob("*/private_disks.tar.xz")), ids=lambda path: path.parent.name
+)
+def test_a_lora_run_on_private_disks_resumes_as_it_did_in_its_own_release(stored, lost, tmp_path) -> None:
+    with tarfile.open(stored) as archive:
+        archive.extractall(tmp_path, filter="data")
+    if lost:
+        shutil.rmtree(tmp_path / lost)
+    program = on_private_disks(python(str(TRAIN), "--resume", "--epochs", "2"))
+    finished = run_command(launched(2, program), cwd=tmp_path)
+    assert finished.exit_code == 0, finished.output
+    assert "resumed at epoch 1." in finished.output
+    weights, expected = (torch.load(tmp_path / each) for each in ("disk0/run/model.pt", "resumed.pt"))
+    torch.testing.assert_close(weights, expected, rtol=1e-3, atol=1e-3)
 
 
 def test_all_runs_are_compared_and_drawn_without_being_changed(
