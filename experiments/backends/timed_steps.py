@@ -15,7 +15,7 @@ from torch import nn
 from pushreduce import algorithms
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.connection import connect
-from pushreduce.integrations.choice import settings_of
+from pushreduce.engine.keywords import settings_of
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.settings.emulation import EmulationSettings
 

@@ -21,7 +21,7 @@ from torch import nn
 from experiments.benchmark import pairs, workbench
 from experiments.benchmark.piece import parse_arguments
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.integrations.optimizer import DistributedOptimizer
+from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.workloads.language.model import GPT, SIZES
 
 _TOKENS, _VOCABULARY = 128, 50257

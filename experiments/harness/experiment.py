@@ -38,12 +38,15 @@ from experiments.harness.experiment_plot import draw_differences
 from experiments.harness.readme_tables import documents, insert_table
 from experiments.harness.table_files import read_rows, write_rows, write_table
 from pushreduce import workloads
-from pushreduce._compat.formats.old_keys import OLD_RESULT_COLUMNS, summary_with_old_keys
-from pushreduce._compat.formats.results import migrate_summary
-from pushreduce._compat.formats.version import FormatError
+from pushreduce.settings.format_version import FormatError
 from pushreduce.settings.section import SettingsError
 from pushreduce.training.reporting.curves import draw_curves
 from pushreduce.training.reporting.intervals import format_interval
+from pushreduce.training.reporting.migrations import (
+    OLD_RESULT_COLUMNS,
+    migrate_summary,
+    summary_with_old_keys,
+)
 from pushreduce.training.settings.run import load
 from pushreduce.workloads.metric import Metric
 

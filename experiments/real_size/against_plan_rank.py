@@ -20,7 +20,7 @@ from pushreduce import algorithms
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.connection import connect
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.integrations.choice import settings_of
+from pushreduce.engine.keywords import settings_of
 from pushreduce.simulation.calibration import StepTimes
 from pushreduce.simulation.calibration_run import measure_cluster
 from pushreduce.training.compute.emulated_compute import EmulatedCompute

@@ -23,7 +23,7 @@ from experiments.real_size import peers, rank_jobs
 from experiments.real_size.models import MODELS
 from experiments.real_size.systems import BACKENDS, PAYLOAD_SHARE, PEERS, algorithm_of
 from pushreduce.communication.runtime.environment import find_commit
-from pushreduce.integrations.choice import settings_of
+from pushreduce.engine.keywords import settings_of
 
 HERE = Path(__file__).parent
 SYSTEMS = [

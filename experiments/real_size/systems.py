@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pushreduce.integrations.choice import settings_of
+from pushreduce.engine.keywords import settings_of
 
 BACKENDS = {"mpi": "MPI", "torch": "gloo"}
 FAST_LINK_MBIT = 20_000

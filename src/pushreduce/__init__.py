@@ -16,15 +16,15 @@ The subpackages form layers. Each may import only those that are listed before i
 | `communication` | The `Communicator` interface, and its implementations for MPI and for a simulated cluster |
 | `compression` | Wire formats and low-rank compression with error feedback |
 | `algorithms` | The registry, and for each algorithm its implementation, settings, oracle and cost model |
+| `engine` | The worker that runs an algorithm, `DistributedOptimizer`, and the automatic choice |
 | `workloads` | The data, models, losses and metrics of the built-in tasks |
+| `integrations` | Adapters for Lightning, Transformers, Accelerate and Horovod's calls |
 | `training` | The training loop, with its schedules, evaluation, checkpointing and reporting |
 | `simulation` | Calibration, prediction of training time, and the replay of recorded runs |
-| `integrations` | Support for your own training loop, Lightning, Transformers and Accelerate |
 | `cluster` | The launcher, the supervisor, the cluster check and the emulated cluster |
 | `cli` | The `pushreduce` command |
 
-`recipes` holds ready-made settings files. `_compat` keeps the import paths and stored runs of earlier releases
-working.
+`recipes` holds ready-made settings files. `_compat` keeps the names and calls of earlier releases working.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ from typing import TYPE_CHECKING, Any
 from pushreduce._compat import importer as _importer
 
 if TYPE_CHECKING:
+    from pushreduce.engine.optimizer import DistributedOptimizer
+    from pushreduce.engine.process import init, local_rank, local_size, mean, rank, size
     from pushreduce.integrations.horovod_style import (
         Average,
         Max,
@@ -50,8 +52,6 @@ if TYPE_CHECKING:
         broadcast_optimizer_state,
         broadcast_parameters,
     )
-    from pushreduce.integrations.optimizer import DistributedOptimizer
-    from pushreduce.integrations.process import init, local_rank, local_size, mean, rank, size
 
 __all__ = [
     "Average",
@@ -82,9 +82,8 @@ _importer.install()
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    modules = (
-        import_module(f"pushreduce.integrations.{each}") for each in ("process", "optimizer", "horovod_style")
-    )
+    paths = "engine.process", "engine.optimizer", "integrations.horovod_style"
+    modules = (import_module(f"pushreduce.{each}") for each in paths)
     value = next(getattr(module, name) for module in modules if hasattr(module, name))
     globals()[name] = value
     return value

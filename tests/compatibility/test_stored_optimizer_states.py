@@ -13,7 +13,7 @@ import torch
 from optimizer_program import NUM_RANKS, build, train
 from stored import RELEASES
 
-from pushreduce._compat.formats.checkpoints import migrate_algorithm_state
+from pushreduce.algorithms.base.algorithm import migrate_algorithm_state
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 STATES = {

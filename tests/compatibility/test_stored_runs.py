@@ -14,8 +14,8 @@ import yaml
 from launch import ROOT, TRAIN, launched, python, run, run_command
 from stored import RELEASE_NAMES, RELEASES, interface_of, on_private_disks
 
-from pushreduce._compat.formats.version import FORMAT
 from pushreduce.cli import compare, replay
+from pushreduce.settings.format_version import FORMAT
 from pushreduce.training.reporting.curves import STYLE
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.reporting.summary import read_summary, summarise

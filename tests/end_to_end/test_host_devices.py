@@ -8,10 +8,10 @@ from launch import ROOT, launched, python, run_command
 PROGRAM = """
 import torch, torch.distributed
 from pushreduce.algorithms.lasgd.algorithm import LASGD
-from pushreduce.algorithms.components.host_worker import HostWorker
-from pushreduce.algorithms.components import host_worker
-from pushreduce.algorithms.components.host_exchange import DeviceExchange
-from pushreduce.communication.runtime.devices import host_devices
+from pushreduce.engine.host_worker import HostWorker
+from pushreduce.engine import host_worker
+from pushreduce.engine.host_exchange import DeviceExchange
+from pushreduce.communication.runtime.devices import host_memory
 from pushreduce.communication.runtime.health.shutdown import shut_down
 from pushreduce.communication.mpi.connection import connect
 
@@ -38,13 +38,13 @@ class Forgetful:
         return self.group.allreduce(tensor.clone(), **options)
 
 
-def new_group(*arguments, make=host_devices._new_group):
+def new_group(*arguments, make=host_memory._new_group):
     problem("connect")
     group = make(*arguments)
     return Forgetful(group) if is_last and PLACE == "sum" else group
 
 
-DeviceExchange.__init__, host_devices._new_group = allocate, new_group
+DeviceExchange.__init__, host_memory._new_group = allocate, new_group
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 worker = HostWorker(model, optimizer, communicator, lambda leaders: LASGD(model, optimizer, leaders))

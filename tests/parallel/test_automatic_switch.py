@@ -12,8 +12,8 @@ from torch import nn
 
 from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.auto.measurement import Link
-from pushreduce.integrations.optimizer import DistributedOptimizer
-from pushreduce.integrations.worker.automatic_choice import NUM_TIMED_STEPS
+from pushreduce.engine.automatic_choice import NUM_TIMED_STEPS
+from pushreduce.engine.optimizer import DistributedOptimizer
 
 pytestmark = pytest.mark.real
 WIDTH, NUM_LAYERS = 16, 4

@@ -14,7 +14,7 @@ from pushreduce import algorithms
 from pushreduce.algorithms.auto.candidates import CANDIDATES
 from pushreduce.algorithms.oracles.global_view import SGD
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.integrations.choice import settings_of
+from pushreduce.engine.keywords import settings_of
 
 DILOCO = {"local_steps": 2, "outer": "nesterov", "outer_lr": 0.7, "outer_momentum": 0.9}
 CASES = [

@@ -14,11 +14,11 @@ from variants import Trial, trials
 
 from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.algorithms.components import host_worker
-from pushreduce.algorithms.components.host_exchange import DeviceExchange
 from pushreduce.algorithms.oracles import global_view
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.devices import host_memory
+from pushreduce.engine import host_worker
+from pushreduce.engine.host_exchange import DeviceExchange
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 

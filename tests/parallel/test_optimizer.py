@@ -14,7 +14,7 @@ from variants import MOVES_THE_MEAN, keywords, trials
 
 import pushreduce
 from pushreduce import algorithms
-from pushreduce.integrations.optimizer import DistributedOptimizer
+from pushreduce.engine.optimizer import DistributedOptimizer
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 
@@ -508,6 +508,6 @@ def test_invalid_uses_are_refused(ranks):
 
 
 def test_use_before_init_names_the_remedy():
-    if pushreduce.integrations.process._communicator is None:
+    if pushreduce.engine.process._communicator is None:
         with pytest.raises(RuntimeError, match=r"call pushreduce.init\(\) first"):
             pushreduce.rank()

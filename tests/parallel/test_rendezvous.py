@@ -10,7 +10,7 @@ import pytest
 import torch
 from variants import keywords, trials
 
-from pushreduce.integrations.optimizer import DistributedOptimizer
+from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import Rendezvous
 
 

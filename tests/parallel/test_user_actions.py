@@ -16,8 +16,8 @@ import pushreduce
 from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.integrations.collectives.coordinator import coordinator_of
-from pushreduce.integrations.optimizer import DistributedOptimizer
+from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.optimizer import DistributedOptimizer
 
 RATE = 0.02
 POINTS = ("before forward", "before backward", "between backward passes", "before step", "after step")

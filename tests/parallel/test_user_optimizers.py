@@ -16,7 +16,7 @@ from variants import keywords, trials
 import pushreduce
 from pushreduce.communication.interface.errors import CoordinationError, UsageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.integrations.optimizer import DistributedOptimizer
+from pushreduce.engine.optimizer import DistributedOptimizer
 
 every_algorithm = pytest.mark.parametrize("trial", trials())
 timing_independent = pytest.mark.parametrize("trial", trials(timing_independent=True))

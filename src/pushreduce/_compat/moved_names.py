@@ -9,12 +9,14 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "algorithms.components.host_worker": "HostWorker",
         "algorithms.sgp.algorithm": "SGP",
         "_compat.adapters.algorithms": "build_algorithm",
+        "engine.worker": "build=build_algorithm",
     },
     "algorithms.adpsgd": {"algorithms.adpsgd": "ROOM=SPEC"},
     "algorithms.allreduce": {
         "algorithms.allreduce.algorithm": "AllReduceSGD",
         "algorithms.allreduce": "ROOM=SPEC",
     },
+    "algorithms.allreduce.votes": {"_compat.adapters.votes": "Poll Vote"},
     "algorithms.averaged_gradients": {"_compat.adapters.algorithms": "AveragedGradients average_gradients"},
     "algorithms.base": {
         "algorithms.base.algorithm": "Recorder",
@@ -104,7 +106,18 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "communication.simulated.cluster.weight_averages": "TALLY_BYTES=CONTROL_COUNTER_BYTES"
     },
     "communication.virtual.exchange": {"communication.simulated.exchange": "Meeting=CollectiveOperation"},
-    "integrations.optimizer": {"integrations.optimizer": "apart_from_gradients=without_autograd"},
+    "integrations.optimizer": {
+        "integrations.optimizer": "apart_from_gradients=without_autograd",
+        "engine.collectives.coordinator": "without_autograd",
+    },
+    "integrations.patching": {"_compat.adapters.engine": "replace_everywhere"},
+    "integrations.process": {"_compat.adapters.engine": "Drains drain_all release use"},
+    "integrations.worker.consensus": {"_compat.adapters.engine": "consensus"},
+    "integrations.worker.state": {
+        "_compat.adapters.engine": "load save",
+        "engine.optimizer": "KEY=STATE_KEY",
+    },
+    "integrations.worker.worker": {"engine.guards.worker": "Worker=GuardedWorker"},
     "main": {"training.device": "choose_device", "training.rank_setup": "run_rank"},
     "programs.calibrate": {"simulation.calibration_run": "Progress build_step"},
     "programs.check_cluster.main": {"cluster.check.report": "say"},
@@ -156,10 +169,12 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "training.checkpointing.checkpoint": "damage_of_state=find_state_damage",
     },
     "training.checkpoint_draft": {"training.checkpointing.draft": "seal_of=checksum_path"},
+    "training.checkpoint_pause": {"_compat.adapters.run": "is_stopped_by_disk save_checkpoint"},
     "training.console": {
         "training.console": "about_emulated_hosts=emulated_host_notes about_warm_up=warm_up_warnings"
     },
     "training.declared": {"training.reporting.run_metadata": "Declared=RunMetadata"},
+    "training.device": {"communication.runtime.devices.gpus": "synchronise"},
     "training.growing_file": {
         "training.reporting.append_only_file": "GrowingFile=AppendOnlyFile on_failure_of=disk_failure_handler"
     },
@@ -168,6 +183,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "training.model": {
         "training.model": "refuse_batch_of_one=check_batch_of_one refuse_other_files=check_model_files"
     },
+    "training.run_state": {"_compat.adapters.run": "restore save save_final_model"},
     "training.straggler": {"training.reporting.straggler": "StragglerWatch=StragglerDetector"},
     "training.verified_files": {"training.checkpointing.verified_files": "damage_of=find_file_damage"},
     "training.view": {"training.reporting.view": "FAR_APART=CONSENSUS_DISTANCE_LIMIT"},

@@ -5,8 +5,6 @@ Importing the registry is cheap, because implementations, oracles and cost model
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
-
 from pushreduce.algorithms import (
     adpsgd,
     allreduce,
@@ -20,16 +18,8 @@ from pushreduce.algorithms import (
     preduce,
     sgp,
 )
-from pushreduce.algorithms.base.spec import AlgorithmSpec, load
-from pushreduce.communication.interface.errors import NoLockedVectorsError
-
-if TYPE_CHECKING:
-    import torch
-    from torch import nn
-    from typing_extensions import Unpack
-
-    from pushreduce.algorithms.base.algorithm import Algorithm, Shared
-    from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.algorithms.base.spec import AlgorithmSpec
+from pushreduce.algorithms.base.spec import load as load
 
 _SPECS: dict[str, AlgorithmSpec] = {}
 DEFAULT = lasgd.SPEC.name
@@ -75,47 +65,3 @@ def spec(name: str) -> AlgorithmSpec:
     if name not in _SPECS:
         raise ValueError(f"no algorithm is named {name}: choose one of {', '.join(_SPECS)}")
     return _SPECS[name]
-
-
-def build(
-    name: str,
-    model: nn.Module,
-    optimizer: torch.optim.Optimizer,
-    communicator: Communicator,
-    settings: Any = None,
-    *,
-    worker: str = "process",
-    seed: int = 0,
-    drop_in: bool = False,
-    **shared: Unpack[Shared],
-) -> Algorithm:
-    """Creates the named algorithm. It is collective.
-
-    Args:
-        settings: the algorithm's own settings, or None for its defaults.
-        worker: "process" makes each rank a worker, and "host" makes all ranks of a host one worker.
-        seed: the seed of the algorithm's random choices. It must be the same on all ranks.
-        drop_in: whether to use the implementation for existing training loops, if the algorithm has a separate one.
-        shared: see `Algorithm`.
-
-    Raises:
-        ValueError: if no such algorithm is registered. See also `Algorithm` and `HostWorker`.
-    """
-    implementation = load((drop_in and spec(name).drop_in) or spec(name).implementation)
-
-    def build_among(workers: Communicator) -> Algorithm:
-        try:
-            algorithm: Algorithm = implementation(model, optimizer, workers, settings, seed=seed, **shared)
-        except NoLockedVectorsError as error:
-            raise NoLockedVectorsError(f"{spec(name).title} ({name}) {error}") from None
-        return algorithm
-
-    if worker == "host":
-        from pushreduce.algorithms.components.host_worker import HostWorker
-
-        if not spec(name).among_hosts:
-            raise ValueError(
-                f"{spec(name).title} averages over all ranks, so hosts as workers change nothing: use process workers"
-            )
-        return HostWorker(model, optimizer, communicator, build_among, **shared)
-    return build_among(communicator)

@@ -1,33 +1,32 @@
 """Checks the set-up of an Accelerate `Accelerator` that trains with a `DistributedOptimizer`.
 
 Accelerate runs its usual multi-process code on the process group of `pushreduce.init()`. Scripts need not import this
-module, because `trainers.py` loads it.
+module, because `engine/trainers.py` loads it.
 """
 
 from __future__ import annotations
 
-import functools
 import logging
 import math
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
 import torch
 
+from pushreduce import patches
 from pushreduce.settings.extras import explain_missing_extras
 
 with explain_missing_extras():
-    from accelerate.accelerator import Accelerator
-    from accelerate.state import DistributedType, PartialState
+    from accelerate.state import DistributedType
 
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
-from pushreduce.integrations import trainers
-from pushreduce.integrations.optimizer import DistributedOptimizer
+from pushreduce.engine import trainers
+from pushreduce.engine.optimizer import DistributedOptimizer
 
 _SHARDING = {"FSDP": "FSDP", "DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM"}
 _LAUNCHER_VARIABLES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE", "WORLD_SIZE", "LOCAL_RANK")
@@ -88,61 +87,41 @@ def _problem_of(accelerator: Any, num_ranks: int) -> str | None:
     return None
 
 
-def _check_when_preparing(name: str) -> None:
-    original = getattr(Accelerator, name)
-
-    @functools.wraps(original)
-    def prepare(self: Any, *arguments: Any, **keywords: Any) -> Any:
-        for each in (*arguments, *keywords.values()):
-            if (optimizer := distributed_optimizer_in(each)) is not None:
-                check_accelerator(self, optimizer.communicator.size)
-        return original(self, *arguments, **keywords)
-
-    setattr(Accelerator, name, prepare)
+def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
+    for each in (*arguments, *keywords.values()):
+        if (optimizer := distributed_optimizer_in(each)) is not None:
+            check_accelerator(self, optimizer.communicator.size)
+    return original(self, *arguments, **keywords)
 
 
-def _check_in_backward() -> None:
+def _check_in_backward(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
     """Covers an optimizer that is wrapped after `prepare()`, which the accelerator therefore never sees."""
-    original = Accelerator.backward
-
-    @functools.wraps(original)
-    def backward(self: Any, *arguments: Any, **keywords: Any) -> Any:
-        for optimizer in _open_optimizers():
-            problem = _problem_of(self, optimizer.communicator.size)
-            if problem and (not self._models or _trains_a_model_of(optimizer, self)):
-                raise UsageError(problem)
-        return original(self, *arguments, **keywords)
-
-    Accelerator.backward = backward
+    for optimizer in _open_optimizers():
+        problem = _problem_of(self, optimizer.communicator.size)
+        if problem and (not self._models or _trains_a_model_of(optimizer, self)):
+            raise UsageError(problem)
+    return original(self, *arguments, **keywords)
 
 
-def _clip_with_torch() -> None:
+def _clip_with_torch(
+    original: Callable[..., Any],
+    self: Any,
+    parameters: Iterable[torch.Tensor],
+    max_norm: float,
+    norm_type: Any = 2,
+) -> Any:
     """Makes Accelerate clip with torch's function, which `clipping.py` intercepts to clip the mean gradient later."""
-    original = Accelerator.clip_grad_norm_
-
-    @functools.wraps(original)
-    def clip_grad_norm_(
-        self: Any, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: Any = 2
-    ) -> Any:
-        if math.isfinite(max_norm) and any(_trains_a_model_of(each, self) for each in _open_optimizers()):
-            self.unscale_gradients()
-            return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
-        return original(self, parameters, max_norm, norm_type)
-
-    Accelerator.clip_grad_norm_ = clip_grad_norm_
+    if math.isfinite(max_norm) and any(_trains_a_model_of(each, self) for each in _open_optimizers()):
+        self.unscale_gradients()
+        return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
+    return original(self, parameters, max_norm, norm_type)
 
 
-def _stay_alone_if_told() -> None:
+def _stay_alone_if_told(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
     """Keeps Accelerate on one process if the script has removed MPI's variables, although `init()` sets torchrun's."""
-    original = PartialState._prepare_backend
-
-    @functools.wraps(original)
-    def _prepare_backend(self: Any, *arguments: Any, **keywords: Any) -> Any:
-        if trainers.LAUNCHER_SIZES and trainers.LAUNCHER_SIZES.isdisjoint(os.environ):
-            return None, DistributedType.NO
-        return original(self, *arguments, **keywords)
-
-    PartialState._prepare_backend = _prepare_backend
+    if trainers.LAUNCHER_SIZES and trainers.LAUNCHER_SIZES.isdisjoint(os.environ):
+        return None, DistributedType.NO
+    return original(self, *arguments, **keywords)
 
 
 def _open_optimizers() -> list[DistributedOptimizer]:
@@ -156,8 +135,8 @@ def _trains_a_model_of(optimizer: DistributedOptimizer, accelerator: Any) -> boo
     return any(not own.isdisjoint(model.parameters()) for model in accelerator._models)
 
 
-_check_when_preparing("prepare")
-_check_when_preparing("prepare_optimizer")
-_check_in_backward()
-_clip_with_torch()
-_stay_alone_if_told()
+patches.install("accelerate.accelerator:Accelerator.prepare", _check_when_preparing)
+patches.install("accelerate.accelerator:Accelerator.prepare_optimizer", _check_when_preparing)
+patches.install("accelerate.accelerator:Accelerator.backward", _check_in_backward)
+patches.install("accelerate.accelerator:Accelerator.clip_grad_norm_", _clip_with_torch)
+patches.install("accelerate.state:PartialState._prepare_backend", _stay_alone_if_told)

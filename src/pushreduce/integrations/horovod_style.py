@@ -13,12 +13,12 @@ import torch
 
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.integrations import process
-from pushreduce.integrations.collectives import tensors
-from pushreduce.integrations.collectives.coordinator import Coordinator, coordinator_of
-from pushreduce.integrations.optimizer import DistributedOptimizer
-from pushreduce.integrations.worker import initial_state
-from pushreduce.integrations.worker.worker import workers_of
+from pushreduce.engine import process
+from pushreduce.engine.collectives import tensors
+from pushreduce.engine.collectives.coordinator import Coordinator, coordinator_of
+from pushreduce.engine.guards import restart
+from pushreduce.engine.guards.worker import workers_of
+from pushreduce.engine.optimizer import DistributedOptimizer
 
 T = TypeVar("T")
 _Function = Callable[[torch.Tensor], torch.Tensor]
@@ -151,7 +151,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
         root_rank: The rank that sends. Only 0 is supported.
     """
     _meet_for_rank_0("broadcast_optimizer_state()", root_rank)
-    initial_state.broadcast_optimizer_state(process.own_communicator(), optimizer, always=True)
+    restart.broadcast_optimizer_state(process.own_communicator(), optimizer, always=True)
     if isinstance(optimizer, DistributedOptimizer):
         optimizer.reset()
 

@@ -33,8 +33,8 @@ with explain_missing_extras():
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
 from pushreduce.communication.runtime.launch import SIZE_OF_SRUN, SIZE_OF_TORCHRUN, is_torchrun, this_launch
-from pushreduce.integrations import process
-from pushreduce.integrations.optimizer import DistributedOptimizer
+from pushreduce.engine import process
+from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
 
 

@@ -16,8 +16,8 @@ from torch import nn
 from pushreduce.communication.interface.broadcast import broadcast_differing
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import CoordinationError
-from pushreduce.integrations.collectives.coordinator import coordinator_of, without_autograd
-from pushreduce.integrations.optimizer import DistributedOptimizer
+from pushreduce.engine.collectives.coordinator import coordinator_of, without_autograd
+from pushreduce.engine.optimizer import DistributedOptimizer
 
 _END = "the end of training"
 _END_OF_EPOCH = "the end of an epoch"

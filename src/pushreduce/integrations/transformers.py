@@ -20,6 +20,7 @@ from unittest import mock
 
 import torch
 
+from pushreduce import patches
 from pushreduce.settings.extras import explain_missing_extras
 
 with explain_missing_extras():
@@ -30,15 +31,15 @@ with explain_missing_extras():
 from pushreduce import algorithms
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
-from pushreduce.integrations import process
+from pushreduce.engine import process
+from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.accelerate import (
     check_accelerator,
     distributed_optimizer_in,
     hide_other_ranks,
     with_own_data,
 )
-from pushreduce.integrations.collectives.coordinator import coordinator_of
-from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import Rendezvous
 
 __all__ = ["PushReduceCallback", "TrainingArguments", "distribute"]
@@ -328,29 +329,27 @@ def _check_trainer(trainer: Trainer) -> None:
         )
 
 
-def _watch_trainers() -> None:
-    """Gives the callback its trainer, which no event passes on, and notices when the callback is missing."""
-    original_train, original_begin = Trainer.train, CallbackHandler.on_train_begin
-
-    @functools.wraps(original_train)
-    def train(self: Trainer, *arguments: Any, **keywords: Any) -> Any:
-        callback = _callback_of(self.callback_handler)
-        if callback is not None or distributed_optimizer_in(self.optimizer) is not None:
-            _check_trainer(self)
-        if callback is not None:
-            callback.attach(self)
-        return original_train(self, *arguments, **keywords)
-
-    @functools.wraps(original_begin)
-    def on_train_begin(self: CallbackHandler, *arguments: Any, **keywords: Any) -> Any:
-        if distributed_optimizer_in(self.optimizer) is not None and _callback_of(self) is None:
-            raise UsageError(
-                "the trainer has a DistributedOptimizer but no PushReduceCallback, so it would evaluate and save one "
-                "rank's own model: pass callbacks=[pushreduce.integrations.transformers.PushReduceCallback()]"
-            )
-        return original_begin(self, *arguments, **keywords)
-
-    Trainer.train, CallbackHandler.on_train_begin = train, on_train_begin
+def _attach_callback(original: Callable[..., Any], self: Trainer, *arguments: Any, **keywords: Any) -> Any:
+    """Gives the callback its trainer, which no event passes on."""
+    callback = _callback_of(self.callback_handler)
+    if callback is not None or distributed_optimizer_in(self.optimizer) is not None:
+        _check_trainer(self)
+    if callback is not None:
+        callback.attach(self)
+    return original(self, *arguments, **keywords)
 
 
-_watch_trainers()
+def _require_callback(
+    original: Callable[..., Any], self: CallbackHandler, *arguments: Any, **keywords: Any
+) -> Any:
+    """Notices a missing callback. Only this event also sees an optimizer that `train()` has created."""
+    if distributed_optimizer_in(self.optimizer) is not None and _callback_of(self) is None:
+        raise UsageError(
+            "the trainer has a DistributedOptimizer but no PushReduceCallback, so it would evaluate and save one "
+            "rank's own model: pass callbacks=[pushreduce.integrations.transformers.PushReduceCallback()]"
+        )
+    return original(self, *arguments, **keywords)
+
+
+patches.install("transformers.trainer:Trainer.train", _attach_callback)
+patches.install("transformers.trainer_callback:CallbackHandler.on_train_begin", _require_callback)

@@ -17,9 +17,9 @@ from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 import yaml
 
-from pushreduce._compat.formats.version import FORMAT_KEY, FormatError, with_format
 from pushreduce.settings import yaml_text
 from pushreduce.settings.error_text import listed
+from pushreduce.settings.format_version import FORMAT_KEY, FormatError, with_format
 from pushreduce.settings.section import Alias, SettingsError
 from pushreduce.settings.spelling import meant_name, meant_value, number_advice, without_none
 from pushreduce.settings.text_file import read_small_text

@@ -16,13 +16,13 @@ import torch
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.compressed_average import CompressedAverage
+from pushreduce.communication.runtime.devices.gpus import synchronise
 from pushreduce.communication.simulated.cluster.encoding import FLOAT32
 from pushreduce.communication.simulated.cluster.machine import PRODUCT_RANK, Machine
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.work import ADD
 from pushreduce.compression.formats import format_named
 from pushreduce.compression.stacks import times
-from pushreduce.training.device import synchronise
 
 _NUM_MATRICES, _SIDE = 16, 1024
 """The tensors have 64 MiB each, which exceeds the caches."""

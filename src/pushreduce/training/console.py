@@ -27,9 +27,8 @@ from pushreduce.training.reporting.curves import draw_curves
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.reporting.summary import print_summary, summarise, write_summary
 from pushreduce.training.reporting.view import RunView
-from pushreduce.training.run import Run
+from pushreduce.training.run import Run, describe_workers
 from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.run_state import describe_workers
 from pushreduce.training.settings.run import Settings
 
 logger = logging.getLogger(__name__)

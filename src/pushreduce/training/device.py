@@ -51,9 +51,3 @@ def _find_problem(uuids: tuple[str | None, ...], driver_problems: tuple[str, ...
         if uuid in uuids[:rank]:
             return f"no GPU for rank {rank}: start at most one rank per GPU, or use --device cpu"
     return ""
-
-
-def synchronise(device: torch.device) -> None:
-    """Waits until the device has finished its work, so that a clock can time it."""
-    if device.type == "cuda":
-        torch.cuda.synchronize(device)

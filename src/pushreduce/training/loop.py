@@ -4,7 +4,7 @@ The loop takes steps until it reaches a milestone, and then evaluates, saves a c
 algorithm, launcher or signal. The entry point (`cli/train.py`) passes those in.
 
 A milestone is a count of global samples, that is, of the samples processed by all ranks together. Each rank stops
-stepping when its *own estimate* of that count reaches the milestone. It then calls `algorithm.finish()`, which returns
+stepping when its *own estimate* of that count reaches the milestone. It then calls `worker.finish()`, which returns
 once all ranks have called it. At that point the ranks agree on the count and on any stop request, so they all take the
 same action.
 """
@@ -20,10 +20,8 @@ from typing import NoReturn, TypeVar, cast
 import torch
 from torch import nn
 
-from pushreduce.algorithms.base.phases import phase
+from pushreduce.algorithms.base.progress import phase
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.training import run_state
-from pushreduce.training.checkpoint_pause import is_stopped_by_disk, save_checkpoint
 from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.compute.step_times import Times, step_times_of
 from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
@@ -74,7 +72,7 @@ class TrainingLoop(Run):
         self._clock_started = 0.0
         self._times = step_times_of(self.algorithm)
         if settings.resume:
-            self.resumed_from_samples = run_state.restore(self)
+            self.resumed_from_samples = self.restore()
         self.record = MetricsRecord(
             run_directory.metrics(communicator.rank) if communicator.rank in self.recorded_ranks else None,
             self.run_metadata,
@@ -98,15 +96,15 @@ class TrainingLoop(Run):
                 with self._counting_wall_time():
                     while progress.samples < self.milestones.next and not progress.stop_requested:
                         self._step()
-                        if self.stop_signal() is not None or is_stopped_by_disk(self):
+                        if self.stop_signal() is not None or self.is_stopped_by_disk():
                             self.algorithm.request_stop()
                     self._fetch_losses(wait_for_all=True)
                 own = self._own_parameters() if "evaluate" in self.milestones.next_actions else None
                 with self._counting_wall_time(), self._aborting_if_non_finite():
-                    self.algorithm.finish()
+                    self.worker.finish()
                 self._abort_if_diverged()
                 if progress.stop_requested:
-                    disk_recovered = save_checkpoint(self, self.record)
+                    disk_recovered = self.pause_for_checkpoint(self.record)
                     if not disk_recovered or any(self.communicator.allgather(self.stop_signal() is not None)):
                         self.record.close()
                         return False
@@ -114,7 +112,7 @@ class TrainingLoop(Run):
                 if progress.samples <= self.milestones.next - self.global_batch_size:
                     continue  # A fast rank overestimated the global count, and the milestone is still ahead.
                 self._act_on_milestone(own)
-            run_state.save_final_model(self)
+            self.save_final_model()
             self.record.close()
             return True
         except OSError as error:  # Only this rank has met the full disk or the unreadable file.
@@ -150,7 +148,7 @@ class TrainingLoop(Run):
             phase("algorithm_step"),
             self._measuring_last_update(samples_before),
         ):
-            self.algorithm.step(num_samples, loss_divisor=self.samples_per_step)
+            self.worker.step(num_samples, loss_divisor=self.samples_per_step)
         if self.moving_average is not None:
             self.moving_average.update()
         self._profile.end_step()
@@ -217,7 +215,7 @@ class TrainingLoop(Run):
             is_last = index + 1 == num_passes
             with (
                 self.emulated_compute.spending(self.num_steps),
-                nullcontext() if is_last else self.algorithm.accumulating(),
+                nullcontext() if is_last else self.worker.no_sync(),
                 phase("forward_backward"),
             ):
                 with autocast(self.device, self.settings.training.autocast):
@@ -293,7 +291,7 @@ class TrainingLoop(Run):
                 return
         self.milestones.pass_next()
         if "checkpoint" in due:
-            save_checkpoint(self, self.record)
+            self.pause_for_checkpoint(self.record)
 
     def _evaluate(self, own: torch.Tensor) -> None:
         update_norm = self._update_size.mean_norm()

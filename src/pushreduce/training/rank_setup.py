@@ -6,22 +6,28 @@ import logging
 import os
 import signal
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from typing import Any
 
 import torch
+from torch import nn
 
 from pushreduce import algorithms, workloads
+from pushreduce.algorithms.auto.choice import Choice
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.environment import describe_environment
 from pushreduce.communication.runtime.health import shutdown, stop_signals
 from pushreduce.communication.runtime.launch import is_torchrun
+from pushreduce.engine.automatic_choice import choose_by_trial
 from pushreduce.training import console
-from pushreduce.training.automatic_choice import choose_algorithm
+from pushreduce.training.compute.autocast import autocast
+from pushreduce.training.compute.device_batches import DeviceBatches
+from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.device import choose_device
 from pushreduce.training.evaluate import score_together
 from pushreduce.training.loop import TrainingLoop
@@ -34,8 +40,10 @@ from pushreduce.training.model import (
 )
 from pushreduce.training.reporting.append_only_file import disk_failure_handler
 from pushreduce.training.run_directory import RunDirectory
+from pushreduce.training.schedule import LearningRate, build_optimizer
 from pushreduce.training.settings.command_line import with_algorithm
 from pushreduce.training.settings.run import Settings
+from pushreduce.workloads.batches import Batch
 from pushreduce.workloads.interface import Workload
 from pushreduce.workloads.same_data import open_same_data
 
@@ -220,3 +228,58 @@ def _evaluate_file(
             )
             + f"loss {measured['validation_loss']:.4f} ({workload.num_validation_samples} {workload.sample_noun})"
         )
+
+
+def choose_algorithm(
+    settings: Settings, communicator: Communicator, workload: Workload, model: nn.Module
+) -> Choice:
+    """Measures the link and the step time, and returns the same choice on all ranks. It is collective.
+
+    Raises:
+        AgreedError: on all ranks, if the optimizer does not fit the model or a batch cannot be read.
+    """
+    optimizer = build_on_all(communicator, lambda: build_optimizer(settings.optimizer, model))
+    batch_size = workload.batch_size_per_rank * settings.optimizer.accumulation_steps * communicator.size
+    schedule = LearningRate(
+        settings.optimizer,
+        global_batch_size=batch_size,
+        num_train_samples=workload.num_train_samples,
+        epochs=settings.training.epochs,
+    )
+    for group in optimizer.param_groups:
+        group["lr"] = schedule.peak
+    return choose_by_trial(
+        communicator,
+        model,
+        optimizer,
+        _trial_passes(settings, communicator, workload, model),
+        passes_per_step=settings.optimizer.accumulation_steps,
+        is_full_fine_tuning=workload.is_full_fine_tuning,
+    )
+
+
+def _trial_passes(
+    settings: Settings, communicator: Communicator, workload: Workload, model: nn.Module
+) -> Iterator[Callable[[], None]]:
+    parameter, training = next(model.parameters()), settings.training
+    batches = DeviceBatches(
+        workload.train_batches(), parameter.device, parameter.dtype, channels_last=training.channels_last
+    )
+    # It gets an empty module, because its hooks would stay on the model.
+    emulated = EmulatedCompute(
+        settings.emulation,
+        nn.Module(),
+        communicator,
+        seed=settings.seed,
+        passes_per_step=settings.optimizer.accumulation_steps,
+        communication_seconds=lambda: 0.0,
+    )
+
+    def run_pass(step: int, batch: Batch) -> None:
+        with emulated.spending(step):
+            with autocast(parameter.device, training.autocast):
+                loss = workload.loss(model, batch)
+            loss.backward()
+
+    for step in count():
+        yield partial(run_pass, step, next(batches))

@@ -1,27 +1,40 @@
-"""The objects that make up a run on one rank, built in the order that they depend on each other.
+"""The objects that make up a run on one rank, and the saving and restoring of their state.
 
-`loop.py` drives these objects, and `run_state.py` saves and restores their state.
+`loop.py` drives these objects and decides when a checkpoint is due. `checkpointing/` writes and verifies the files.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
 
 from pushreduce import algorithms
-from pushreduce.communication.interface.agreement import build_on_all
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.communication.interface.agreement import agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.training.checkpointing.checkpoint import Checkpoints
+from pushreduce.engine.worker import Worker, build_algorithm
+from pushreduce.settings.atomic_file import atomic_directory, atomic_file
+from pushreduce.settings.section import option
+from pushreduce.training.checkpointing.checkpoint import Checkpoints, fingerprint
+from pushreduce.training.checkpointing.draft import CheckpointError
+from pushreduce.training.checkpointing.verified_files import write_state
 from pushreduce.training.compute.device_batches import DeviceBatches
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
+from pushreduce.training.evaluate import reestimate_batch_norm
 from pushreduce.training.milestones import Milestones
 from pushreduce.training.model import compile_model
 from pushreduce.training.moving_average import MovingAverage
 from pushreduce.training.replication.checkpoints import ReplicatedCheckpoints
 from pushreduce.training.reporting.append_only_file import disk_failure_handler
+from pushreduce.training.reporting.metrics import MetricsRecord
 from pushreduce.training.reporting.run_metadata import RunMetadata
 from pushreduce.training.reporting.trace import Trace
 from pushreduce.training.reporting.view import RunView
@@ -29,6 +42,12 @@ from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.schedule import LearningRate, build_optimizer
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
+
+logger = logging.getLogger(__name__)
+
+
+_SHARE_OF_GRACE = 1 / 3
+"""The part of --grace-seconds for which a stopping run copies its checkpoint. A resumed run can finish the copying."""
 
 
 class Run:
@@ -82,7 +101,8 @@ class Run:
             passes_per_step=settings.optimizer.accumulation_steps,
             communication_seconds=lambda: self.algorithm.stats.communication_seconds,
         )
-        self.algorithm = algorithms.build(
+        build = partial(
+            build_algorithm,
             settings.algorithm,
             model,
             self.optimizer,
@@ -94,6 +114,7 @@ class Run:
             scaler=self.scaler,
             recorder=self.trace.record if self.trace else None,
         )
+        self.worker = Worker(list(model.parameters()), lambda _: build())
         self.moving_average: MovingAverage | None = None
         if settings.optimizer.ema_decay is not None:
             self.moving_average = MovingAverage(
@@ -126,6 +147,15 @@ class Run:
         self.wall_seconds = 0.0  # Counts training only, without evaluations and checkpoints.
         self.resumed_from_samples = 0
 
+    @property
+    def algorithm(self) -> Algorithm:
+        """The algorithm that the worker runs."""
+        return self.worker.algorithm
+
+    @algorithm.setter
+    def algorithm(self, algorithm: Algorithm) -> None:
+        self.worker.algorithm = algorithm
+
     def _open_checkpoints(self) -> Checkpoints:
         directory, replica = self.run_directory.checkpoints, self.run_directory.replica
         keep, workers = self.settings.training.keep_checkpoints, self.algorithm.worker_of_rank
@@ -137,3 +167,222 @@ class Run:
     def data_description(self) -> dict[str, int | str]:
         """The workload's facts about its data, which every checkpoint records."""
         return self.workload.describe_data()
+
+    # Checkpoints
+
+    def pause_for_checkpoint(self, record: MetricsRecord) -> bool:
+        """Waits for the previous checkpoint and saves a new one. Call it on all ranks, after `worker.finish()`.
+
+        If background checkpoints are enabled, the call returns before the files are written. There are two exceptions:
+        the last checkpoint of this process, and the retry after a failed one with `--disk-failure stop`. Other
+        checkpoints are skipped while the previous one is still being copied between the hosts.
+
+        Returns:
+            Whether this checkpoint was a successful retry, in which case training may continue.
+
+        Raises:
+            CheckpointError: The checkpoint failed and the run must not continue without it. All ranks raise the error.
+        """
+        clock, progress = self.communicator.clock, self.algorithm.progress
+        start = clock.now()
+        is_last = self.milestones.ended or progress.stop_requested
+        record.flush()  # A run that resumes from this checkpoint must find all earlier metrics.
+        is_retry = False
+        try:
+            if not self.checkpoints.make_way(is_last=is_last):
+                return False
+        except CheckpointError as error:
+            is_retry = self.settings.training.disk_failure == "stop"
+            if self.communicator.rank == 0:
+                prefix = "retrying the checkpoint, because" if is_retry else "training continues, but"
+                logger.warning("%s %s", prefix, error)
+        in_background = self.settings.training.background_checkpoints and not (is_last or is_retry)
+        # After a stop request the user is told that the checkpoint is complete, so a failure must be an error.
+        with nullcontext() if progress.stop_requested else self._tolerating_disk_failure():
+            self.save(in_background=in_background)
+            if is_last or is_retry:
+                is_hurried = progress.stop_requested and not is_retry
+                seconds = _SHARE_OF_GRACE * self.settings.training.grace_seconds if is_hurried else math.inf
+                self.checkpoints.await_copies(seconds)
+        pause = record.checkpoint(
+            step=self.num_steps,
+            samples=progress.samples,
+            epoch=progress.samples / self.workload.num_train_samples,
+            wall_seconds=self.wall_seconds,
+            pause_seconds=clock.now() - start,
+        )
+        if self.view:
+            self.view.checkpoint(pause)
+        return is_retry
+
+    def is_stopped_by_disk(self) -> bool:
+        """Returns whether the run must stop because this rank failed to write its part of the pending checkpoint."""
+        return self.checkpoints.has_failed and self.settings.training.disk_failure == "stop"
+
+    @contextmanager
+    def _tolerating_disk_failure(self) -> Iterator[None]:
+        """Turns a failed checkpoint into a warning, unless the run has `--disk-failure stop`."""
+        try:
+            yield
+        except CheckpointError as error:
+            if self.settings.training.disk_failure == "stop":
+                raise
+            if self.communicator.rank == 0:
+                logger.warning("training continues, but %s", error)
+
+    def save(self, *, in_background: bool = False) -> Path:
+        """Saves a checkpoint and returns its directory. Call it on all ranks, after `worker.finish()`.
+
+        See `Checkpoints.save` for `in_background`.
+        """
+        samples = self.algorithm.progress.samples
+        with self.worker.consensus():
+            consensus = _weights(self.model) if self.communicator.rank == 0 else None
+        return self.checkpoints.save(
+            self.num_steps,
+            own_state={
+                "model": self.model.state_dict(),
+                "optimizer": self.optimizer.state_dict(),
+                "scaler": self.scaler.state_dict() if self.scaler else None,
+                "algorithm": self.algorithm.state_dict(),
+                "moving_average": self.moving_average.state_dict() if self.moving_average else None,
+                "batches": self.batches.state_dict(),
+                "torch_rng": torch.get_rng_state(),
+                "cuda_rng": torch.cuda.get_rng_state(self.device) if self.device.type == "cuda" else None,
+            },
+            consensus_state=consensus,
+            facts={
+                "samples": samples,
+                **_fixed_settings(self.settings),
+                "steps_by_rank": self.communicator.allgather(self.num_steps),
+                "wall_seconds": self.wall_seconds,
+                "milestones": self.milestones.state_dict(),
+                "data": self.data_description,
+            },
+            in_background=in_background,
+        )
+
+    def restore(self) -> int:
+        """Loads the newest intact checkpoint and returns its global sample count, or 0 if there is none.
+
+        Call it on all ranks.
+        """
+        loaded = self.checkpoints.load_newest(fingerprint(self.model.state_dict()))
+        if loaded is None:
+            return 0
+        facts = loaded.facts
+        for name, asked in _fixed_settings(self.settings).items():
+            if (saved := facts[name]) != asked:
+                given = (
+                    f"{option(name)} {saved}"
+                    if isinstance(saved, str)
+                    else option(name if saved else f"no_{name}")
+                )
+                raise ValueError(
+                    f"{loaded.path} was saved with {given}: resume with that option, or start a new run in another "
+                    "--run-dir"
+                )
+        if self.communicator.rank == 0:
+            _warn_of_other_data(loaded.path, facts.get("data", {}), self.data_description)
+        self.milestones.load_state_dict(facts["milestones"])
+        self.wall_seconds = facts["wall_seconds"]
+        steps_by_rank = dict(enumerate(facts["steps_by_rank"]))
+        self.num_steps = steps_by_rank.get(self.communicator.rank, 0)
+        if loaded.own_state is not None:
+            self._restore_own(loaded.own_state)
+        else:
+            assert loaded.consensus_state is not None
+            if self.communicator.rank == 0:
+                logger.warning(
+                    "%s was saved by %s, so the run resumes with %s from its consensus model and resets the "
+                    "optimizer state%s",
+                    loaded.path,
+                    describe_workers(facts["num_workers"], facts["num_ranks"]),
+                    describe_workers(self.algorithm.progress.size, self.communicator.size),
+                    " and the moving average" if self.moving_average else "",
+                )
+            self.model.load_state_dict(loaded.consensus_state)
+            self.algorithm.begin_at(facts["samples"])
+            if self.moving_average is not None:
+                self.moving_average.begin()
+        return int(facts["samples"])
+
+    def _restore_own(self, state: dict[str, Any]) -> None:
+        self.model.load_state_dict(state["model"])
+        asked = [{k: v for k, v in g.items() if k != "params"} for g in self.optimizer.param_groups]
+        for group, hyperparameters in zip(state["optimizer"]["param_groups"], asked, strict=True):
+            # The current settings take precedence, because the user may have changed them to resume.
+            group.update(hyperparameters)
+        self.optimizer.load_state_dict(state["optimizer"])
+        if self.scaler is not None and state.get("scaler") is not None:
+            self.scaler.load_state_dict(state["scaler"])
+        self.algorithm.load_state_dict(state["algorithm"])
+        if self.moving_average is not None:
+            if state.get("moving_average") is None:
+                self.moving_average.begin()  # The stored run had no moving average.
+            else:
+                self.moving_average.load_state_dict(state["moving_average"])
+        self.batches.load_state_dict(state["batches"])
+        torch.set_rng_state(state["torch_rng"])
+        if state["cuda_rng"] is not None and self.device.type == "cuda":
+            torch.cuda.set_rng_state(state["cuda_rng"], self.device)
+
+    def save_final_model(self) -> None:
+        """Writes the consensus model's weights, or their moving average, to `model.pt`. Call it on all ranks."""
+        average = self.moving_average
+        with self.worker.consensus(), nullcontext() if average is None else average.in_place():
+            if self.settings.training.batch_norm == "reestimate":
+                reestimate_batch_norm(self.model, self.workload, self.communicator)
+            agree_with_root(self.communicator, lambda: self._write_model())
+
+    def _write_model(self) -> None:
+        path = self.run_directory.model_pt
+        try:
+            with atomic_file(path) as file:
+                write_state(file, _weights(self.model))
+            if self.workload.exports:
+                path = self.run_directory.exported_model
+                with atomic_directory(path, replace=True) as directory:
+                    self.workload.export(self.model, directory)
+        except OSError as error:
+            raise CheckpointError(
+                f"cannot save {path} ({error.strerror}): free some disk space, then rerun with --resume"
+            ) from error
+
+
+def _fixed_settings(settings: Settings) -> dict[str, str | bool]:
+    """Returns the settings that a resumed run must keep, because they determine the contents and order of its state."""
+    return {
+        "algorithm": settings.algorithm,
+        "optimizer": settings.optimizer.optimizer,
+        "channels_last": settings.training.channels_last,
+        "decay_norms_and_biases": settings.optimizer.decay_norms_and_biases,
+    }
+
+
+def _warn_of_other_data(path: Path, saved: dict[str, int | str], current: dict[str, int | str]) -> None:
+    """Warns if a checkpoint was trained on other data. That is allowed, because a user may have added some."""
+    for subject, value in current.items():
+        if saved.get(subject, value) != value:
+            logger.warning(
+                "%s was trained on other data (the %s was %s and is now %s): unless you intend that, stop the run and "
+                "check --data-dir and the working directory",
+                path,
+                subject,
+                saved[subject],
+                value,
+            )
+            return
+
+
+def describe_workers(num_workers: int, num_ranks: int) -> str:
+    """Returns a phrase such as "4 ranks", or "2 workers on 4 ranks" if there are fewer workers than ranks."""
+    ranks = f"{num_ranks} ranks" if num_ranks > 1 else "1 rank"
+    if num_workers == num_ranks:
+        return ranks
+    return f"{num_workers} workers on {ranks}" if num_workers > 1 else f"1 worker on {ranks}"
+
+
+def _weights(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Returns a state dict of independent CPU tensors. The model's own tensors are views of one flat buffer."""
+    return {name: tensor.detach().cpu().clone() for name, tensor in model.state_dict().items()}

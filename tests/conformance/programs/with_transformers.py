@@ -22,8 +22,8 @@ from torch.utils.data import DataLoader
 import pushreduce
 from pushreduce import algorithms
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.guards.ddp import PassiveDDP
 from pushreduce.integrations import transformers as integration
-from pushreduce.integrations.worker.ddp import PassiveDDP
 
 
 def algorithm_of(side):

@@ -10,7 +10,7 @@ from accelerate.state import AcceleratorState
 
 import pushreduce
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.integrations import process
+from pushreduce.engine import process
 from pushreduce.integrations.accelerate import check_accelerator
 from pushreduce.integrations.transformers import TrainingArguments, distribute
 

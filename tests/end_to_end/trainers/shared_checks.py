@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 
 import pushreduce
-from pushreduce.integrations import process
+from pushreduce.engine import process
 
 
 def run_example() -> dict[str, Any]:

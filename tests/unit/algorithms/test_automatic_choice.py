@@ -16,9 +16,9 @@ from pushreduce.algorithms.components.combined_optimizer import CombinedOptimize
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.integrations.choice import settings_of
-from pushreduce.integrations.optimizer import DistributedOptimizer
-from pushreduce.integrations.worker.automatic_choice import NUM_TIMED_STEPS
+from pushreduce.engine.automatic_choice import NUM_TIMED_STEPS
+from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.settings.section import SettingsError
 from pushreduce.simulation.simulated_run import train_simulated
 from pushreduce.training.settings.command_line import parse, with_algorithm

@@ -26,7 +26,6 @@ from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
 from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.algorithms.components.host_worker import HostWorker
 from pushreduce.algorithms.dpsgd.algorithm import DPSGD, GRAPH_OF_NEIGHBOURS
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
 from pushreduce.algorithms.easgd.algorithm import AsynchronousEASGD
@@ -66,6 +65,7 @@ from pushreduce.communication.simulated.cluster.timeline import (
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.cluster.weight_averages import weight_averages
 from pushreduce.compression.cost_model import encoding_of
+from pushreduce.engine.host_worker import HostWorker
 
 NUM_PARAMETERS = 1000
 NUM_STEPS = 16

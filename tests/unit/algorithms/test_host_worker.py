@@ -12,14 +12,6 @@ from hypothesis import strategies as st
 from torch import nn
 
 from pushreduce.algorithms import build as build_by_name
-from pushreduce.algorithms.components import host_worker
-from pushreduce.algorithms.components.host_exchange import (
-    DeviceExchange,
-    HostExchange,
-    SharedMemoryExchange,
-    exchange_for,
-)
-from pushreduce.algorithms.components.host_worker import HostWorker
 from pushreduce.algorithms.lasgd import oracle as lasgd_oracle
 from pushreduce.algorithms.lasgd.algorithm import LASGD
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
@@ -30,6 +22,14 @@ from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine import host_worker
+from pushreduce.engine.host_exchange import (
+    DeviceExchange,
+    HostExchange,
+    SharedMemoryExchange,
+    exchange_for,
+)
+from pushreduce.engine.host_worker import HostWorker
 
 DIMENSION = 5
 SGD = {"lr": 0.1, "momentum": 0.9}

@@ -10,7 +10,7 @@ from pushreduce import algorithms
 from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
 from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.integrations.choice import settings_of
+from pushreduce.engine.keywords import settings_of
 from pushreduce.workloads.language.model import GPT, SIZES
 
 ISOLOCO = {"outer": "isoloco", "compression": "2bit", "local_steps": 2, "staleness": 1}

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from pushreduce.communication.interface import wire_format
-from pushreduce.communication.interface.checksum import checksum
+from pushreduce.communication.interface.compressed_average import checksum
 from pushreduce.compression.formats import format_named, hadamard
 
 QUANTISED = [f"{bits}bit{rotation}" for bits in (8, 4, 2, 1) for rotation in ("", ":hadamard")]

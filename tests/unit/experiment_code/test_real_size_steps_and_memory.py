@@ -12,7 +12,7 @@ from experiments.real_size import memory, memory_rank, steps
 from experiments.real_size.rank_jobs import replace_rows
 from experiments.real_size.systems import PEERS, algorithm_of, period_of
 from pushreduce.communication.interface.flat import FlatParameters
-from pushreduce.integrations.choice import settings_of
+from pushreduce.engine.keywords import settings_of
 
 
 def rows_of(system, backend, ratios):

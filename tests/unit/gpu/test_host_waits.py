@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_map_only
 
 from pushreduce import DistributedOptimizer, algorithms
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.integrations.choice import settings_of
+from pushreduce.engine.keywords import settings_of
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.settings.optimizer import OptimizerSettings
 

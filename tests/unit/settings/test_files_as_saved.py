@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from pushreduce._compat.formats.settings import migrate_settings
 from pushreduce.cli import emulate, plan
 from pushreduce.communication.simulated.cluster.model import load_cluster_model
 from pushreduce.settings import yaml_text
 from pushreduce.settings.file import load_values
 from pushreduce.settings.section import SettingsError
 from pushreduce.training.settings.command_line import parse
+from pushreduce.training.settings.migrations import migrate_settings
 from pushreduce.training.settings.run import load, settings_class
 
 CLEAN = """\

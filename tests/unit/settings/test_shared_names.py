@@ -10,8 +10,8 @@ import torch
 from pushreduce import algorithms
 from pushreduce.cli import train
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.integrations.choice import settings_of
-from pushreduce.integrations.optimizer import DistributedOptimizer
+from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.settings.file import to_yaml
 from pushreduce.settings.section import SettingsError, option
 from pushreduce.training.settings.command_line import build_parser, parse

@@ -1,7 +1,7 @@
 """The metadata for synthetic runs in tests: image classification, with the quantities of both LASGD and SGP."""
 
 from pushreduce import algorithms, workloads
-from pushreduce._compat.formats.version import FORMAT
+from pushreduce.settings.format_version import FORMAT
 from pushreduce.training.reporting.run_metadata import RunMetadata
 
 DECLARED = RunMetadata(

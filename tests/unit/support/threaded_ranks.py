@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from pushreduce.communication.interface.byte_channel import ByteChannel
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.side_channel import ByteChannel
 
 
 class MemoryChannel(ByteChannel):

@@ -11,7 +11,6 @@ from small_loop import train
 
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster
-from pushreduce.training import run_state
 from pushreduce.training.checkpointing import checkpoint
 from pushreduce.training.evaluate import EvaluationStoppedError, score
 from pushreduce.training.loop import TrainingLoop
@@ -177,7 +176,9 @@ def test_a_checkpoint_older_than_decay_norms_and_biases_resumes_with_the_old_beh
     settings = with_run_dir(tmp_path)
     with monkeypatch.context() as earlier:
         earlier.setattr(checkpoint, "with_format", dict)  # Such a manifest had no format version.
-        earlier.setattr(run_state, "_fixed_settings", lambda _: {"algorithm": "lasgd", "optimizer": "sgd"})
+        earlier.setattr(
+            "pushreduce.training.run._fixed_settings", lambda _: {"algorithm": "lasgd", "optimizer": "sgd"}
+        )
         train(SimulatedCluster(2), settings, stop_after=2)
     other = replace(settings.optimizer, decay_norms_and_biases=False)
     with pytest.raises(ValueError, match="was saved with --decay-norms-and-biases"):

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from pushreduce import algorithms
 from pushreduce.algorithms.base import algorithm as base
 from pushreduce.algorithms.base.progress import Progress, Stats
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.averaged_gradients import GradientPayload
 from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.engine import worker
 
 if TYPE_CHECKING:
     from pushreduce.training.settings.run import Settings
@@ -52,7 +52,7 @@ def build_algorithm(
     recorder: base.Recorder | None = None,
 ) -> base.Algorithm:
     """Builds the algorithm that the settings of a run describe."""
-    return algorithms.build(
+    return worker.build_algorithm(
         settings.algorithm,
         model,
         optimizer,

@@ -12,12 +12,12 @@ from typing import Any, Literal
 
 from pushreduce._compat.adapters.positional_order import positional_order
 from pushreduce._compat.adapters.workload_settings import DataSettings, image_settings_of
-from pushreduce._compat.formats.settings import migrate_settings
 from pushreduce.algorithms.lasgd import settings as lasgd
 from pushreduce.algorithms.sgp import settings as sgp
 from pushreduce.settings.file import dataclass_from_yaml
 from pushreduce.settings.section import sections
 from pushreduce.training.settings import command_line, optimizer, run, training
+from pushreduce.training.settings.migrations import migrate_settings
 
 AlgorithmName = Literal["allreduce", "lasgd", "sgp"]
 INTERVALS = {name: text for each in sections(run.run_settings()) for name, text in each.INTERVALS.items()}

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, TextIO
 from torch import Tensor
 
 from pushreduce._compat.adapters.workloads import Predictions, predictions_of, samples_of
-from pushreduce._compat.formats.results import FORMAT_1_DECLARED, record_from_format_1
 from pushreduce.training.reporting.metrics import MetricsRecord, Record
+from pushreduce.training.reporting.migrations import FORMAT_1_DECLARED, record_from_format_1
 from pushreduce.training.reporting.run_metadata import RunMetadata
 from pushreduce.workloads.interface import Samples
 

@@ -10,13 +10,28 @@ loop divides every rank's summed loss by the same number D (`loss_divisor`), bec
 
 With `compression`, what a message leaves out is added to the next gradient (error feedback: Seide et al. 2014,
 Karimireddy et al. 2019). Small gradients keep full precision. A run may resume in any format, or without compression.
+
+In every round, each rank sends one control message (`control_messages.py`), and is doing one of three things:
+
+    stepping     in `step()`: it contributes its gradient, unless all ranks hold the mean already
+    finishing    in `finish()`: it contributes zeros, and takes the others' updates
+    averaging    at the end of a backward pass: the mean replaces the gradients, and there is no update
+
+Averaging happens only in other people's loops, where `backward()` must return with the mean in `.grad`, as under DDP.
+Unlike DDP, this does not require equal batches or equally many backward passes. If the ranks' votes show that the early
+mean was the wrong one, all ranks return to their own gradients, and from then on average in `step()` only.
+
+Different loss scales show in a sample of the gradients, and reading that would make the CPU wait for a GPU. On a GPU,
+ranks therefore vote with the previous step's sample. They vote again with the current one only in the first few rounds,
+and if anything is irregular. If only the previous step was irregular, they take rank 0's weights and optimizer state.
 """
 
 from __future__ import annotations
 
+import logging
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
@@ -24,24 +39,38 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from pushreduce.algorithms.allreduce.buckets import GradientBuckets
-from pushreduce.algorithms.allreduce.leftover_residuals import LeftoverResiduals
+from pushreduce.algorithms.allreduce.buckets import GradientBuckets, LeftoverResiduals
+from pushreduce.algorithms.allreduce.buffers import WatchedBuffers, versions_of
+from pushreduce.algorithms.allreduce.control_messages import (
+    ControlMessages,
+    Round,
+    Vote,
+    irregularity,
+    is_regular,
+    samples_differ,
+    with_sample,
+)
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+from pushreduce.algorithms.base.early_average import EarlyAverage, Gathered
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
-from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.compressors import load_states, states_of
+from pushreduce.communication.interface.broadcast import broadcast_tensors
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import RankEndedError, UsageError
+from pushreduce.communication.interface.host_copy import HostCopy
+from pushreduce.compression.compressors import load_states
 from pushreduce.compression.setting import Compression
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-# The control counters are the squared number of samples, whether the rank contributes, whether it is finishing, whether
-# it wants to stop, and its loss divisor.
-_NUM_COUNTS = 5
+logger = logging.getLogger(__name__)
+
+_NUM_SAMPLED_TENSORS, _NUM_SAMPLED_ELEMENTS = 16, 1024
+_NUM_EXACT_ROUNDS = 4
 
 
 class AllReduceSGD(Algorithm):
@@ -63,7 +92,7 @@ class AllReduceSGD(Algorithm):
     """
 
     replicas_are_identical = True
-    _overlaps_if_compressed = True
+    gather_async: Callable[[str, bytes], Gathered] | None = None
 
     def __init__(
         self,
@@ -85,6 +114,9 @@ class AllReduceSGD(Algorithm):
         self._compression = (
             settings.chosen_compression if settings and communicator.size > 1 else Compression()
         )
+        self._acts_like_ddp = isinstance(self, EarlyAverage) and communicator.size > 1
+        # Low-rank factors are small, and scripts' stored states hold the bases of a single message.
+        overlaps = not (self._acts_like_ddp and self._compression.rank)
         self._buckets = GradientBuckets(
             communicator,
             self._trainable,
@@ -93,7 +125,7 @@ class AllReduceSGD(Algorithm):
             self._compression,
             seed=seed,
             may_overflow=self.updater.tolerates_non_finite,
-            overlaps=self._compression.is_none or self._overlaps_if_compressed,
+            overlaps=overlaps,
         )
         self._leftovers = LeftoverResiduals(communicator, self._trainable, self._name("residuals"))
         self._accumulating = False
@@ -101,14 +133,29 @@ class AllReduceSGD(Algorithm):
         self._round = 0
         self._own_sums: dict[int, torch.Tensor] = {}
         """`_sum_of_own()` of the last two steps, for accelerators, where a non-finite value is detected a step late."""
+        self.averages_early = self._acts_like_ddp and self._compression.is_none
+        self.is_on_trial = self._acts_like_ddp and overlaps and not self.averages_early
+        self.is_averaged = self._mean_is_outdated = self._have_diverged = False
+        self._num_trial_passes = 0
+        self._placed: list[tuple[int, int]] = []
+        self._placed_sample = torch.empty(0, device="cpu")
+        self._votes_late = self.parameters.device.type == "cuda"
+        self._own_vote = Vote()
+        self._previous_sample: HostCopy | None = None
         self._hooks: list[RemovableHandle] = []
-        if communicator.size > 1:  # A single rank's gradients are already the mean.
+        if (
+            self._acts_like_ddp
+        ):  # The caller has the hooks, because it knows which backward passes only accumulate.
+            self._buffers = WatchedBuffers(self.model)
+        elif communicator.size > 1:  # A single rank's gradients are already the mean.
             self._hooks = [
                 parameter.register_post_accumulate_grad_hook(
                     lambda _, index=index: self._gradient_ready(index)
                 )
                 for index, parameter in enumerate(self._trainable)
             ]
+
+    # -- steps -----------------------------------------------------------------------------------------------------
 
     @contextmanager
     def accumulating(self) -> Iterator[None]:
@@ -119,11 +166,30 @@ class AllReduceSGD(Algorithm):
             self._accumulating = False
 
     def _step(self, num_samples: int) -> None:
-        self._refuse_changed()
         if self.communicator.size == 1:  # The rank's gradients are already the mean.
             self._end_round(num_samples, num_samples, stop_wanted=self._stop_wanted)
+            return
+        if not self._acts_like_ddp:
+            self._refuse_changed()
+        own = self._vote_of_step(num_samples) if self._acts_like_ddp else Vote()
+        messages = self._begin_round(own, num_samples)
+        # Without samples, the counters must first show that the zeros are needed.
+        if num_samples > 0 and not own.holds_mean and not self._weights_before_sending:
+            self._post_gradients()
+        agreed = self._read(messages)
+        self._copy_changed_buffers(
+            agreed.votes
+        )  # After the update, a broadcast would wait for a GPU to compute it.
+        if own.holds_mean and self._needs_own_gradients(agreed.votes):
+            self._take_back_mean(agreed.votes)
+        if any(each.averages for each in agreed.votes):  # Those ranks will send again in their own step().
+            self._discard_round()
+            self._step(num_samples)
         else:
-            self._complete_round(self._begin_round(num_samples), num_samples)
+            self._update(agreed, num_samples)
+        if self._have_diverged:
+            self._have_diverged = False
+            self._take_state_of_rank_0()
 
     def _take_divisor(self, num_samples: int, loss_divisor: int | None) -> None:
         if self.communicator.size == 1:
@@ -148,18 +214,27 @@ class AllReduceSGD(Algorithm):
             )
 
     def _finish(self) -> Waits[None]:
-        if self.is_in_flight:
+        if self.is_in_flight and not self._acts_like_ddp:
             raise RuntimeError("gradients are in flight: call step() before finish()")
         if self.communicator.size == 1:
             self._end_round(0, 0, stop_wanted=self._stop_wanted)
             return
-        all_finishing = False
-        while not all_finishing:  # Ranks that still have data need this rank's zeros in their rounds.
+        own = self._own
+        while True:  # Ranks that still have data need this rank's zeros in their rounds.
             self._contributions.withdraw()
-            counters = self._begin_round(0, finishing=True)
+            messages = self._begin_round(Vote(), 0, finishing=True)
             with self._timed("blocked_seconds"):
-                yield Wait(counters.done)
-            all_finishing = self._complete_round(counters, 0)
+                yield Wait(messages.done)
+            agreed = self._read(messages)
+            if any(each.averages for each in agreed.votes):
+                self._discard_round()
+            else:
+                self._update(agreed, 0)
+            if agreed.num_finishing == self.communicator.size:
+                break
+            self._mean_is_outdated = True  # The other ranks have taken a step without this one.
+        if self.is_averaged:
+            self._own = own
 
     def _gradient_ready(self, index: int) -> None:
         """Adds one gradient to its bucket. A hook calls it inside `backward()`, once per parameter."""
@@ -180,49 +255,120 @@ class AllReduceSGD(Algorithm):
         if self.device_timer is None:  # A GPU keeps computing meanwhile.
             self.stats.communication_seconds += clock.now() - start
 
-    def _begin_round(self, num_samples: int, *, finishing: bool = False) -> Handle:
-        """Sends this rank's control counters and gradients. Returns the handle of the counters' all-reduce."""
-        handle = self._post_counters(self._counters(num_samples, finishing=finishing))
-        if num_samples > 0:  # Otherwise the counters must first show that the zeros are needed.
-            self._post_gradients()
-        return handle
+    # -- a round ---------------------------------------------------------------------------------------------------
 
-    def _counters(self, num_samples: int, *, finishing: bool) -> list[float]:
+    def _begin_round(self, own: Vote, num_samples: int, *, finishing: bool = False) -> ControlMessages:
+        """Sends this rank's control message."""
         divisor = self._loss_divisor if num_samples > 0 else 0
         counts = [num_samples**2, num_samples > 0, finishing, self._stop_wanted, divisor]
-        return [*counts, *self._contributions.own(num_samples)]
+        self._own_counters = [*counts, *self._contributions.own(num_samples)]
+        if not self._acts_like_ddp:
+            return self._post_control(None)
+        is_unweighted = self._weights_before_sending and not own.averages and self._buckets.is_in_flight
+        self._own_vote = own._replace(
+            learning_rates=sum(float(group["lr"]) for group in self.optimizer.param_groups),
+            sent_too_early=self._buckets.changed() is not None or is_unweighted,
+        )
+        return self._post_control(self._own_vote)
 
-    def _post_counters(self, counters: list[float]) -> Handle:
+    def _post_control(self, vote: Vote | None) -> ControlMessages:
         with self._timed("communication_seconds"):
-            own = torch.tensor(counters, dtype=torch.float64, device="cpu")
-            return self.communicator.average_async(own, self._name("tally"))
+            return ControlMessages(
+                self.communicator, self._name("tally"), self._own_counters, vote, self.gather_async
+            )
 
-    def _sums_of(self, counters: Handle) -> torch.Tensor:
+    def _wait_for(self, messages: ControlMessages) -> Round:
         with self._timed("blocked_seconds"):
-            return self._wait(counters) * self.communicator.size
+            return messages.read(self._wait(messages))
+
+    def _read(self, messages: ControlMessages) -> Round:
+        """Waits for all control messages, and discards gradients that were sent before they were final."""
+        agreed = self._wait_for(messages)
+        votes, own = agreed.votes, self._own_vote
+        cause, is_sure = irregularity(votes), is_regular(votes) and self._round >= _NUM_EXACT_ROUNDS
+        if self._votes_late and any(each.holds_mean for each in votes) and not is_sure:
+            self._have_diverged = all(each.holds_mean for each in votes) and samples_differ(votes)
+            agreed = self._wait_for(
+                self._post_control(self._with_current_sample(own) if own.holds_mean else own)
+            )
+        if cause := irregularity(agreed.votes) or cause:
+            self._stop_averaging_early(cause)
+        if (
+            any(each.holds_mean for each in votes)
+            and not is_regular(agreed.votes)
+            and self._buckets.compressors
+        ):
+            self.averages_early = (
+                False  # Sending every gradient twice would cost more than the overlap saves.
+            )
+            if not self._needs_own_gradients(agreed.votes):
+                self._buckets.keep_residuals()  # The step continues from the early mean.
+        if any(each.sent_too_early for each in votes):
+            self._discard_round()
+        return agreed
+
+    def _discard_round(self) -> None:
+        """Completes the all-reduces that any rank may have started, and ignores their means."""
+        self._post_gradients()
+        with self._timed("blocked_seconds"):
+            self._buckets.receive(self._wait)
 
     def _post_gradients(self) -> None:
         with self._timed("communication_seconds"):
             self._buckets.send_remaining()
 
-    def _complete_round(self, counters: Handle, num_samples: int) -> bool:
-        """Waits for the means and applies the same update on every rank. Returns whether all ranks were finishing."""
-        samples, num_finishing, num_stopping = self._place_means(self._sums_of(counters), num_samples)
-        self._end_round(num_samples, samples, stop_wanted=num_stopping > 0)
-        return num_finishing == self.communicator.size
+    def _update(self, agreed: Round, num_samples: int) -> None:
+        """Ends a round in which no rank only averages, with the same update on every rank.
 
-    def _place_means(self, sums: torch.Tensor, num_samples: int) -> tuple[int, int, int]:
-        """Puts the mean gradients in `.grad`. Returns the numbers of samples, finishing ranks and stop requests.
-
-        Args:
-            sums: the sums of all ranks' control counters.
+        A script's ranks that take different numbers of steps are at different points of their schedules. They update at
+        the mean of their learning rates, so that the replicas stay identical.
         """
-        counts, contributions = sums.split([_NUM_COUNTS, self._contributions.num_elements])
-        squares, num_contributing, num_finishing, num_stopping, divisors = map(round, counts.tolist())
-        samples = round(contributions[-1].item())
+        votes, groups = agreed.votes, self.optimizer.param_groups
+        own_learning_rates = [group["lr"] for group in groups]
+        if is_regular(votes):
+            if self._votes_late:
+                self._previous_sample = HostCopy(self._sample())
+            self._contributions.place(
+                [each.grad for each in self._trainable], agreed.contributions, num_samples
+            )
+        else:
+            self._place_means(self._weight_by_samples(agreed, num_samples), num_samples)
+        if self._acts_like_ddp:
+            for group, learning_rate in zip(groups, own_learning_rates, strict=True):
+                group["lr"] = learning_rate
+        if agreed.samples > 0:
+            if self.is_on_trial:
+                self.is_on_trial = False
+                are_equal = len({round(each.num_samples) for each in votes}) == 1
+                self.averages_early = are_equal and all(each.passes_trial for each in votes)
+            self._buckets.keep_residuals()
+            self._buckets.may_send_again = self.averages_early
+        rates_differ = agreed.samples > 0 and len({each.learning_rates for each in votes}) > 1
+        with self._contributions.at_mean_rates(agreed.contributions) if rates_differ else nullcontext():
+            self._end_round(num_samples, agreed.samples, stop_wanted=agreed.num_stopping > 0)
+
+    @property
+    def _weights_before_sending(self) -> bool:
+        return self._acts_like_ddp and not self._compression.is_none
+
+    def _weight_by_samples(self, agreed: Round, num_samples: int) -> Round:
+        """Weights unequal batches before they are compressed, because a later correction would be uncompressed."""
+        sizes = {round(each.num_samples) for each in agreed.votes} - {0}
+        if not self._weights_before_sending or len(sizes) < 2 or agreed.loss_divisors > 0:
+            return agreed
+        self._loss_divisor = max(sizes)
+        with torch.no_grad():
+            for gradient in self._gradients():
+                gradient.mul_(num_samples / self._loss_divisor)
+        return agreed._replace(loss_divisors=agreed.num_contributing * self._loss_divisor)
+
+    def _place_means(self, agreed: Round, num_samples: int) -> None:
+        """Sends the remaining gradients, and puts their means over all ranks' samples in `.grad`."""
+        samples, contributions = agreed.samples, agreed.contributions
+        num_contributing, divisors = agreed.num_contributing, agreed.loss_divisors
         if samples == 0:
             self._buckets.forget_ready()
-            return samples, num_finishing, num_stopping
+            return
         self._post_gradients()
         with self._timed("blocked_seconds"):
             averages = self._buckets.receive(self._wait)
@@ -240,7 +386,7 @@ class AllReduceSGD(Algorithm):
                 factor = self.communicator.size * divisors / (num_contributing * samples)
                 if factor != 1:
                     torch._foreach_mul_(averages, factor)
-            elif num_contributing * squares != samples**2:
+            elif num_contributing * agreed.squared_samples != samples**2:
                 self._correct_for_unequal_samples(averages, num_samples, samples)
             elif 0 < num_contributing < self.communicator.size:
                 torch._foreach_mul_(averages, self.communicator.size / num_contributing)
@@ -249,7 +395,6 @@ class AllReduceSGD(Algorithm):
             if self.parameters.device.type == "cuda":
                 self._own_sums[self._step_number] = self._sum_of_own()
                 self._own_sums.pop(self._step_number - 2, None)
-        return samples, num_finishing, num_stopping
 
     def _end_round(self, num_samples: int, samples: int, *, stop_wanted: bool) -> None:
         """Applies the mean gradient in `.grad`. `num_samples` counts this rank's samples, and `samples` those of all
@@ -285,6 +430,154 @@ class AllReduceSGD(Algorithm):
         """Adds the mean of (n b_i / sum_j b_j - 1) g_i, which is the sample-weighted mean minus the plain mean."""
         factor = self.communicator.size * num_samples / samples - 1.0
         torch._foreach_add_(averages, self._buckets.mean_of_scaled(factor))
+
+    # -- averaging at the end of backward(), as DDP does: see `EarlyAverage` ---------------------------------------
+
+    def after_accumulating(self, index: int) -> None:
+        if self.averages_early and not self.is_averaged:
+            try:
+                self._send_early(index)
+            except RankEndedError:  # See `average_gradients`.
+                self.averages_early = False
+
+    def average_gradients(self) -> None:
+        if not self.averages_early:
+            return
+        self._refuse_unready()
+        if not self._buckets.fit():
+            self.refuse_moved_parameters()
+        self._algorithm_group.begin_step(self)
+        try:
+            self._loss_divisor = 0
+            messages = self._begin_round(Vote(averages=1), 1)
+            self._post_gradients()
+            agreed = self._read(messages)
+        except RankEndedError:
+            # One rank may continue alone after training, for example for a saliency map. A step would still fail.
+            self.averages_early = False
+            return
+        if irregularity(agreed.votes):
+            self._discard_round()
+            return
+        self._place_means(agreed, 1)
+        self.is_averaged = True
+        self._remember_gradients()
+
+    def after_trial_pass(self) -> None:
+        self._num_trial_passes += 1
+        if not any(each.is_sparse for each in self._gradients()):  # The sample would miss their edits.
+            self._remember_gradients()
+
+    def before_accumulating(self) -> bool:
+        if not self.is_averaged:
+            return False
+        self.is_averaged = False
+        if not self._gradients_are_as_remembered():
+            self._own = []
+            return False  # The loop has cleared or changed the mean, and continues from that value.
+        # Continuing from this rank's own gradient keeps it available in case this step needs a different weighting.
+        self._restore_own(scale=1.0)
+        return True
+
+    def after_finish(self) -> None:
+        if self._mean_is_outdated:
+            self._mean_is_outdated = False
+            self.before_accumulating()
+
+    def _vote_of_step(self, num_samples: int) -> Vote:
+        holds_mean, self.is_averaged = self.is_averaged and num_samples > 0, False
+        own = Vote(
+            steps=1,
+            num_samples=num_samples,
+            holds_mean=holds_mean,
+            changed_buffers=self._buffers.have_changed(),
+            buffer_layout=self._buffers.layout(),
+            passes_trial=self.is_on_trial
+            and self._num_trial_passes == 1
+            and self._gradients_are_as_remembered(),
+        )
+        previous, self._previous_sample = self._previous_sample, None
+        if holds_mean and not self._votes_late:
+            return self._with_current_sample(own)
+        return with_sample(own, previous.wait()) if holds_mean and previous is not None else own
+
+    def _needs_own_gradients(self, votes: list[Vote]) -> bool:
+        """Returns whether the ranks give up the early mean. If all hold it, keeping it keeps the loop's edits."""
+        if is_regular(votes) or not (irregularity(votes) or self._buckets.compressors):
+            return False
+        some_lack_it = any(each.averages or (each.num_samples and not each.holds_mean) for each in votes)
+        return some_lack_it or not any(each.is_edited for each in votes)
+
+    def _take_back_mean(self, votes: list[Vote]) -> None:
+        if (scale := self._scale()) is None:
+            raise UsageError(
+                f"{irregularity(votes) or 'only some ranks averaged in backward()'}, and the mean gradient was edited "
+                "before that was known: put backward() inside `with optimizer.no_sync():`"
+            )
+        self._restore_own(scale=scale)
+
+    def _restore_own(self, *, scale: float) -> None:
+        """Puts this rank's own gradients back in place of the mean."""
+        for parameter, own in zip(self._trainable, self._own, strict=True):
+            if parameter.grad is not None:
+                parameter.grad = own if own is None or scale == 1.0 else own.mul_(scale)
+        self._own = []
+
+    def _stop_averaging_early(self, cause: str) -> None:
+        if self.averages_early and self._compression.is_none and self.communicator.rank == 0:
+            logger.warning(
+                "%s, so gradients are averaged in step() from now on: code before step(), such as clipping, sees "
+                "each rank's own gradients; put an extra backward pass inside optimizer.no_sync(), or give "
+                "DistributedOptimizer max_grad_norm to clip the mean",
+                cause,
+            )
+        self.averages_early = False
+
+    def _copy_changed_buffers(self, votes: list[Vote]) -> None:
+        can_copy = all(each.steps and each.buffer_layout == votes[0].buffer_layout for each in votes)
+        if can_copy and any(each.changed_buffers for each in votes):
+            name, device = self._name("buffers"), self.parameters.device
+            with self._timed("blocked_seconds"):
+                broadcast_tensors(self.communicator, self._buffers.tensors(), name, device)
+            self._buffers.accept()
+
+    def _with_current_sample(self, own: Vote) -> Vote:
+        is_edited = versions_of(self._gradients()) != self._placed or self._scale() is None
+        return with_sample(own, self._sample().cpu())._replace(is_edited=is_edited)
+
+    def _take_state_of_rank_0(self) -> None:
+        states = [self.optimizer.state.get(each, {}) for each in self._trainable]
+        tensors = [each for state in states for each in state.values() if isinstance(each, torch.Tensor)]
+        broadcast_tensors(self.communicator, [*self.parameters.buffers, *tensors], self._name("replicas"))
+
+    def _gradients(self) -> list[torch.Tensor]:
+        return [parameter.grad for parameter in self._trainable if parameter.grad is not None]
+
+    def _remember_gradients(self) -> None:
+        self._placed, self._placed_sample = versions_of(self._gradients()), self._sample()
+
+    def _gradients_are_as_remembered(self) -> bool:
+        return versions_of(self._gradients()) == self._placed and torch.equal(
+            self._sample(), self._placed_sample
+        )
+
+    def _sample(self) -> torch.Tensor:
+        """Returns a few thousand elements of the gradients, which reveal edits by `GradScaler.unscale_` or `.data`."""
+        gradients = self._gradients()
+        chosen = gradients[:: max(1, len(gradients) // _NUM_SAMPLED_TENSORS)]
+        parts = [each.as_strided((min(each.numel(), _NUM_SAMPLED_ELEMENTS),), (1,)) for each in chosen]
+        return (torch.cat(parts) if parts else torch.empty(0, device="cpu")).detach().double()
+
+    def _scale(self) -> float | None:
+        """Returns the factor by which the loop has scaled the mean, as unscaling and clipping do, or else None."""
+        now, placed = self._sample(), self._placed_sample
+        if now.shape != placed.shape:
+            return None
+        scale = float(now.norm() / placed.norm()) if placed.any() else 1.0
+        tolerance = 1e-2  # bfloat16 rounds this coarsely.
+        return scale if torch.dist(now, scale * placed) <= tolerance * now.norm() else None
+
+    # -- errors and state ------------------------------------------------------------------------------------------
 
     @property
     def _step_number(self) -> int:
@@ -326,7 +619,7 @@ class AllReduceSGD(Algorithm):
             raise RuntimeError("gradients are in flight: call step() first")
 
     def _state(self) -> dict[str, Any]:
-        state = states_of(self._buckets.compressors)
+        state = self._buckets.state_dict()
         return {"round": self._round, **state, "rests": state["rests"] | self._leftovers.residuals}
 
     def _restore(self, state: dict[str, Any]) -> None:
@@ -337,6 +630,7 @@ class AllReduceSGD(Algorithm):
         """Restores the residuals, whichever format has left them. An empty state resets them."""
         compressors, others = self._buckets.compressors, dict(state.get("rests", {}))
         own = {i: others.pop(i) for each in compressors for i in each.feedback.residuals if i in others}
+        self._buckets.keep_residuals()
         load_states(compressors, {**state, "rests": own})
         self._leftovers.restore(others)
 
@@ -348,3 +642,12 @@ class AllReduceSGD(Algorithm):
         super().close()
         for hook in self._hooks:  # Otherwise the next backward() would send gradients that no rank receives.
             hook.remove()
+
+
+class DropInAllReduce(AllReduceSGD, EarlyAverage):
+    """`AllReduceSGD` for a caller that reports the backward passes, so that they return the mean as under DDP.
+
+    A residual must not come from a scaled gradient, and compression must not multiply the messages of a loop that
+    accumulates. Compressed gradients are therefore sent during `backward()` only if the first step shows that the loop
+    does neither. That takes one more model size, with which a discarded message's residual is restored.
+    """

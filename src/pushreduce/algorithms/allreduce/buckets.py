@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate
+from typing import Any
 
 import torch
 from torch import nn
@@ -17,13 +18,14 @@ from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.algorithms.components.averaged_gradients import dense_gradient
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.compressors import Compressor, compressor_for
+from pushreduce.compression.compressors import Compressor, compressor_for, states_of
+from pushreduce.compression.error_feedback import ErrorFeedback, Tensors
 from pushreduce.compression.setting import Compression
 
 Wait = Callable[[Handle], torch.Tensor]
 _MAX_CHANGED_ROUNDS, _NUM_SAMPLED_ELEMENTS = 2, 1024
 _LARGE = 0.1
-"""The fraction of the mean parameter size from which a gradient is rounded, quantised or sparsified. The smaller ones,
+"""The fraction of the mean parameter size from which a gradient is compressed. The smaller ones,
 such as biases, are less than a tenth of the model together, and their scales may differ widely within one block.
 """
 
@@ -143,7 +145,7 @@ class GradientBuckets:
     Args:
         name: the prefix of the all-reduces' names.
         stats: counts the messages and their bytes.
-        compression: the format of the large gradients. A compressed bucket must not be sent twice in a round.
+        compression: the format of the large gradients.
         seed, may_overflow: see `compressor_for`.
         overlaps: whether buckets are sent during the backward pass. If not, splitting them only costs round trips.
     """
@@ -186,6 +188,9 @@ class GradientBuckets:
         self._bucket_of = {index: bucket for bucket in self._buckets for index in bucket.indices}
         self.ready: set[int] = set()
         """The indices of the parameters whose gradients have been added in this round."""
+        self.may_send_again = False
+        """Whether a compressed message may be discarded. Each then starts from the state at `keep_residuals`."""
+        self._kept: dict[Compressor, dict[str, Any]] = {}
 
     @property
     def is_in_flight(self) -> bool:
@@ -258,7 +263,26 @@ class GradientBuckets:
         waits = [bucket.average_scaled(factor) for bucket in self._buckets]
         return self._in_order([wait() for wait in waits])
 
+    def keep_residuals(self) -> None:
+        """Makes the compressors' current state final, because an update uses the last messages."""
+        self._kept.clear()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the compressors' state, without the effect of messages that no update has used."""
+        state = states_of(self.compressors)
+        for kept in self._kept.values():
+            state["rests"] |= kept["rests"]
+        return state
+
     def _send(self, bucket: Bucket) -> None:
+        if (compressor := bucket.compressor) is not None and self.may_send_again:
+            if compressor in self._kept:
+                compressor.load_state_dict(self._kept[compressor])
+            else:
+                state = compressor.state_dict()
+                self._kept[compressor] = state | {
+                    "rests": {i: each.clone() for i, each in state["rests"].items()}
+                }
         self._stats.bytes_sent += bucket.send()
         self._stats.messages += 1
 
@@ -283,3 +307,43 @@ def _sample_of(gradient: torch.Tensor | None) -> torch.Tensor:
 
 def _version_of(gradient: torch.Tensor | None) -> int:
     return 0 if gradient is None or gradient.is_inference() else gradient._version
+
+
+class LeftoverResiduals:
+    """Saved residuals for which there is no compressor.
+
+    They have all-reduces of their own. A bucket that left during `backward()` may be discarded, sent twice or unscaled.
+
+    Args:
+        name: the prefix of the all-reduces' names.
+    """
+
+    def __init__(self, communicator: Communicator, parameters: Sequence[nn.Parameter], name: str) -> None:
+        self._communicator, self._parameters, self._name = communicator, parameters, name
+        self.residuals: dict[int, torch.Tensor] = {}
+        """The residuals by parameter index, in their parameters' shapes."""
+        self._are_averaged = False
+
+    def restore(self, saved: Tensors) -> None:
+        """Replaces the residuals by copies of saved ones. All ranks must have them for the same parameters."""
+        own = {index: self._parameters[index] for index in saved}
+        self.residuals = {
+            index: each.new_empty(each.shape, dtype=torch.promote_types(each.dtype, torch.float32))
+            for index, each in own.items()
+        }
+        ErrorFeedback(own, self.residuals).restore(saved)
+        self._are_averaged = False
+
+    def add_to_gradients(self, wait: Wait) -> None:
+        """Moves the mean residuals into `.grad`, except for parameters without a gradient. It is collective."""
+        if not self._are_averaged:
+            handles = [
+                self._communicator.average_async(each, f"{self._name}.{index}", out=each)
+                for index, each in self.residuals.items()
+            ]
+            for handle in handles:
+                wait(handle)
+            self._are_averaged = True
+        for index in list(self.residuals):
+            if (gradient := self._parameters[index].grad) is not None:
+                gradient.detach().add_(self.residuals.pop(index))

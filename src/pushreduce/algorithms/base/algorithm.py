@@ -10,22 +10,18 @@ from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 import torch
 from torch import nn
 
-from pushreduce._compat.formats.checkpoints import migrate_algorithm_state
-from pushreduce._compat.formats.version import with_format
 from pushreduce.algorithms.base.consensus_buffers import average_buffers
-from pushreduce.algorithms.base.deferred_update import DeferredUpdate
-from pushreduce.algorithms.base.device_timer import DeviceTimer
 from pushreduce.algorithms.base.finite import FiniteCheck
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.local_update import LocalUpdater, refuse_closure
-from pushreduce.algorithms.base.progress import Progress, Stats, Timed
+from pushreduce.algorithms.base.progress import DeviceTimer, Progress, Stats, Timed
 from pushreduce.algorithms.base.trainable_set import TrainableSet
-from pushreduce.algorithms.base.unfinished import Unfinished
 from pushreduce.algorithms.base.waiting import Waits, until
 from pushreduce.communication.interface.broadcast import broadcast_differing
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.host_copy import LateReads
+from pushreduce.settings.format_version import Content, Migrations, check_format, migrate, with_format
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -447,3 +443,81 @@ class Algorithm(ABC):
             raise RuntimeError(_IN_CONSENSUS)
         if self._closed:
             raise RuntimeError("the algorithm has been closed: create a new one")
+
+
+def migrate_algorithm_state(state: Content) -> Content:
+    """Returns a result of `Algorithm.state_dict()` in the current format. The tensors are not copied.
+
+    Raises:
+        FormatError: the format is too new.
+    """
+    version = check_format(state, "the algorithm's state", unversioned=2 if "num_steps" in state else 1)
+    return with_format(migrate(state, version, _STATE_MIGRATIONS))
+
+
+def _state_from_format_1(state: Content) -> Content:
+    """Converts the states of SGD-AR and of ranks that do not lead their host. The others did not change."""
+    if "round" not in state:
+        return {"num_steps": 0, **state}
+    # SGD-AR takes one round per step, and it had no error feedback because it could not round gradients.
+    return {"num_steps": state["round"], "rests": {}, **state}
+
+
+_STATE_MIGRATIONS: Migrations = {1: _state_from_format_1}
+
+
+class Unfinished:
+    """Tracks one algorithm's steps and `finish()` calls. It outlives the algorithm, because it is read at exit."""
+
+    def __init__(self) -> None:
+        self._num_steps, self._is_finished = 0, False
+
+    def count_step(self) -> None:
+        """Records a step. From then on, other ranks may wait for this rank's next step."""
+        self._num_steps += 1
+        self._is_finished = False
+
+    def finish(self) -> None:
+        """Records that no rank waits for this one until it takes another step."""
+        self._is_finished = True
+
+    @property
+    def has_steps(self) -> bool:
+        """Whether steps have been taken since the last `finish()`."""
+        return self._num_steps > 0 and not self._is_finished
+
+    def describe(self) -> str:
+        """Returns the message for `Communicator.at_end`, which is empty if the algorithm has been finished."""
+        if self._is_finished:
+            return ""
+        steps = "1 step" if self._num_steps == 1 else f"{self._num_steps} steps"
+        return f"ended without finish() after {steps}: call finish() or consensus() on every rank"
+
+
+class DeferredUpdate:
+    """The change that `Algorithm.assist` would have made to the parameters.
+
+    Between two steps the parameters must stay as they are: autograd may be using them, or the script may have swapped
+    in other weights for an evaluation.
+    """
+
+    def __init__(self) -> None:
+        self._change: torch.Tensor | None = None
+
+    @contextmanager
+    def collecting(self, parameters: FlatParameters, weights: torch.Tensor) -> Iterator[None]:
+        """Redirects all reads and writes of `parameters` to `weights`, and remembers how `weights` changed.
+
+        Args:
+            weights: a new payload that holds the weights as the algorithm last saw them.
+        """
+        change = -weights if self._change is None else self._change.sub_(weights)
+        with parameters.redirected_to(weights):
+            yield
+        self._change = change.add_(weights)
+
+    def apply_to(self, parameters: FlatParameters) -> None:
+        """Adds the collected change, if there is one."""
+        if self._change is not None:
+            parameters.add_(self._change)
+            self._change = None

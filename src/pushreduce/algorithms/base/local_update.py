@@ -68,6 +68,23 @@ class LocalUpdater:
             norm = torch.nn.utils.get_total_norm(self._gradients())
             torch.nn.utils.clip_grads_with_norm_(self._parameters, self.max_grad_norm, norm)
 
+    def unscale(self, scale: torch.Tensor | None, found_inf: torch.Tensor | None) -> bool:
+        """Applies the two values that a script's own `GradScaler` hands to the optimizer that it steps.
+
+        Returns:
+            False if the gradients have overflowed, in which case they are dropped.
+        """
+        parameters = (each for group in self._optimizer.param_groups for each in group["params"])
+        if found_inf is not None and found_inf.item():
+            for parameter in parameters:
+                parameter.grad = None
+            return False
+        if scale is not None:
+            inverse = scale.double().reciprocal().float()
+            for gradient in (each.grad for each in parameters if each.grad is not None):
+                gradient.mul_(inverse.to(gradient.device))
+        return True
+
     def unscale_and_check(self) -> bool:
         """Unscales the gradients before they are averaged. Returns False if this rank's gradient is to be skipped."""
         if self.scaler is not None:

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.algorithms.components.counted_message import CountedMessage
+from pushreduce.algorithms.components.control_counters import CountedMessage
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.compression.error_feedback import views_of

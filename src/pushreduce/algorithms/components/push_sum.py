@@ -14,9 +14,7 @@ from contextlib import contextmanager
 
 import torch
 
-from pushreduce.algorithms.base.device_timer import DeviceTimer
-from pushreduce.algorithms.base.phases import phase
-from pushreduce.algorithms.base.progress import Stats, Timed
+from pushreduce.algorithms.base.progress import DeviceTimer, Stats, Timed, phase
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.round_counters import RoundCounters
 from pushreduce.communication.interface.communicator import Communicator

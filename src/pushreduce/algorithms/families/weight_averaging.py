@@ -20,8 +20,7 @@ from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
-from pushreduce.algorithms.components.control_counters import ControlCounters, check_num_ranks
-from pushreduce.algorithms.components.counted_message import CountedMessage
+from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage, check_num_ranks
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.compressors import Compressor, load_states, states_of

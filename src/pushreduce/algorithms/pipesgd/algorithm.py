@@ -31,8 +31,7 @@ from torch import nn
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import GradientPayload
-from pushreduce.algorithms.components.control_counters import ControlCounters
-from pushreduce.algorithms.components.counted_message import CountedMessage
+from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage
 from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.pipesgd.damping import Damping
 from pushreduce.algorithms.pipesgd.look_ahead import LookAhead

@@ -38,8 +38,7 @@ from torch import nn
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions, dense_gradient, own_gradients
-from pushreduce.algorithms.components.control_counters import ControlCounters
-from pushreduce.algorithms.components.counted_message import CountedMessage
+from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage
 from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
 from pushreduce.communication.interface.communicator import Communicator, Handle

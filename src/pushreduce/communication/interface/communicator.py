@@ -16,10 +16,9 @@ from typing import Any, NoReturn, Protocol
 
 import torch
 
-from pushreduce.communication.interface.byte_channel import ByteChannel
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
-from pushreduce.communication.interface.side_channel import SideChannel
+from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat
 

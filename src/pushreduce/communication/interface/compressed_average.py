@@ -8,17 +8,23 @@ cross each rank's link. The difference is that each error arises on one known ra
 A sparse format has only the second stage, in which every rank sends the whole chunk to all others.
 
 Several chunks are in flight at once, so that some are encoded or decoded while others are being sent.
+
+Each message ends with a checksum, which consists of tensor operations so that the message need not leave its GPU.
+It is a weighted sum of the message's 32-bit words. Within a row of 1024 words, the weights are distinct odd numbers,
+and the sum is exact in float64. The rows' sums get random weights, modulo 2^64. It therefore detects any change to one
+word, any two flipped bits in a row, and misplaced or missing parts. It is no protection against deliberate changes.
 """
 
 from __future__ import annotations
 
+import random
 import zlib
 from collections.abc import Iterator
+from functools import cache
 
 import torch
 
 from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_BYTES
-from pushreduce.communication.interface.checksum import checksum
 from pushreduce.communication.interface.errors import CorruptMessageError
 from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat, scratch
 
@@ -29,6 +35,8 @@ _WORD_BYTES = 8
 
 _spare_buffers: list[torch.Tensor] = []
 """CPU memory for the messages of a chunk, which later averages use again. `pop` and `append` are thread-safe."""
+
+_ROW_WORDS = 1024
 
 
 class CompressedAverage:
@@ -230,3 +238,25 @@ def _span(vector: torch.Tensor) -> tuple[int, int]:
     start = int(vector.storage_offset())
     end = start + (len(vector) - 1) * vector.stride(0) + 1
     return start * vector.element_size(), end * vector.element_size()
+
+
+def checksum(data: torch.Tensor) -> torch.Tensor:
+    """Returns the checksum of `data`, a uint8 vector whose length is a multiple of 4, as an int64 scalar."""
+    words = data.view(torch.int32)
+    num_rows = max(1, -(-len(words) // _ROW_WORDS))
+    rows = scratch("checksum", words, num_rows * _ROW_WORDS, torch.float64)
+    rows[: len(words)].copy_(words)
+    rows[len(words) :].zero_()
+    of_words, of_rows = _weights(1 << (num_rows - 1).bit_length(), data.device)
+    return torch.mv(rows.view(num_rows, _ROW_WORDS), of_words).long().mul_(of_rows[:num_rows]).sum()
+
+
+@cache
+def _weights(num_rows: int, device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
+    generator = random.Random(0)
+    of_words = list(range(1, 2 * _ROW_WORDS, 2))
+    of_rows = [generator.getrandbits(63) | 1 for _ in range(num_rows)]
+    return (
+        torch.tensor(of_words, dtype=torch.float64, device=device),
+        torch.tensor(of_rows, dtype=torch.int64, device=device),
+    )

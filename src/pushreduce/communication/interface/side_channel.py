@@ -1,7 +1,9 @@
-"""A channel for small messages that do not queue behind an algorithm's transfers.
+"""Channels for messages that do not queue behind an algorithm's transfers.
 
-It carries a user's own collective calls, such as averaging a metric. It also lets a rank see why the others have not
-arrived yet: every rank publishes a small status, which the others can read without its cooperation.
+The side channel carries a user's own collective calls, such as averaging a metric. It also lets a rank see why the
+others have not arrived yet: every rank publishes a small status, which the others can read without its cooperation.
+
+The byte channel carries point-to-point messages for background work, such as copying checkpoints to other hosts.
 """
 
 from __future__ import annotations
@@ -51,3 +53,23 @@ class SideChannel(ABC):
     @abstractmethod
     def statuses(self) -> dict[int, Any]:
         """Returns the latest known status of each other rank that has published one. It may be out of date."""
+
+
+class ByteChannel(ABC):
+    """One rank's end of a channel that is independent of all other communication.
+
+    No method blocks, and any one thread at a time may use the channel. The messages from one rank to another arrive in
+    the order in which they were sent. The channel has no flow control, so a sender must limit the data in flight, for
+    example by waiting for acknowledgements. It lasts until the process exits, when unread messages are dropped.
+    """
+
+    @abstractmethod
+    def send(self, to: int, message: bytes) -> None:
+        """Starts sending a message of at most a few megabytes to another rank."""
+
+    @abstractmethod
+    def receive(self) -> list[tuple[int, bytes]]:
+        """Returns the messages that have arrived since the last call, each with its sender.
+
+        Messages may advance in either direction only during this call, so call it regularly while any are in flight.
+        """

@@ -8,7 +8,7 @@ from collections import deque
 import mpi4py
 import numpy as np
 
-from pushreduce.communication.interface.byte_channel import ByteChannel
+from pushreduce.communication.interface.side_channel import ByteChannel
 from pushreduce.communication.runtime.health import shutdown
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.

@@ -4,28 +4,29 @@ from __future__ import annotations
 
 import math
 import os
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
 import torch
 
-from pushreduce.communication.interface.byte_channel import ByteChannel
 from pushreduce.communication.interface.communicator import Clock, Communicator, Handle, HostSplit
 from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.errors import NoLockedVectorsError
 from pushreduce.communication.interface.mailbox import Mailbox
-from pushreduce.communication.interface.side_channel import SideChannel
+from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.runtime import waiting
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
 from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.status_channel import StatusChannel
 from pushreduce.communication.runtime.waiting import SingleRankHandle, WallClock
 from pushreduce.communication.torch_distributed import codec, links
-from pushreduce.communication.torch_distributed.channels import TorchByteChannel, TorchSideChannel
+from pushreduce.communication.torch_distributed.links import Links
 from pushreduce.communication.torch_distributed.mailbox import PointToPointMailbox
 from pushreduce.communication.torch_distributed.operations import Operation
-from pushreduce.communication.torch_distributed.ranks import Ranks
+from pushreduce.communication.torch_distributed.ranks import Gathering, Ranks
 from pushreduce.communication.torch_distributed.scheduler import Scheduler
 
 TIME_LIMIT_VARIABLE = "PUSHREDUCE_TIME_LIMIT_SECONDS"
@@ -168,3 +169,25 @@ class _Handle:
             self._operation = None
             self._communicator._outstanding.discard(operation.name)
         return self._result
+
+
+class TorchSideChannel(StatusChannel):
+    """A `SideChannel` over the links for small messages."""
+
+    def gather_async(self, header: bytes) -> Gathering:
+        gathering: Gathering = self._ranks.gather_async(header)
+        return gathering
+
+
+class TorchByteChannel(ByteChannel):
+    """A `ByteChannel` with connections of its own, so that small messages do not wait behind its long ones."""
+
+    def __init__(self, ranks: Ranks) -> None:
+        self._inbox: deque[tuple[int, bytes]] = deque()
+        self._links = Links(ranks.new_gloo_group(), lambda *message: self._inbox.append(message))
+
+    def send(self, to: int, message: bytes) -> None:
+        self._links.send(to, message)
+
+    def receive(self) -> list[tuple[int, bytes]]:
+        return [self._inbox.popleft() for _ in range(len(self._inbox))]

@@ -66,8 +66,8 @@ def _start(job: Launch) -> Ranks:
     """Connects the ranks, and starts watching them."""
     global _world, _aborts
     from pushreduce.communication.torch_distributed import bootstrap
+    from pushreduce.communication.torch_distributed.bootstrap import check_elastic_store
     from pushreduce.communication.torch_distributed.ranks import Ranks, Topics
-    from pushreduce.communication.torch_distributed.store import check_elastic_store
 
     check_elastic_store()
     if job.rank >= job.num_ranks:
@@ -114,9 +114,9 @@ def seconds_to_start() -> float:
 def _meet(job: Launch) -> tuple[Any, list[str]]:
     """Returns the connected `Topics` of this rank, and the address of every rank."""
     from pushreduce.communication.torch_distributed import bootstrap
+    from pushreduce.communication.torch_distributed.bootstrap import open_store
     from pushreduce.communication.torch_distributed.groups import Groups
     from pushreduce.communication.torch_distributed.ranks import Topics
-    from pushreduce.communication.torch_distributed.store import open_store
 
     seconds = seconds_to_start()
     store, store_host = open_store(job, seconds)

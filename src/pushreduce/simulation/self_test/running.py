@@ -12,11 +12,11 @@ import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
-from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.oracles.global_view import Event
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.worker import build_algorithm
 from pushreduce.simulation.replay import Recording, replay_recording
 from pushreduce.simulation.self_test.checks import Check
 from pushreduce.simulation.self_test.problem import Regression
@@ -127,7 +127,7 @@ def _build(check: Check, communicator: Communicator, device: torch.device, event
     optimizer = build_optimizer(_OPTIMIZER, model)
     for group in optimizer.param_groups:
         group["lr"] = _LEARNING_RATE
-    return algorithms.build(
+    return build_algorithm(
         check.spec.name,
         model,
         optimizer,

@@ -11,7 +11,7 @@ before they are used.
 The leading number counts checkpoints, not steps. If the newest checkpoint is damaged, the run resumes from an earlier
 step, and the checkpoints that it then writes must still sort after the damaged one.
 
-`draft.py` writes the files, `verified_files.py` verifies them, and `training/run_state.py` collects a rank's state.
+`draft.py` writes the files, `verified_files.py` verifies them, and `training/run.py` collects a rank's state.
 The caller must complete all in-flight communication with `algorithm.finish()` before it saves.
 """
 
@@ -30,10 +30,9 @@ from typing import Any
 
 import torch
 
-from pushreduce._compat.formats.checkpoints import migrate_manifest
-from pushreduce._compat.formats.version import with_format
 from pushreduce.communication.interface.agreement import agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.settings.format_version import with_format
 from pushreduce.training.checkpointing.draft import (
     CONSENSUS,
     MANIFEST,
@@ -41,6 +40,7 @@ from pushreduce.training.checkpointing.draft import (
     Draft,
     cannot_save,
     checksum_path,
+    migrate_manifest,
 )
 from pushreduce.training.checkpointing.names import complete_checkpoints
 from pushreduce.training.checkpointing.verified_files import (

@@ -19,6 +19,7 @@ from typing import Any
 
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.settings.atomic_file import sync_directory
+from pushreduce.settings.format_version import Content, Migrations, check_format, migrate, with_format
 from pushreduce.training.checkpointing.names import complete_checkpoints
 from pushreduce.training.checkpointing.verified_files import save_state, write_sealed_json
 
@@ -165,3 +166,30 @@ def cannot_save(rank: int, path: Path, error: OSError) -> CheckpointError:
         f"rank {rank} cannot save {path} ({error.strerror}): fix the problem, then rerun with --resume "
         "(the earlier checkpoints are intact)"
     )
+
+
+def migrate_manifest(manifest: Content, source: object) -> Content:
+    """Returns the manifest in the current format.
+
+    A manifest of format 1 keeps its key "files", which holds the checksums that later formats store in separate files.
+
+    Raises:
+        FormatError: the format is too new.
+    """
+    version = check_format(manifest, source, unversioned=2 if "mark" in manifest else 1)
+    return with_format(migrate(manifest, version, _MANIFEST_MIGRATIONS))
+
+
+def _manifest_from_format_1(manifest: Content) -> Content:
+    if "worker_of_rank" in manifest:
+        return manifest
+    return {**manifest, "worker_of_rank": list(range(manifest["num_ranks"]))}
+
+
+def _manifest_from_format_2(manifest: Content) -> Content:
+    """Fills in two entries that format 3 requires. A run that lacks them had no option to change them."""
+    facts = {"channels_last": False, "decay_norms_and_biases": True, **manifest["facts"]}
+    return {**manifest, "facts": facts}
+
+
+_MANIFEST_MIGRATIONS: Migrations = {1: _manifest_from_format_1, 2: _manifest_from_format_2}

@@ -1,6 +1,6 @@
 """Splits the time of each training step into loading, computing, updating, communicating and being blocked.
 
-A CPU's phases are timed by the communicator's clock. A GPU's are timed by events (`algorithms/base/device_timer.py`),
+A CPU's phases are timed by the communicator's clock. A GPU's are timed by events (`algorithms/base/progress.py`),
 and are known only once the GPU has finished the step.
 """
 
@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.algorithms.base.device_timer import DeviceTimer
+from pushreduce.algorithms.base.progress import DeviceTimer
 
 Times = dict[str, float]
 """The seconds of each phase of one step, under their names in `StepFacts`. One that did not occur may be missing."""

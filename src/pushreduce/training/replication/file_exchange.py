@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Any, BinaryIO
 
-from pushreduce.communication.interface.byte_channel import ByteChannel
+from pushreduce.communication.interface.side_channel import ByteChannel
 
 MIN_CHUNK_BYTES, MAX_CHUNK_BYTES = 1 << 16, 1 << 22
 _DELAY_SECONDS, _URGENT_DELAY_SECONDS = 0.01, 0.25

@@ -19,11 +19,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from pushreduce._compat.formats.checkpoints import migrate_manifest
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.settings.atomic_file import atomic_file, sync_directory
-from pushreduce.training.checkpointing.draft import CONSENSUS, MANIFEST, checksum_path
+from pushreduce.training.checkpointing.draft import CONSENSUS, MANIFEST, checksum_path, migrate_manifest
 from pushreduce.training.checkpointing.verified_files import (
     find_file_damage,
     read_sealed_json,

@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from pushreduce._compat.formats.settings import migrate_settings
 from pushreduce.settings.file import load_values
 from pushreduce.settings.section import documented_option
 from pushreduce.training.reporting.run_metadata import RunMetadata
 from pushreduce.training.reporting.summary import Summary, shown_rows
+from pushreduce.training.settings.migrations import migrate_settings
 from pushreduce.training.settings.run import all_rules, run_settings, settings_class
 
 # Each entry has a key of summary.json, a heading and a format.

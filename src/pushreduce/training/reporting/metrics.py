@@ -15,11 +15,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-from pushreduce._compat.formats.old_keys import evaluation_with_old_keys
-from pushreduce._compat.formats.results import migrate_records
-from pushreduce._compat.formats.version import with_format
 from pushreduce.settings.atomic_file import atomic_file
+from pushreduce.settings.format_version import with_format
 from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
+from pushreduce.training.reporting.migrations import evaluation_with_old_keys, migrate_records
 from pushreduce.training.reporting.run_metadata import RunMetadata
 
 if TYPE_CHECKING:  # That module imports torch.

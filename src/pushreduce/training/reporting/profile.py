@@ -1,7 +1,7 @@
 """Profiles a few steps with `torch.profiler` and writes the trace to RUN_DIR/profile.
 
 Perfetto, Chrome and TensorBoard's profiler plugin can open the trace. The loop and the algorithms label the phases of a
-step with `algorithms/base/phases.py`.
+step with `algorithms/base/progress.py`.
 """
 
 from __future__ import annotations

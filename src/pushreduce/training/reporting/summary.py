@@ -14,11 +14,15 @@ from typing import Any, TextIO
 
 import numpy as np
 
-from pushreduce._compat.formats.old_keys import summary_with_old_keys
-from pushreduce._compat.formats.results import FORMAT_1_DECLARED, migrate_records, migrate_summary
-from pushreduce._compat.formats.version import with_format
 from pushreduce.settings.atomic_file import write_atomically
+from pushreduce.settings.format_version import with_format
 from pushreduce.training.reporting.metrics import Record
+from pushreduce.training.reporting.migrations import (
+    FORMAT_1_DECLARED,
+    migrate_records,
+    migrate_summary,
+    summary_with_old_keys,
+)
 from pushreduce.training.reporting.run_metadata import RunMetadata
 
 PHASES = ("loading", "compute", "local_update", "communication", "blocked")

@@ -17,11 +17,11 @@ from typing import Any
 
 import numpy as np
 
-from pushreduce._compat.formats.old_keys import hyperparameters_with_old_keys, tensorboard_tags
 from pushreduce.algorithms.base.spec import Quantity
 from pushreduce.training.reporting.append_only_file import OnFailure
 from pushreduce.training.reporting.event_file import cut_events, open_events
 from pushreduce.training.reporting.metrics import Record
+from pushreduce.training.reporting.migrations import hyperparameters_with_old_keys, tensorboard_tags
 from pushreduce.training.reporting.run_metadata import RunMetadata
 from pushreduce.training.reporting.summary import PHASES
 from pushreduce.workloads.interface import Samples, TextSamples

@@ -9,7 +9,7 @@ from dataclasses import asdict
 from typing import Any
 
 from pushreduce import algorithms
-from pushreduce._compat.formats.version import FORMAT_KEY
+from pushreduce.settings.format_version import FORMAT_KEY
 from pushreduce.training.reporting.append_only_file import OnFailure
 from pushreduce.training.reporting.progress_bar import ProgressBar
 from pushreduce.training.reporting.run_metadata import RunMetadata

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, get_type_hints
 
 from pushreduce import algorithms, recipes
-from pushreduce._compat.formats.settings import migrate_settings
 from pushreduce.settings.command_line import Parser, add_settings, from_word, metavar_of, with_values
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.file import UnreadableFileError, dataclass_from_yaml, read_text
@@ -27,6 +26,7 @@ from pushreduce.settings.section import (
     leaves,
     option,
 )
+from pushreduce.training.settings.migrations import migrate_settings
 from pushreduce.training.settings.run import (
     Settings,
     check,

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from pushreduce import algorithms, workloads
-from pushreduce._compat.formats.settings import migrate_settings
 from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.settings import file as settings_file
 from pushreduce.settings import section
 from pushreduce.settings.section import OnlyWith, Section, SettingsError, SharedSection, leaves
 from pushreduce.training.settings.emulation import EmulationSettings
+from pushreduce.training.settings.migrations import migrate_settings
 from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.training.settings.training import TrainingSettings
 from pushreduce.workloads.settings import DataSettings

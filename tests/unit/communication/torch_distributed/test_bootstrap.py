@@ -12,8 +12,10 @@ from pushreduce.communication.torch_distributed.bootstrap import (
     Greeting,
     choose_addresses,
     exchange_greetings,
+    first_slurm_host,
+    is_elastic,
+    store_address,
 )
-from pushreduce.communication.torch_distributed.store import first_slurm_host, is_elastic, store_address
 
 
 def greeting(host="a", route=None, chosen="", nonce="", **interfaces):

@@ -19,7 +19,7 @@ import torch
 from horovod.common.exceptions import HorovodInternalError
 
 from pushreduce.communication.mpi.helper_thread import HelperThread
-from pushreduce.communication.runtime.devices.side_stream import SideStream
+from pushreduce.communication.runtime.devices.gpus import SideStream
 from pushreduce.communication.runtime.health import shutdown
 
 Steps = Iterator[Callable[[], bool]]

@@ -1,4 +1,4 @@
-"""The GPUs that this process can use.
+"""The GPUs that this process can use, and streams on them that do not queue behind a step's computation.
 
 `torch.cuda.device_count()` asks the driver's management library, so it also counts GPUs on which CUDA cannot start,
 for example because the driver is too old. Any other call to `torch.cuda` would then raise an error.
@@ -6,7 +6,12 @@ for example because the driver is too old. Any other call to `torch.cuda` would 
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
 import torch
+
+_HIGH_PRIORITY = -1
 
 
 def num_usable_gpus() -> int:
@@ -30,3 +35,42 @@ def gpu_of(local_rank: int) -> torch.device | None:
     count = num_usable_gpus()
     # Slurm may show each rank only its own GPU.
     return torch.device("cuda", local_rank % count) if count else None
+
+
+class SideStream:
+    """A stream of high priority on `device`. On the CPU there is none, and the work in its blocks runs at once.
+
+    PyTorch reuses a freed tensor's memory without regard to other streams. Keep every tensor that was allocated outside
+    a block and used inside it until a `mark` after the block has been reached.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._stream = torch.cuda.Stream(device, priority=_HIGH_PRIORITY) if device.type == "cuda" else None
+
+    @contextmanager
+    def at_once(self) -> Iterator[None]:
+        """Queues the block's work on this stream. Its inputs must be complete, or come from this stream."""
+        if self._stream is None:
+            yield
+            return
+        with torch.cuda.device(self._device), torch.cuda.stream(self._stream):
+            yield
+
+    @contextmanager
+    def after_queued_work(self) -> Iterator[None]:
+        """Queues the block's work on this stream, after the work that the current stream has been given so far."""
+        if self._stream is not None:
+            self._stream.wait_stream(torch.cuda.current_stream(self._device))
+        with self.at_once():
+            yield
+
+    def mark(self) -> Callable[[], bool]:
+        """Returns a function that tells, without blocking, whether the work queued here so far is complete."""
+        return (lambda: True) if self._stream is None else self._stream.record_event().query
+
+
+def synchronise(device: torch.device) -> None:
+    """Waits until the device has finished its work, so that a clock can time it."""
+    if device.type == "cuda":
+        torch.cuda.synchronize(device)

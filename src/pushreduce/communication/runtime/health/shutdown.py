@@ -1,7 +1,14 @@
 """Ends a process without leaving other ranks waiting: normally, on bad input, on an exception, or by an abort.
 
 This module manages exit codes, the exception hook, the clean-up before the backend stops, and reports of unfinished
-work. `exit_barrier.py` makes exiting ranks wait for each other, and `stop_signals.py` handles signals.
+work. `stop_signals.py` handles signals.
+
+Exiting ranks wait for each other at the `ExitBarrier`, which has its own communicator. They may legitimately arrive at
+very different times, for example while the last one writes a file. The protocol is:
+
+1. A rank that has waited for a while announces that it has arrived, and which work it has left unfinished.
+2. A rank that is blocked elsewhere reports this to the ranks that have arrived.
+3. If work is unfinished and all ranks that have not arrived are blocked, they must be waiting for that work.
 """
 
 from __future__ import annotations
@@ -17,10 +24,10 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, NoReturn
 
+from pushreduce import patches
 from pushreduce.communication.interface.errors import TimeLimitError, UsageError
 from pushreduce.communication.runtime import backend, emulated_host
 from pushreduce.communication.runtime.health import heartbeat
-from pushreduce.communication.runtime.health.exit_barrier import ExitBarrier
 from pushreduce.settings.section import BAD_INPUT
 
 SECONDS_TO_FORWARD = 0.5
@@ -35,6 +42,8 @@ _exit_code: object = None
 """The argument of `sys.exit`, if it has been called."""
 _exit_barrier: ExitBarrier | None = None
 """The exit barrier of all ranks. It is None before start-up and after shutdown."""
+
+_PAUSE_SECONDS = 1e-3
 
 
 def install_exit_barrier(world: Any) -> None:
@@ -98,18 +107,15 @@ def install_exception_hook(*, usage_errors_in_one_line: bool = False) -> None:
 
     sys.excepthook = end
     threading.excepthook = end_thread
-    sys.exit = _exit  # SystemExit never reaches an exception hook.
+    patches.install("sys:exit", _exit)  # SystemExit never reaches an exception hook.
 
 
-_python_exit = sys.exit
-
-
-def _exit(status: Any = None, /) -> NoReturn:
+def _exit(original: Callable[[Any], NoReturn], status: Any = None, /) -> NoReturn:
     """Replaces `sys.exit` and records the exit code for `shut_down`."""
     global _exit_code
     if threading.current_thread() is threading.main_thread():  # Elsewhere it ends only the thread.
         _exit_code = status
-    _python_exit(status)
+    original(status)
 
 
 def before_shut_down(action: Callable[[], object], *, first: bool = False) -> None:
@@ -129,7 +135,7 @@ def at_end(left_undone: Callable[[], str]) -> None:
 
 
 def shut_down() -> None:
-    """Waits for all ranks and stops the backend. It is collective and idempotent."""
+    """Waits for all ranks, stops the backend and undoes all patches. It is collective and idempotent."""
     if _exit_barrier is not None:
         _wait_for_all()
     for actions in (_first_at_shut_down, _before_shut_down):
@@ -137,6 +143,7 @@ def shut_down() -> None:
             actions.pop()()
     backend.current().stop()
     heartbeat.announce_exit()
+    patches.undo_all()
 
 
 def _wait_for_all() -> None:
@@ -194,3 +201,95 @@ def say(message: str) -> None:
     sys.stdout.flush()
     sys.stderr.write(message + "\n")
     sys.stderr.flush()
+
+
+class ExitBarrier:
+    """One rank's side of the exit barrier. The constructor is collective.
+
+    Args:
+        world: mpi4py's communicator of all ranks, or an object with the same methods. It is duplicated.
+    """
+
+    def __init__(self, world: Any) -> None:
+        self._ranks = world.Dup()
+        self._all_ranks = frozenset(range(world.size))
+        self._arrived: dict[int, str] = {}  # the ranks at the barrier, with their unfinished work
+        self._waiting: set[int] = set()  # the ranks that have told this one that they are blocked
+        self._notified: set[int] = set()  # the ranks that this one has told that it is blocked
+        self._requests: list[Any] = []
+        self._num_sent = [0] * world.size
+        self._num_received = 0
+
+    def wait_for_all(
+        self,
+        left_undone: str,
+        patience_seconds: float,
+        *,
+        when_alone: Callable[[], object],
+        when_awaited: Callable[[], object],
+    ) -> None:
+        """Blocks until all ranks have arrived. It is collective, and it must be the last call on this object.
+
+        Args:
+            left_undone: a description of unfinished work that other ranks may wait for, or "" if there is none.
+            patience_seconds: how long this rank waits before it announces its arrival.
+            when_alone: is called just before that announcement, if no work is unfinished.
+            when_awaited: is called on one rank if work is unfinished and all ranks that have not arrived are blocked.
+        """
+        request = self._ranks.Ibarrier()
+        deadline = time.monotonic() + patience_seconds
+        has_announced = False
+        while not request.Test():
+            self._receive()
+            if not has_announced and time.monotonic() > deadline:
+                has_announced = True
+                if not left_undone:
+                    when_alone()
+                for to in self._all_ranks:
+                    self._send(left_undone, to)
+            if has_announced and left_undone and self._is_deadlocked():
+                when_awaited()
+            time.sleep(_PAUSE_SECONDS)
+        num_sent = sum(row[self._ranks.rank] for row in self._ranks.allgather(self._num_sent))
+        while self._num_received < num_sent:  # Announcements may still be unread if some ranks were late.
+            self._receive()
+        for request in self._requests:
+            request.Wait()
+        self._ranks.Free()
+
+    def has_exiting_rank(self) -> bool:
+        """Returns whether another rank has announced its arrival while this rank is still running."""
+        return bool(self._arrived) or self._ranks.Iprobe()
+
+    def report_blocked(self) -> bool:
+        """Tells the ranks at the barrier that this rank is blocked, and returns whether all have unfinished work."""
+        self._receive()
+        for to in self._arrived.keys() - self._notified:
+            self._notified.add(to)
+            self._send(True, to)
+        return all(self._arrived.values())
+
+    def report_unblocked(self) -> None:
+        """Tells the ranks at the barrier that this rank is running again."""
+        for to in self._notified:
+            self._send(False, to)
+        self._notified.clear()
+
+    def _is_deadlocked(self) -> bool:
+        missing = self._all_ranks - self._arrived.keys()
+        return bool(missing) and missing <= self._waiting and self._ranks.rank == min(self._arrived)
+
+    def _send(self, message: str | bool, to: int) -> None:
+        self._requests.append(self._ranks.isend((self._ranks.rank, message), to))
+        self._num_sent[to] += 1
+
+    def _receive(self) -> None:
+        while self._ranks.Iprobe():
+            source, message = self._ranks.recv()
+            self._num_received += 1
+            if isinstance(message, str):
+                self._arrived[source] = message
+            elif message:
+                self._waiting.add(source)
+            else:
+                self._waiting.discard(source)

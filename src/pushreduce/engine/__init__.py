@@ -1,0 +1,9 @@
+"""Runs an algorithm on a model, for `pushreduce train` and for users' scripts alike.
+
+- `worker` builds, steps, drains and replaces the algorithm. Every step goes through it.
+- `optimizer` presents a worker to a script as a torch optimizer, and `process` connects the script's ranks.
+- `automatic_choice` times the steps for `auto`, and applies its choice.
+- `host_worker` makes the ranks of a host one worker of the algorithm.
+- `guards` keeps a script and its algorithm from overwriting each other's changes to the model.
+- `collectives` runs a script's own collective calls without disturbing the algorithm.
+"""

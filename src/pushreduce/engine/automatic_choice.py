@@ -1,0 +1,272 @@
+"""Runs `auto`: it times the steps, asks the `Chooser`, and applies the result.
+
+A caller that can run its model on demand, as `pushreduce train` can, chooses before training, by trial steps that leave
+the model unchanged.
+
+A script's step time is known only once it trains, so it starts with the choice for steps of one second. After a few
+steps, the ranks choose again with the measured time, and replace the algorithm if the result differs.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import islice
+from statistics import fmean, median_low
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate
+from pushreduce.algorithms.auto.choice import Choice, Chooser, current_rate, peak_rate, scheduled_peak
+from pushreduce.communication.interface.agreement import agree
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.devices.gpus import synchronise
+from pushreduce.communication.runtime.health.shutdown import say
+from pushreduce.engine.collectives.coordinator import RESTART, without_autograd
+from pushreduce.engine.guards.backward_hook import BackwardHook
+from pushreduce.engine.guards.restart import broadcast_optimizer_state
+from pushreduce.engine.guards.worker import GuardedWorker
+
+NUM_TIMED_STEPS = 5
+_NUM_TRIAL_STEPS = 3
+_ASSUMED_STEP_SECONDS = 1.0
+_STEPS_AFTER_PEAK = 20
+"""A learning rate that has not risen for this many steps is taken to have had its peak."""
+
+
+def choose_by_trial(
+    communicator: Communicator,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    passes: Iterator[Callable[[], None]],
+    *,
+    passes_per_step: int,
+    is_full_fine_tuning: bool,
+) -> Choice:
+    """Measures the link and the step time, and returns the same choice on all ranks. It is collective.
+
+    Args:
+        optimizer: An optimizer at its peak learning rate, which cannot be used afterwards.
+        passes: Yields functions that each run one forward and backward pass on a batch that is already loaded.
+    """
+    chooser, device = (
+        Chooser(communicator, model, optimizer, is_full_fine_tuning),
+        next(model.parameters()).device,
+    )
+
+    def seconds_of(action: Callable[[], object]) -> float:
+        start = communicator.clock.now()
+        action()
+        synchronise(device)
+        return communicator.clock.now() - start
+
+    def time_step(run_pass: Callable[[], None]) -> float:
+        seconds = passes_per_step * seconds_of(run_pass)
+        optimizer.zero_grad(set_to_none=False)  # Even a learning rate of 0 would pass on an overflow.
+        return seconds + seconds_of(optimizer.step)
+
+    if communicator.size == 1:
+        return chooser.choose(0.0)
+    for group in optimizer.param_groups:
+        group["lr"] = 0.0
+    model.train()
+    with _keeping_buffers(model):
+        trials = agree(communicator, lambda: list(map(time_step, islice(passes, _NUM_TRIAL_STEPS))))
+    model.zero_grad()
+    # The first trial only warms up, and all candidates advance at the pace of the slowest rank.
+    return chooser.choose(max(fmean(each[1:]) for each in trials))
+
+
+@contextmanager
+def _keeping_buffers(model: nn.Module) -> Iterator[None]:
+    buffers = [(each, each.clone()) for each in model.buffers()]
+    yield
+    for buffer, before in buffers:
+        buffer.copy_(before)
+
+
+class Chosen(NamedTuple):
+    """A choice as plain data, which a saved state holds."""
+
+    algorithm: str
+    settings: dict[str, Any]
+    reason: str
+
+
+class _PassCounter:
+    """Counts the backward passes outside `no_sync()`. Under all-reduce SGD, each of them would send all gradients."""
+
+    def __init__(self, worker: GuardedWorker) -> None:
+        self._worker, self._count = worker, 0
+        self.by_step: list[int] = []
+        trainable = [each for each in worker.parameters if each.requires_grad]
+        self.hook = BackwardHook(trainable, -1, lambda: False, lambda _: None, self._after_backward)
+
+    def end_step(self) -> None:
+        self.by_step.append(self._count)
+        self._count = 0
+
+    def _after_backward(self) -> None:
+        worker = self._worker
+        self._count += worker.syncs_after_backward and worker.coordinator.communicator.can_wait_in_backward
+        if worker.is_closed:
+            self.hook.remove()
+
+
+class _RateCheck:
+    """Warns if the rates that steps use contradict the peak rate for which the choice was made.
+
+    A script that sets its rates by hand, or scales a nominal rate of 1, does not reveal its peak in advance.
+    """
+
+    def __init__(self, chooser: Chooser, optimizer: torch.optim.Optimizer) -> None:
+        self._chooser, self._optimizer = chooser, optimizer
+        self._highest, self._steps_since_highest = 0.0, 0
+        self.may_warn = False
+
+    def after_step(self) -> None:
+        rate, assumed = current_rate(self._optimizer), self._chooser.learning_rate
+        self._steps_since_highest = 0 if rate > self._highest else self._steps_since_highest + 1
+        self._highest = max(self._highest, rate)
+        if not self.may_warn or self._chooser.suits_rate(self._highest):
+            return
+        # A scheduler may stay low for whole epochs, so its recorded peak is trusted unless that is only a factor.
+        is_scheduled = 0 < scheduled_peak(self._optimizer) < 1
+        has_peaked = not is_scheduled and self._highest > 0 and self._steps_since_highest >= _STEPS_AFTER_PEAK
+        if has_peaked or rate > assumed:
+            self.may_warn = False
+            warnings.warn(
+                f"auto chose for a peak learning rate of {assumed:.2g}, but the highest rate so far is "
+                f"{self._highest:.2g}, which calls for another setting: if {assumed:.2g} is not the peak, create the "
+                "optimizer with its peak rate as lr",
+                stacklevel=1,
+            )
+
+
+class AutomaticChoice:
+    """Holds the current choice, by which the worker builds its algorithm. The constructor is collective."""
+
+    def __init__(
+        self, communicator: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer
+    ) -> None:
+        self._communicator, self._model, self._optimizer = communicator, model, optimizer
+        self._chooser = Chooser(communicator, model, optimizer)
+        self._parameters: list[nn.Parameter] | None = None
+        self._chosen_for_seconds, self._num_passes = _ASSUMED_STEP_SECONDS, 1
+        self._passes: _PassCounter | None = None
+        self._rate_check = _RateCheck(self._chooser, optimizer)
+        self.chosen = self._choose()
+        self.is_final = self._has_begun = False
+        self._step_seconds: list[float] = []
+        # It is measured on a clock that stops during communication and evaluations.
+        self._last_end: float | None = None
+        self._own_seconds: float | None = None
+        self._seconds_by_rank: list[float | None] = []
+
+    def for_parameters(self, parameters: list[nn.Parameter]) -> Chosen:
+        """Returns the choice for the parameters, some of which a later optimizer of the model may have taken.
+
+        Raises:
+            UsageError: if training has begun with a choice that does not fit the remaining parameters.
+        """
+        self._parameters = parameters
+        if not self._has_begun:
+            self.chosen = self._choose()
+        elif not self._chooser.fits(Candidate(*self.chosen[:2]), parameters):
+            raise UsageError(
+                "auto's choice for an earlier optimizer needs the parameters of this one: wrap all optimizers before "
+                "you train or load a state"
+            )
+        return self.chosen
+
+    def after_step(self, worker: GuardedWorker) -> None:
+        """Times the step that has just ended, and makes the final choice when enough steps have been timed."""
+        if self._rate_check.may_warn or not self.is_final:
+            self._rate_check.after_step()
+        if self.is_final:
+            return
+        self._has_begun = True
+        algorithm, stats = worker.algorithm, worker.algorithm.stats
+        if algorithm.device_timer is not None:
+            algorithm.device_timer.read(wait=True)
+        end = self._communicator.clock.now() - stats.blocked_seconds - stats.communication_seconds
+        end -= worker.consensus_seconds
+        if self._last_end is not None:
+            self._step_seconds.append(max(end - self._last_end, 0.0))
+        self._last_end = end
+        if self._passes is None:
+            self._passes = _PassCounter(worker)
+        else:
+            self._passes.end_step()
+        if len(self._step_seconds) < NUM_TIMED_STEPS - 1:
+            return
+        # The lower median ignores steps that include an evaluation or a compilation.
+        self._own_seconds = median_low(self._step_seconds)
+        # Unlike other calls, this one does not fail if some rank has run out of data and waits in `finish()`.
+        worker.coordinator.meet(RESTART, drains=[algorithm.number])
+        self._own_seconds = None
+        if None not in self._seconds_by_rank:
+            self._chosen_for_seconds = max(each or 0.0 for each in self._seconds_by_rank)
+            self._adopt(worker, self._choose())
+            is_lossy = self.chosen.algorithm != ALL_REDUCE.algorithm
+            self._rate_check.may_warn = is_lossy and self._communicator.rank == 0
+
+    def at_drain(self) -> None:
+        """Finds out whether all ranks are ready to choose. All ranks call it."""
+        if self.is_final:
+            return
+        count = len(self._step_seconds) + (self._last_end is not None)
+        num_passes = median_low(self._passes.by_step) if self._passes and self._passes.by_step else 1
+        own = self._own_seconds, count, peak_rate(self._optimizer, self._chooser.learning_rate), num_passes
+        seconds, counts, rates, passes = zip(*self._communicator.allgather(own), strict=True)
+        self._num_passes = max(passes)
+        self._seconds_by_rank, self._chooser.learning_rate = list(seconds), max(rates)
+        if len(set(counts)) > 1:  # All count again, so that they are ready in the same step.
+            self._step_seconds, self._last_end = [], None
+
+    def resume(self, worker: GuardedWorker, saved: Chosen) -> None:
+        """Returns to the choice in a state that is being loaded. It is collective, unless that choice is in use."""
+        if self.is_final and saved[:2] == self.chosen[:2]:
+            return
+        if worker.is_in_consensus:
+            raise UsageError(
+                'with algorithm="auto", a state cannot be loaded inside consensus(): load it afterwards'
+            )
+        call = 'load_state_dict() with algorithm="auto"'
+        loaded = worker.coordinator.meet(call, tuple(saved), drains=[worker.algorithm.number])
+        if any(each[0] != saved.algorithm or each[1] != saved.settings for each in loaded):
+            raise UsageError(
+                "the ranks have loaded states for which auto chose differently: load those of one run"
+            )
+        self._adopt(worker, saved, "when the loaded state was trained, ")
+        if self._communicator.rank == 0 and (warning := self._chooser.warning_about(*saved[:2])):
+            warnings.warn(warning, stacklevel=1)
+
+    def _adopt(self, worker: GuardedWorker, chosen: Chosen, when: str = "") -> None:
+        before, self.chosen = self.chosen, chosen
+        self.is_final = self._has_begun = True
+        if self._passes is not None:
+            self._passes.hook.remove()
+        if self._communicator.rank == 0:
+            say(f"pushreduce: {when}{chosen.reason}")
+        if chosen[:2] == before[:2]:
+            return
+        were_identical = worker.algorithm.replicas_are_identical
+        with worker.coordinator.lock, without_autograd():
+            # A new algorithm would give all ranks the BatchNorm statistics of rank 0.
+            with _keeping_buffers(self._model):
+                worker.rebuild(worker.parameters)
+            if worker.algorithm.replicas_are_identical and not were_identical:
+                for state in self._optimizer.state.values():  # The mean gradients are dense.
+                    state.update(
+                        {key: each.to_dense() for key, each in state.items() if torch.is_tensor(each)}
+                    )
+                broadcast_optimizer_state(self._communicator, self._optimizer, always=True)
+
+    def _choose(self) -> Chosen:
+        choice = self._chooser.choose(self._chosen_for_seconds, self._parameters, self._num_passes)
+        return Chosen(choice.candidate.algorithm, dict(choice.candidate.settings), choice.reason)

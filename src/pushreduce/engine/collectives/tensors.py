@@ -1,0 +1,86 @@
+"""Reductions, gathers and broadcasts of tensors of any type, on any device. All of them are collective."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import reduce as fold
+
+import torch
+
+from pushreduce.communication.interface.communicator import dtype_of_sum
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.collectives.coordinator import Coordinator, without_autograd
+
+_LARGE_BYTES = 1 << 18
+"""From this size on, an all-reduce is cheaper than sending every rank's tensor to every rank."""
+_COMBINE: dict[str, Callable[[torch.Tensor, torch.Tensor], torch.Tensor]] = {
+    "sum": torch.add,
+    "mean": torch.add,
+    "product": torch.mul,
+    "max": torch.maximum,
+    "min": torch.minimum,
+    "band": torch.bitwise_and,
+    "bor": torch.bitwise_or,
+    "bxor": torch.bitwise_xor,
+}
+
+
+def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation: str) -> torch.Tensor:
+    """Returns a new tensor with the result of `operation` over all ranks, which is bitwise identical on each.
+
+    Args:
+        name: The name of the call, for error messages.
+        operation: "sum", "mean", "product", "max", "min", "band", "bor" or "bxor".
+    """
+    if operation not in _COMBINE:
+        raise UsageError(f"{name} cannot reduce by {operation}: use one of {', '.join(_COMBINE)}")
+    tensor, communicator = tensor.detach(), coordinator.communicator
+    name = f"{name} of {_describe(tensor)}" + ("" if operation == "mean" else f" by {operation}")
+    if operation in ("sum", "mean") and tensor.is_floating_point() and tensor.nbytes >= _LARGE_BYTES:
+        coordinator.meet(name)
+        with without_autograd():
+            mean = communicator.average(tensor.reshape(-1).clone(), "user.mean").view(tensor.shape)
+        return mean * communicator.size if operation == "sum" else mean
+    parts = [_unpack(each) for each in coordinator.meet(name, _pack(tensor))]
+    result = fold(_COMBINE[operation], [part.to(dtype_of_sum(part.dtype)) for part in parts])
+    if operation == "mean":
+        result = result / len(parts)
+    return result.to(tensor.device, tensor.dtype)
+
+
+def gather(coordinator: Coordinator, name: str, tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Returns every rank's tensor in rank order, on this rank's device. The shapes may differ."""
+    return [_unpack(each).to(tensor.device) for each in coordinator.meet(name, _pack(tensor))]
+
+
+def broadcast(coordinator: Coordinator, name: str, tensor: torch.Tensor, root: int) -> torch.Tensor:
+    """Returns a copy of the tensor of rank `root`, on this rank's device."""
+    check_root(coordinator, name, root)
+    own = _pack(tensor) if coordinator.communicator.rank == root else None
+    packed = coordinator.meet(f"{name} of {_describe(tensor)} from rank {root}", own)[root]
+    return _unpack(packed).to(tensor.device)
+
+
+def check_root(coordinator: Coordinator, name: str, root: int) -> None:
+    """Raises UsageError if there is no rank `root`."""
+    size = coordinator.communicator.size
+    if not 0 <= root < size:
+        raise UsageError(f"{name} names rank {root}, which does not exist: choose one from 0 to {size - 1}")
+
+
+def _pack(tensor: torch.Tensor) -> tuple[torch.dtype, tuple[int, ...], bytes]:
+    """Converts a tensor to bytes. A pickled tensor would carry its whole storage and load onto the sender's device."""
+    dense = tensor.detach().to_dense().cpu().clone(memory_format=torch.contiguous_format)
+    data = dense.view(-1).view(torch.uint8).numpy().tobytes() if dense.numel() > 0 else b""
+    return dense.dtype, tuple(dense.shape), data
+
+
+def _unpack(packed: tuple[torch.dtype, tuple[int, ...], bytes]) -> torch.Tensor:
+    dtype, shape, data = packed
+    if not data:
+        return torch.empty(shape, dtype=dtype, device="cpu")
+    return torch.frombuffer(bytearray(data), dtype=dtype).view(shape).clone()
+
+
+def _describe(tensor: torch.Tensor) -> str:
+    return f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}"

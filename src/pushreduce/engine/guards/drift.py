@@ -1,0 +1,108 @@
+"""Detects replicas that have diverged under algorithms that average only gradients, and so cannot correct that.
+
+At intervals, all ranks asynchronously average a sample of their parameters and of its squares. Every rank thus gets
+the same variance over ranks, so all of them stop or warn at the same update.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+import torch
+
+from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.interface.host_copy import HostCopy
+from pushreduce.engine.guards.parameters import ParameterSample
+
+logger = logging.getLogger(__name__)
+
+_EVERY_UPDATES = 32
+_READ_AFTER_UPDATES = 4
+_WARN_ABOVE = 1e-4
+_STOP_ABOVE = 2e-2
+"""The limit on the growth between two checks. Different CPUs or GPUs round differently, but that adds up slowly."""
+
+
+class DriftCheck:
+    """One rank's side of the check. A distance is a standard deviation over ranks, relative to the parameter's values.
+
+    Args:
+        name: The name under which the averages are posted.
+        describe: Returns the name of a parameter for a message.
+    """
+
+    def __init__(
+        self,
+        communicator: Communicator,
+        flat: FlatParameters,
+        name: str,
+        describe: Callable[[torch.Tensor], str],
+    ) -> None:
+        self._communicator, self._name, self._describe = communicator, name, describe
+        self._sample = ParameterSample(flat)
+        self._num_updates = self._posted_at = 0
+        self._copy: HostCopy | None = None  # A GPU's sample is sent at the next update, when it has arrived.
+        self._handle: Handle | None = None
+        self._distance, self._has_warned = 0.0, False
+
+    def before_update(self) -> None:
+        """Starts or evaluates a check if one is due. All ranks must call it equally often.
+
+        Raises:
+            UsageError: On all ranks, if the replicas have suddenly diverged.
+        """
+        self._send_sample()
+        if self._num_updates - self._posted_at >= _READ_AFTER_UPDATES:
+            self.settle()
+        is_early = self._num_updates < _EVERY_UPDATES and self._num_updates % _READ_AFTER_UPDATES == 0
+        if is_early or self._num_updates % _EVERY_UPDATES == 0:
+            self._post()
+        self._num_updates += 1
+
+    def check_now(self) -> None:
+        """Checks the current parameters, and returns to frequent checks for the next updates. It is collective."""
+        self._post()
+        self.settle()
+        self._num_updates = 0
+
+    def settle(self) -> None:
+        """Reads the average that is in flight, if there is one."""
+        self._send_sample()
+        if self._handle is None:
+            return
+        handle, self._handle = self._handle, None
+        mean, square = handle.wait()
+        variances, squares = (square - mean.square()).clamp(min=0.0).sum(1), square.sum(1)
+        # The floor keeps rounding in a parameter that is still near zero from counting as a large difference.
+        distances = (variances / (squares + 1e-4 * squares.mean())).sqrt().nan_to_num(0.0)
+        before, self._distance = self._distance, float(distances.max())
+        what = f"{self._describe(self._sample.parameters[int(distances.argmax())])} differs between ranks"
+        if self._distance - before > _STOP_ABOVE:
+            raise UsageError(
+                f"{what} by {100 * self._distance:.2g} %, and this algorithm averages only gradients: load and change "
+                "weights equally on all ranks, use one learning rate, and give DistributedOptimizer every optimizer"
+            )
+        if self._distance > _WARN_ABOVE and not self._has_warned and self._communicator.rank == 0:
+            self._has_warned = True
+            logger.warning(
+                "%s by %.2g %%, although all ranks should hold the same model: check that they change weights and "
+                "learning rates in the same way; consensus() makes them equal again",
+                what,
+                100 * self._distance,
+            )
+
+    def _post(self) -> None:
+        self.settle()
+        self._copy, self._posted_at = HostCopy(self._sample.take()), self._num_updates
+        if not self._copy.is_in_flight:
+            self._send_sample()
+
+    def _send_sample(self) -> None:
+        if self._copy is not None:
+            values, self._copy = self._copy.wait().double(), None
+            self._handle = self._communicator.average_async(
+                torch.stack([values, values.square()]), self._name
+            )

@@ -1,0 +1,84 @@
+"""Inspects a script's parameters: whether they can be synchronised, whether all are trained, and their values."""
+
+from __future__ import annotations
+
+import warnings
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.interface.flat import FlatParameters
+
+# The classes are matched by name, so that none of these libraries has to be imported.
+_SHARDING = {
+    "FullyShardedDataParallel": "FSDP",
+    "FSDPModule": "FSDP",
+    "FlatParameter": "FSDP",
+    "DTensor": "DTensor",
+    "DeepSpeedEngine": "DeepSpeed",
+    "DeepSpeedZeroOptimizer": "DeepSpeed",
+    "DeepSpeedZeroOptimizer_Stage3": "DeepSpeed",
+    "DeepSpeedOptimizerWrapper": "DeepSpeed",
+    "ZeroRedundancyOptimizer": "ZeroRedundancyOptimizer",
+}
+
+_MIN_PER_PARAMETER, _MIN_IN_ALL = 8, 512
+
+
+def refuse_sharded(model: nn.Module, *optimizers: torch.optim.Optimizer) -> None:
+    """Raises UsageError if the model or an optimizer is split over ranks."""
+    parameters = list(model.parameters())
+    kinds = dict.fromkeys(map(type, [*model.modules(), *parameters, *optimizers]))
+    found = [
+        _SHARDING[base.__name__] for kind in kinds for base in kind.__mro__ if base.__name__ in _SHARDING
+    ]
+    if any(hasattr(parameter, "ds_id") for parameter in parameters):  # ZeRO stage 3 marks plain parameters
+        found.append("DeepSpeed")
+    if found:
+        raise UsageError(
+            f"the model or its optimizer uses {found[0]}, but every rank must hold all parameters and their "
+            f"optimizer state: remove {found[0]}, and give DistributedOptimizer the plain model and optimizer"
+        )
+
+
+def layout_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[object]:
+    """Returns the shapes, dtypes, `requires_grad` flags and group sizes, which must be the same on all ranks."""
+    tensors = [*model.parameters(), *model.buffers()]
+    groups = [len(group["params"]) for group in optimizer.param_groups]
+    return [[(tuple(each.shape), str(each.dtype), each.requires_grad) for each in tensors], groups]
+
+
+def warn_of_uncovered(algorithm: Algorithm, covered: set[nn.Parameter]) -> None:
+    """Warns if a parameter of the algorithm has a gradient, but is not among those of the wrapped optimizers."""
+    parameters = algorithm.parameters.parameters
+    if uncovered := [each for each in parameters if each not in covered and each.grad is not None]:
+        warnings.warn(
+            f"{algorithm.name_of(uncovered[0])} requires a gradient but is in no wrapped optimizer "
+            f"({len(uncovered)} in all): pass every optimizer, as in DistributedOptimizer([muon, adamw], model), "
+            "or freeze the parameters that are not trained",
+            stacklevel=6,
+        )
+
+
+class ParameterSample:
+    """The same evenly spaced elements on all ranks."""
+
+    def __init__(self, flat: FlatParameters) -> None:
+        self._flat = flat
+        self._width = max(_MIN_PER_PARAMETER, _MIN_IN_ALL // len(flat.parameters))
+        self.parameters: list[torch.nn.Parameter] = []
+        """The parameter of each row of the sample."""
+        self._indices = []
+        for buffer in flat.buffers:
+            own = [each for each in flat.parameters if each.dtype == buffer.dtype and each.numel() > 0]
+            lengths = torch.tensor([each.numel() for each in own], dtype=torch.int64)[:, None]
+            within = (2 * torch.arange(self._width) + 1) * lengths // (2 * self._width)
+            self._indices.append((lengths.cumsum(0) - lengths + within).to(flat.device))
+            self.parameters += own
+
+    def take(self) -> torch.Tensor:
+        """Returns a copy of the current values, of shape [parameters, elements], on the parameters' device."""
+        pairs = zip(self._flat.buffers, self._indices, strict=True)
+        return torch.cat([buffer[index].to(self._flat.payload_dtype) for buffer, index in pairs])

@@ -1,0 +1,166 @@
+"""Gives all ranks the same start, at first and after a script has loaded weights or an optimizer state."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils import _pytree
+
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.components.combined_optimizer import parameters_of
+from pushreduce.communication.interface.broadcast import broadcast_differing, broadcast_tensors
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.host_worker import HostWorker
+
+
+class LoadedState(NamedTuple):
+    """The algorithm's part of a state that was loaded. It takes effect when the model has been loaded as well."""
+
+    samples: int | None = None
+    """The number of samples to resume from. If it is None, the algorithm keeps its current count."""
+    own: dict[str, Any] | None = None
+    """This rank's own algorithm state, from which it can resume exactly."""
+    common: dict[str, torch.Tensor] | None = None
+    """The result of `Algorithm.common_state`, which serves if some rank has no own state."""
+
+
+class Report(NamedTuple):
+    """The report that a rank sends to the others after its script has replaced the weights or loaded a state."""
+
+    checksum: int
+    """The checksum of the rank's weights."""
+    is_deliberate: bool
+    """True if the rank loaded something or has not begun training. False if it only saw an unusually large write."""
+    has_state: bool
+    samples: int | None
+    has_own_state: bool
+
+
+def is_needed(algorithm: Algorithm, reports: Sequence[Report | None]) -> bool:
+    """Returns whether the algorithm must restart. If not, the ranks' writes count as ordinary local updates.
+
+    Args:
+        reports: One entry for each rank, which is None if the rank has changed nothing.
+
+    Raises:
+        UsageError: On all ranks, if their replicas must be identical and only some have loaded an optimizer state.
+    """
+    has_state = [report is not None and report.has_state for report in reports]
+    if algorithm.replicas_are_identical and any(has_state) and not all(has_state):
+        raise UsageError(
+            f"rank {has_state.index(True)} has loaded an optimizer state, but rank {has_state.index(False)} has not: "
+            "load it on all ranks, or on rank 0 before DistributedOptimizer is made"
+        )
+    if all(reports):
+        return True
+    return not algorithm.replicas_are_identical and any(each.is_deliberate for each in reports if each)
+
+
+def restart(algorithm: Algorithm, reports: Sequence[Report | None], loaded: LoadedState | None) -> None:
+    """Restarts the drained `algorithm` from the current parameters. All ranks must call it.
+
+    Args:
+        reports: The same as for `is_needed`. A rank without a report takes the mean of the reporting ranks' weights.
+        loaded: This rank's state, if it has loaded one.
+    """
+    if all(report is not None and report.has_own_state for report in reports):
+        assert loaded is not None
+        assert loaded.own is not None
+        algorithm.load_state_dict(loaded.own)
+        return
+    _begin_anew(algorithm, reports)
+    if (common := algorithm.common_state()) and any(report.has_state for report in reports if report):
+        for name, saved in ((loaded and loaded.common) or {}).items():
+            if name in common and saved.shape == common[name].shape:
+                common[name].copy_(saved)
+        # The others may have loaded nothing, or files from different steps.
+        holders = algorithm.leaders if isinstance(algorithm, HostWorker) else algorithm.communicator
+        assert holders is not None
+        broadcast_differing(holders, list(common.values()), f"common.{algorithm.number}")
+
+
+def _begin_anew(algorithm: Algorithm, reports: Sequence[Report | None]) -> None:
+    communicator, flat = algorithm.communicator, algorithm.parameters
+    loaders = {rank: report for rank, report in enumerate(reports) if report is not None}
+    samples = next((each.samples for each in loaders.values() if each.samples is not None), None)
+    samples = algorithm.progress.samples if samples is None else samples
+    checksums = {report.checksum for report in loaders.values()}
+    if algorithm.replicas_are_identical or (len(loaders) == len(reports) and len(checksums) == 1):
+        algorithm.begin_at(samples)
+        return
+    # The algorithm's own copies of the weights must be equal on all ranks, so they begin at the mean. Each rank's
+    # difference from that mean then counts as a local update.
+    has_loaded = communicator.rank in loaders
+    own = flat.new_payload()
+    flat.copy_to(own)
+    sent = own if has_loaded else torch.zeros_like(own)
+    mean = communicator.average(sent, f"restart.{algorithm.number}")
+    flat.copy_from(mean, divisor=len(loaders) / len(reports))
+    algorithm.begin_at(samples)
+    if has_loaded:
+        flat.copy_from(own)
+
+
+@dataclass(frozen=True)
+class _Placeholder:
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+    is_on_cpu: bool
+
+
+def broadcast_optimizer_state(
+    communicator: Communicator, optimizer: torch.optim.Optimizer, *, always: bool
+) -> None:
+    """Copies rank 0's optimizer state, and its group options such as the learning rate, to all ranks. It is collective.
+
+    It does not use `load_state_dict`, which would round float32 master weights to the dtype of the parameters.
+
+    Args:
+        always: Whether to copy the options even if rank 0 has no state yet.
+    """
+    if communicator.size == 1:
+        return
+    parameters = parameters_of(optimizer)
+    tensors: list[torch.Tensor] = []
+
+    def take_out(tensor: torch.Tensor) -> _Placeholder:
+        tensors.append(tensor.contiguous())
+        return _Placeholder(tuple(tensor.shape), tensor.dtype, tensor.device.type == "cpu")
+
+    def allocate(placeholder: _Placeholder) -> torch.Tensor:
+        device = "cpu" if placeholder.is_on_cpu else parameters[0].device
+        tensors.append(torch.empty(placeholder.shape, dtype=placeholder.dtype, device=device))
+        return tensors[-1]
+
+    outline = None
+    if communicator.rank == 0:
+        states = {
+            index: optimizer.state[each] for index, each in enumerate(parameters) if each in optimizer.state
+        }
+        if states or always:
+            options = [_plain_options(group) for group in optimizer.param_groups]
+            outline = _pytree.tree_map_only(torch.Tensor, take_out, (states, options))
+    outline = communicator.allgather(outline)[0]
+    if outline is None:
+        return
+    if communicator.rank > 0:
+        states, options = _pytree.tree_map_only(_Placeholder, allocate, outline)
+        optimizer.state.clear()
+        optimizer.state.update({parameters[index]: state for index, state in states.items()})
+        for group, own in zip(optimizer.param_groups, options, strict=True):
+            group.update(own)
+    broadcast_tensors(communicator, tensors, "initial.optimizer")
+
+
+def _plain_options(group: dict[str, Any]) -> dict[str, Any]:
+    """Returns the options that are numbers, strings or tensors. Others, such as functions, may not be picklable."""
+    plain = (bool, int, float, str, type(None), torch.Tensor)
+    return {
+        key: value
+        for key, value in group.items()
+        if key != "params" and all(isinstance(leaf, plain) for leaf in _pytree.tree_leaves(value))
+    }

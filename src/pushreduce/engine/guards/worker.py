@@ -1,0 +1,485 @@
+"""One rank's algorithm, together with the checks that keep it and the user's script from overriding each other."""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.base.algorithm import Algorithm, migrate_algorithm_state
+from pushreduce.algorithms.base.early_average import EarlyAverage
+from pushreduce.algorithms.components.combined_optimizer import parameters_of
+from pushreduce.communication.interface.agreement import build_on_all
+from pushreduce.communication.interface.broadcast import broadcast_tensors
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.engine.collectives.coordinator import RESTART, Coordinator, without_autograd
+from pushreduce.engine.collectives.sync_batchnorm import synchronise_batchnorm
+from pushreduce.engine.guards import ddp
+from pushreduce.engine.guards.backward_hook import BackwardHook
+from pushreduce.engine.guards.clipping import DeferredClipping
+from pushreduce.engine.guards.drift import DriftCheck
+from pushreduce.engine.guards.parameters import refuse_sharded, warn_of_uncovered
+from pushreduce.engine.guards.replaced_weights import replaced_weights_of
+from pushreduce.engine.guards.restart import (
+    LoadedState,
+    Report,
+    broadcast_optimizer_state,
+    is_needed,
+    restart,
+)
+from pushreduce.engine.guards.updates import Updates
+from pushreduce.engine.worker import Worker
+from pushreduce.settings.format_version import check_format, with_format
+
+
+class GuardedWorker(Worker):
+    """The worker of a user's script. The constructor is collective."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        build: Callable[[list[nn.Parameter]], Algorithm],
+    ) -> None:
+        self.coordinator, self._model, self._optimizer = coordinator, model, optimizer
+        self.is_in_consensus = self._is_superseded = False
+        self.loaded: LoadedState | None = None
+        self.drift: DriftCheck | None = None
+        self._deferred: DeferredChange | None = None
+        self._report: Report | None = None
+        self._written: list[torch.Tensor] = []
+        self._has_stepped = False
+        self._steps_to_skip = 0
+        self.consensus_seconds = 0.0
+        """The time that the script's own code has spent inside `consensus()`."""
+        self.at_drain: Callable[[], None] = lambda: None
+        """Called on all ranks at the end of every drain."""
+        super().__init__(self._claim_parameters(), build)
+        for other in workers_of(self.coordinator):
+            if other is not self and not set(self.parameters).isdisjoint(other.parameters):
+                other._retire()
+        algorithm = self.algorithm
+        broadcast_optimizer_state(algorithm.communicator, optimizer, always=algorithm.replicas_are_identical)
+        ddp.register(self, model)
+        if coordinator.communicator.size > 1:
+            has_layers = synchronise_batchnorm(model, coordinator, algorithm.parameters.device)
+            if has_layers and self.early_average is None:
+                warnings.warn(
+                    "SyncBatchNorm makes all ranks wait for each other twice per layer and step, which this "
+                    "algorithm is meant to avoid: plain BatchNorm or GroupNorm is faster",
+                    stacklevel=3,
+                )
+
+    @property
+    def has_loaded_state(self) -> bool:
+        return self.loaded is not None
+
+    def of_same_model(self) -> list[GuardedWorker]:
+        """Returns this worker and the others that were created for the same model."""
+        return [each for each in workers_of(self.coordinator) if each._model is self._model]
+
+    # -- the start and the end -------------------------------------------------------------------------------------
+
+    def _claim_parameters(self) -> list[nn.Parameter]:
+        """Returns the model's trainable parameters, except those that stay with earlier workers.
+
+        The first worker of a model takes all of them. A later worker takes its optimizer's parameters from the first.
+        """
+        own, of_others = set(parameters_of(self._optimizer)), set()
+        for other in workers_of(self.coordinator):
+            if not own.isdisjoint(other.parameters) and own.isdisjoint(parameters_of(other._optimizer)):
+                other._give_up(own)
+            if own.isdisjoint(other.parameters):
+                of_others.update(other.parameters)
+        return [each for each in self._model.parameters() if each.requires_grad and each not in of_others]
+
+    def _give_up(self, unwanted: set[nn.Parameter]) -> None:
+        self.finish()
+        self.rebuild([each for each in self.parameters if each not in unwanted])
+
+    def _retire(self) -> None:
+        """Ends this worker, because a later one has moved its parameters into another buffer."""
+        self._is_superseded, self.loaded, self._deferred, self.drift = True, None, None, None
+        if not self.is_in_consensus:
+            self.coordinator.meet("DistributedOptimizer()", drains=[self.algorithm.number])
+        self.close()
+
+    def _start(self, parameters: list[nn.Parameter]) -> None:
+        communicator = self.coordinator.communicator
+        build_on_all(communicator, partial(super()._start, parameters))
+        algorithm = self.algorithm
+        self.coordinator.members[algorithm.number] = self
+        flat, is_alone = algorithm.parameters, communicator.size == 1
+        self.early_average = algorithm if isinstance(algorithm, EarlyAverage) else None
+        self._replaced = replaced_weights_of(flat) if self.early_average is None else None
+        self.drift = None
+        self._clipping: DeferredClipping | None = None
+        self._hook: BackwardHook | None = None
+        if algorithm.replicas_are_identical and not is_alone:
+            self.drift = DriftCheck(communicator, flat, f"drift.{algorithm.number}", algorithm.name_of)
+            early = self.early_average
+            can_wait = communicator.can_wait_in_backward
+            if early is None or not (early.averages_early and can_wait):
+                self._clipping = DeferredClipping(algorithm)
+            if early is not None and (early.averages_early or early.is_on_trial) and can_wait:
+                calls = early.before_accumulating, self._after_gradient, self._after_backward
+                self._hook = BackwardHook(flat.parameters, algorithm.number, *calls)
+            if early is not None and self.coordinator.direct is not None:
+                early.gather_async = self.coordinator.direct.gather_async
+        is_like_ddp = self._hook is not None and self._clipping is None
+        self.updates = Updates(algorithm, self.drift, is_averaged_in_backward=is_like_ddp)
+
+    def _stop(self) -> None:
+        super()._stop()
+        self.coordinator.members.pop(self.algorithm.number)
+        self.updates.close()
+        if self._hook is not None:
+            self._hook.remove()
+        if self._clipping is not None:
+            self._clipping.close()
+
+    def close(self) -> None:
+        """Releases the algorithm's resources. All ranks must call it, and a second call does nothing."""
+        if not self.is_closed:
+            with self.coordinator.lock:
+                self.coordinator.meet("close()")
+                self._apply_deferred_change()
+                super().close()
+            ddp.unregister(self)
+
+    def refuse_closed(self) -> None:
+        if self.is_closed:
+            raise RuntimeError("the optimizer has been closed: make another DistributedOptimizer")
+
+    # -- steps -----------------------------------------------------------------------------------------------------
+
+    def step(self, num_samples: int | None, *, loss_divisor: int | None = None) -> None:
+        self.refuse_closed()
+        with self.coordinator.lock:
+            if not self._has_stepped:
+                self._check_first_step()
+            self._restart_if_needed()
+            if self._replaced is not None:
+                self._replaced.note_write()
+            self._has_stepped = True
+            if self._steps_to_skip > 0:
+                self._steps_to_skip -= 1
+                return
+            if self._clipping is not None:
+                self._clipping.before_step()
+            with self.coordinator.stepping(self.algorithm, "step()"):
+                super().step(num_samples, loss_divisor=loss_divisor)
+            if self._replaced is not None:
+                self._replaced.note_step()
+
+    def average_gradients(self) -> None:
+        """Averages the gradients now, if the algorithm can and has not done so yet."""
+        early = self.early_average
+        if early is not None and early.averages_early and not early.is_averaged and not self.is_in_consensus:
+            with self.coordinator.lock:
+                self._restart_if_needed()
+                with self.coordinator.stepping(self.algorithm, "backward()"), torch.no_grad():
+                    early.average_gradients()
+
+    def _after_gradient(self, index: int) -> None:
+        # A loaded state restarts the algorithm when the pass ends, which would discard what has been sent.
+        may_send = self.syncs_after_backward and not self.is_in_consensus and self.loaded is None
+        if may_send and self.early_average is not None:
+            self.early_average.after_accumulating(index)
+
+    def _after_backward(self) -> None:
+        if not self.syncs_after_backward or self.early_average is None:
+            return
+        if self.early_average.is_on_trial:
+            self.early_average.after_trial_pass()
+        else:
+            self.average_gradients()
+
+    def _check_first_step(self) -> None:
+        refuse_sharded(self._model)  # a trainer may have sharded it after the optimizer was made
+        covered = {
+            each for worker in workers_of(self.coordinator) for each in parameters_of(worker._optimizer)
+        }
+        warn_of_uncovered(self.algorithm, covered)
+
+    # -- drains ----------------------------------------------------------------------------------------------------
+
+    def finish(self) -> None:
+        """Drains the algorithm. All ranks must call it."""
+        if self._is_superseded:
+            return
+        self.refuse_closed()
+        if self.is_in_consensus:
+            raise RuntimeError("finish() was called inside consensus(): leave consensus() first")
+        self.coordinator.meet("finish()", drains=[self.algorithm.number])
+
+    def request_restart(self) -> None:
+        """Makes the algorithm restart at the next step or drain, from the parameters as they are then."""
+        self.loaded = (self.loaded or LoadedState())._replace(own=None)
+
+    def _apply_deferred_change(self) -> None:
+        if self._deferred is not None:
+            self._deferred.apply()
+            self._deferred = None
+
+    def _must_restart(self, *, in_step: bool = False) -> bool:
+        if self._is_superseded:
+            return False
+        # The script may have assigned `parameter.data`, as `model.to()` does.
+        has_moved = self.algorithm.parameters.reclaim()
+        self._apply_deferred_change()
+        if self.loaded is not None:
+            return True
+        if self._replaced is None or (in_step and not has_moved and self._replaced.can_skip_check()):
+            return False
+        return self._replaced.are_replaced()
+
+    def _restart_if_needed(self) -> None:
+        if not self.is_in_consensus and (
+            self._must_restart(in_step=True) or self.coordinator.restart_is_requested()
+        ):
+            self.coordinator.meet(RESTART, drains=[self.algorithm.number])
+
+    @contextmanager
+    def draining(self, *, may_defer: bool) -> Iterator[None]:
+        """Keeps accumulated gradients, and weights that the script has loaded, from being changed by a drain."""
+        flat, replaced = self.algorithm.parameters, self._replaced
+        self._report, self._written = None, []
+        must_restart = self._must_restart()
+        # Without a step since the last drain, there is no local update that could carry a small write.
+        if replaced is not None and not (self.algorithm.is_in_flight or self._is_superseded):
+            must_restart = must_restart or replaced.are_changed()
+        if must_restart:
+            has_state, (samples, own, _) = self.loaded is not None, self.loaded or LoadedState()
+            is_loaded = has_state or (replaced is not None and replaced.are_loaded())
+            self._report = Report(
+                flat.checksum(), is_loaded or not self._has_stepped, has_state, samples, own is not None
+            )
+            self._written = [buffer.clone() for buffer in flat.buffers]
+            if replaced is not None and not self._report.is_deliberate:
+                replaced.note_write()  # a write that comes in every step must not cause a drain in every step
+        self._deferred = DeferredChange(flat) if may_defer else None
+        gradients = [parameter.grad for parameter in self.parameters]
+        for parameter in self.parameters:
+            parameter.grad = None
+        # The drain may apply gradients that are in flight, which belong to the state from before the load.
+        keeps_state = self.loaded is not None and self.algorithm.is_in_flight
+        state = (
+            {key: copy.deepcopy(each) for key, each in self._optimizer.state.items()} if keeps_state else None
+        )
+        yield
+        if state is not None:
+            self._optimizer.state.clear()
+            self._optimizer.state.update(state)
+        for parameter, gradient in zip(self.parameters, gradients, strict=True):
+            parameter.grad = gradient
+        if self.early_average is not None:
+            self.early_average.after_finish()
+
+    def report(self) -> Report | None:
+        return self._report
+
+    def after_drain(self, reports: Sequence[Report | None], steps_behind: int, *, defers: bool) -> None:
+        self._steps_to_skip = 0
+        loaded, written, self.loaded, self._written = self.loaded, self._written, None, []
+        if self.drift is not None:
+            self.drift.settle()
+        if is_needed(self.algorithm, reports):
+            for buffer, values in zip(self.algorithm.parameters.buffers, written, strict=False):
+                buffer.copy_(values)
+            restart(self.algorithm, reports, loaded)
+            if not all(reports) and steps_behind > 0:
+                # Otherwise this rank would stay behind, and take its last steps on its own data alone.
+                self._steps_to_skip = steps_behind
+                warnings.warn(
+                    f"only some ranks have loaded weights, and the others took them {steps_behind} steps later, so "
+                    "those steps are dropped on all ranks: load on all ranks, or call broadcast_parameters()",
+                    stacklevel=1,
+                )
+        if any(reports) and self.drift is not None:
+            self.drift.check_now()
+        if self._replaced is not None:
+            self._replaced.accept()
+        if not defers:
+            self._deferred = None
+        elif self._deferred is not None:
+            self._deferred.take_back()
+        self.at_drain()
+
+    # -- the consensus model ---------------------------------------------------------------------------------------
+
+    @contextmanager
+    def consensus(self) -> Iterator[None]:
+        """Replaces the worker's model with the consensus model. All ranks must enter it. A nested use does nothing.
+
+        It also covers the other workers of the same model, which hold its remaining parameters.
+        """
+        self.refuse_closed()
+        workers = [each for each in self.of_same_model() if not each.is_in_consensus]
+        if workers:
+            self.coordinator.meet("consensus()", drains=[each.algorithm.number for each in workers])
+        with ExitStack() as stack:
+            for each in workers:
+                stack.enter_context(each._visit())
+            yield
+
+    @contextmanager
+    def _visit(self) -> Iterator[None]:
+        algorithm, flat = self.algorithm, self.algorithm.parameters
+        own_model = ExitStack()
+        with without_autograd():
+            if algorithm.replicas_are_identical:
+                self._make_replicas_equal()
+            self._enter_with_equal_buffers(own_model)
+            checksum = None if algorithm.replicas_are_identical else flat.checksum()
+            versions = self._versions()
+        self.is_in_consensus = True
+        start = algorithm.communicator.clock.now()
+        try:
+            yield
+        finally:
+            self.is_in_consensus = False
+            self.consensus_seconds += algorithm.communicator.clock.now() - start
+            with without_autograd():
+                if not self.is_closed:
+                    flat.reclaim()
+                # Identical replicas keep their parameters anyway, but a loaded model's buffers must stay, too.
+                is_written = self._versions() != versions if checksum is None else flat.checksum() != checksum
+                tensors = [*flat.buffers, *algorithm.model.buffers()] if is_written else []
+                written = [tensor.clone() for tensor in tensors]
+                own_model.close()
+                for tensor, value in zip(tensors, written, strict=True):
+                    tensor.copy_(value)
+            if is_written and checksum is not None and not self.has_loaded_state:
+                warnings.warn(
+                    "parameters were changed inside consensus(), so training continues from them, as it would under "
+                    "DDP: if they were meant only for an evaluation, restore them before the block ends",
+                    stacklevel=1,
+                )
+
+    def _make_replicas_equal(self) -> None:
+        algorithm = self.algorithm
+        flat, communicator = algorithm.parameters, algorithm.communicator
+        if self.drift is not None and len(set(communicator.allgather(flat.checksum()))) > 1:
+            self.drift.check_now()
+            payload = flat.new_payload()
+            flat.copy_to(payload)
+            flat.copy_from(communicator.average(payload, f"replicas.{algorithm.number}", out=payload))
+            self.drift.check_now()
+
+    def _enter_with_equal_buffers(self, stack: ExitStack) -> None:
+        """Enters the consensus with equal buffers on all ranks.
+
+        The algorithm pools the floating-point buffers, and the others come from rank 0. All-reduce SGD takes all from
+        rank 0.
+        """
+        algorithm = self.algorithm
+        saved = algorithm.model.state_dict().keys()
+        of_rank_0 = [
+            buffer
+            for name, buffer in algorithm.model.named_buffers()
+            if name in saved and (self.early_average is not None or not buffer.is_floating_point())
+        ]
+        own = [buffer.clone() for buffer in of_rank_0]
+        stack.enter_context(algorithm.consensus_after_finish())
+        for buffer, value in zip(of_rank_0, own, strict=True):
+            buffer.data.copy_(value)
+        broadcast_tensors(algorithm.communicator, of_rank_0, "consensus.rank_0")
+
+    def _versions(self) -> int:
+        return sum(parameter._version for parameter in self.parameters)
+
+    # -- the algorithm's part of the optimizer's state -------------------------------------------------------------
+
+    def state_dict(self, algorithm_name: str, *, with_own: bool) -> dict[str, Any]:
+        """Returns the algorithm's part of the state. It does not communicate.
+
+        Args:
+            with_own: Whether to include this rank's own state, which is possible only if no messages are in flight.
+        """
+        algorithm = self.algorithm
+        with self.coordinator.lock:
+            algorithm.refuse_unreported_non_finite()
+        for each in self.updates.master_weights:
+            each.before_saving()
+        if self.loaded is not None:
+            samples, own, common = self.loaded
+        else:
+            samples, common = algorithm.progress.samples, algorithm.common_state()
+            own = algorithm.state_dict() if with_own and not algorithm.is_in_flight else None
+        return with_format(
+            {
+                "algorithm": algorithm_name,
+                "samples": algorithm.progress.samples if samples is None else samples,
+                "own": own if with_own else None,
+                "rank": algorithm.communicator.rank,
+                "size": algorithm.communicator.size,
+                **({"common": common} if common else {}),
+            }
+        )
+
+    def load_state_dict(self, algorithm_name: str, part: dict[str, Any] | None) -> None:
+        """Loads a result of `state_dict`, or None for the state of a plain optimizer. It takes effect at the next step.
+
+        Raises:
+            ValueError: If `part` holds a rank's own state for a different algorithm, or is from a later release.
+        """
+        part = part or {"samples": 0, "own": None}
+        check_format(part, "the optimizer's state")
+        algorithm, own = self.algorithm, part["own"]
+        place = algorithm.communicator.rank, algorithm.communicator.size
+        if own is not None and part["algorithm"] != algorithm_name:
+            raise UsageError(
+                f"a rank's own state of {part['algorithm']} does not fit {algorithm_name}: load a state that was saved "
+                "inside consensus()"
+            )
+        # Before the first step, the own state holds only copies of initial weights, which the script may yet replace.
+        if part["samples"] == 0 or (part.get("rank", place[0]), part.get("size", place[1])) != place:
+            own = None
+        if own is not None:
+            own = migrate_algorithm_state(own)
+        # These may be the live tensors of this algorithm, which the restart resets first.
+        common = {name: each.clone() for name, each in part.get("common", {}).items()}
+        self.loaded = LoadedState(part["samples"], own, common)
+        if not algorithm.is_in_flight:
+            algorithm.progress.agreed_samples = part["samples"]
+        for each in self.updates.master_weights:
+            each.after_loading()
+
+
+def workers_of(coordinator: Coordinator) -> list[GuardedWorker]:
+    """Returns the open workers, in the order in which they were created."""
+    return [each for each in coordinator.members.values() if isinstance(each, GuardedWorker)]
+
+
+class DeferredChange:
+    """A drain's change to the parameters, which waits for the next step because autograd may need their old values.
+
+    Create it before the change, call `take_back` after it, and call `apply` when it is safe.
+    """
+
+    def __init__(self, flat: FlatParameters) -> None:
+        self._flat = flat
+        self._before = [buffer.clone() for buffer in flat.buffers]
+        self._after: list[torch.Tensor] = []
+        self._versions = tuple(parameter._version for parameter in flat.parameters)
+
+    def take_back(self) -> None:
+        """Restores the parameters, and the version counters by which autograd would detect the change."""
+        self._after = [buffer.clone() for buffer in self._flat.buffers]
+        for buffer, before in zip(self._flat.buffers, self._before, strict=True):
+            buffer.copy_(before)
+        torch._C._autograd._unsafe_set_version_counter(tuple(self._flat.parameters), self._versions)
+
+    def apply(self) -> None:
+        """Makes the change, except in the elements that the script has written since."""
+        for buffer, before, after in zip(self._flat.buffers, self._before, self._after, strict=False):
+            torch.where(buffer == before, after, buffer, out=buffer)

@@ -1,0 +1,418 @@
+"""`DistributedOptimizer`, which presents an algorithm to a training loop as a torch optimizer.
+
+This module handles the optimizer interface that trainers rely on: closures, `GradScaler` overflows, parameter groups,
+hooks and state dictionaries. `worker.py` runs the algorithm, and the checks around it are in `guards/`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from types import SimpleNamespace
+from typing import Any, Literal, NoReturn, cast
+
+import torch
+from torch import nn
+from torch.utils.hooks import RemovableHandle
+
+from pushreduce import algorithms
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer, parameters_of, parts_of
+from pushreduce.communication.interface.agreement import agree, build_on_all
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine import process, trainers
+from pushreduce.engine.automatic_choice import AutomaticChoice, Chosen
+from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.guards.parameters import layout_of, refuse_sharded
+from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.keywords import (
+    check_automatic,
+    keyword_spelling,
+    refusing_named_parameters,
+    settings_of,
+)
+from pushreduce.engine.worker import build_algorithm
+from pushreduce.settings.format_version import check_format
+
+STATE_KEY = "pushreduce"
+"""The key of the algorithm's part of a state, beside torch's "state" and "param_groups"."""
+_CHOSEN = "chosen"
+"""The key of auto's choice in the algorithm's part of a state."""
+
+
+class DistributedOptimizer(torch.optim.Optimizer):
+    """Wraps a torch optimizer so that all ranks train one model together. It replaces `DistributedDataParallel`.
+
+    Create it on every rank, after `init()` and after `model.to(device)`, because it moves the parameters into one flat
+    buffer. All ranks start from the model and optimizer state of rank 0. `param_groups`, `state`, `defaults` and all
+    other public attributes are those of the wrapped optimizer, so learning-rate schedulers work as usual.
+
+    Under all-reduce SGD, the gradients are averaged during `backward()`, as under DDP. Under the other algorithms,
+    `.grad` holds this rank's own gradients until `step()`, and an overflow that `GradScaler` finds skips the step on
+    this rank only. Under most algorithms the ranks' weights differ during training, so evaluate and save inside
+    `consensus()`.
+
+    Example:
+        ```python
+        pushreduce.init()
+        optimizer = pushreduce.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model, "lasgd")
+        for inputs, targets in loader:
+            optimizer.zero_grad()
+            loss_function(model(inputs), targets).backward()
+            optimizer.step()
+        with optimizer.consensus():
+            if pushreduce.rank() == 0:
+                torch.save(model.state_dict(), "model.pt")
+        ```
+
+    Args:
+        optimizer: A torch optimizer over parameters of `model`, or a list of optimizers with disjoint parameters.
+        model: The model whose trainable parameters are synchronised. Do not wrap it in DDP.
+        algorithm: The name of the algorithm, as for `pushreduce train --algorithm`. "auto" measures the link and
+            the first steps, and prints which algorithm and settings it has chosen.
+        samples_per_step: The number of samples that a step counts as if `step` is not given `num_samples`. With the
+            default of 1, progress is counted in steps.
+        worker: With "process", every rank is a worker of the algorithm. With "host", the ranks of a host form one
+            worker, which requires `init(worker="host")`.
+        seed: The seed for the algorithm's random choices. It must be the same on all ranks.
+        max_grad_norm: If it is given, the gradient is clipped to this L2 norm before each update. Algorithms that
+            average gradients clip the mean gradient, and the others clip this rank's gradient.
+        skip_non_finite: If it is True, an update whose gradient contains NaN or infinity is skipped. By default, such
+            a gradient ends all ranks with an error.
+        communicator: The ranks that train together. If it is None, all ranks that `init()` connected take part.
+        **settings: The algorithm's settings, named like its command-line flags, with underscores. Several algorithms
+            share the following ones. `compression` is the format of messages, such as "bfloat16", "2bit",
+            "topk:0.03" or "lowrank:4". `staleness` is the number of steps that training may continue while a message is
+            in flight. `compression_rank` is the rank of the low-rank approximation that is sent.
+            `allreduce_warmup_steps` is the number of initial steps that average over all workers. `residual` ("late" or
+            "feedback") says whether the part of a gradient that compression leaves out is applied one step late or is
+            added to the next gradient. A setting that the chosen algorithm does not have is an error.
+
+    Raises:
+        ValueError: On all ranks, if a setting is invalid, if the arguments or models differ between ranks, if the
+            model is sharded, or if the algorithm does not support the model or the optimizer.
+    """
+
+    @refusing_named_parameters
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+        model: nn.Module,
+        algorithm: str = algorithms.DEFAULT,
+        *,
+        samples_per_step: int = 1,
+        worker: Literal["process", "host"] = "process",
+        seed: int = 0,
+        max_grad_norm: float | None = None,
+        skip_non_finite: bool = False,
+        communicator: Communicator | None = None,
+        **settings: Any,
+    ) -> None:
+        self.communicator = ranks = communicator or process.own_communicator()
+        coordinator = coordinator_of(ranks)
+        coordinator.meet("DistributedOptimizer()")
+        wrapped: Any = build_on_all(
+            ranks, lambda: CombinedOptimizer(optimizer) if isinstance(optimizer, list | tuple) else optimizer
+        )
+
+        is_automatic = algorithm == algorithms.AUTO
+
+        def choose() -> tuple[Any, ...]:
+            if any(isinstance(each, DistributedOptimizer) for each in parts_of(wrapped)):
+                raise ValueError(
+                    "the optimizer is a DistributedOptimizer already: pass a plain torch optimizer"
+                )
+            if samples_per_step < 1:
+                raise ValueError(f"samples_per_step is {samples_per_step}: it must be at least 1")
+            if is_automatic:
+                check_automatic(settings, worker)
+            refuse_sharded(model, *parts_of(wrapped))
+            layout = hashlib.sha256(repr(layout_of(model, wrapped)).encode()).digest()
+            return (
+                (layout, any(each.device.type != "cpu" for each in parameters_of(wrapped))),
+                None if is_automatic else settings_of(algorithm, settings),
+                algorithm,
+                worker,
+                seed,
+                max_grad_norm,
+                skip_non_finite,
+            )
+
+        chosen = agree(ranks, choose)
+        if any(each[1:] != chosen[0][1:] for each in chosen):
+            raise UsageError(
+                "DistributedOptimizer's arguments differ between ranks: pass the same on all ranks"
+            )
+        if any(each[0][1] != chosen[0][0][1] for each in chosen):
+            raise UsageError(
+                "the model is on a GPU on some ranks and on the CPU on others: use the same kind of device on all ranks"
+            )
+        if any(each[0] != chosen[0][0] for each in chosen):
+            raise UsageError(
+                "the ranks' models or optimizers differ in their tensors' shapes, types or requires_grad, or in their "
+                "groups: build the same on all ranks"
+            )
+        # Torch's constructor sets up the hooks. It also assigns groups, state and defaults, which this placeholder
+        # absorbs.
+        self.wrapped = cast(torch.optim.Optimizer, SimpleNamespace())
+        super().__init__([{"params": []}], {})
+        self.wrapped = wrapped
+        self.samples_per_step = samples_per_step
+        self.name = algorithm
+        """The name of the running algorithm."""
+        self._automatic = automatic = AutomaticChoice(ranks, model, wrapped) if is_automatic else None
+        self.trainer_unscales = False
+        """Set by a trainer while it unscales the gradients itself, so that this optimizer does not claim to do so."""
+
+        def build(parameters: list[nn.Parameter]) -> Algorithm:
+            own = chosen[0][1]
+            if automatic is not None:
+                self.name, keywords, _ = automatic.for_parameters(parameters)
+                own = settings_of(self.name, keywords)
+            with keyword_spelling(self.name):
+                return build_algorithm(
+                    self.name,
+                    model,
+                    wrapped,
+                    ranks,
+                    own,
+                    worker=worker,
+                    seed=seed,
+                    drop_in=True,
+                    parameters=parameters,
+                    max_grad_norm=max_grad_norm,
+                    skip_non_finite=skip_non_finite,
+                )
+
+        self._worker = GuardedWorker(coordinator, model, wrapped, build)
+        if automatic is not None:
+            self._worker.at_drain = automatic.at_drain
+        trainers.register(self)
+
+    @property
+    def algorithm(self) -> Algorithm:
+        """The running algorithm, which provides `progress` and `stats`."""
+        return self._worker.algorithm
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close()` has been called."""
+        return self._worker.is_closed
+
+    # -- attributes of the wrapped optimizer -----------------------------------------------------------------------
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The wrapped optimizer's parameter groups. Schedulers change their learning rates in place."""
+        return self.wrapped.param_groups
+
+    @param_groups.setter
+    def param_groups(self, groups: list[dict[str, Any]]) -> None:
+        self.wrapped.param_groups = groups
+
+    @property
+    def state(self) -> defaultdict[torch.Tensor, Any]:
+        """The wrapped optimizer's state, such as its momentum. It is not exchanged during training."""
+        return self.wrapped.state
+
+    @state.setter
+    def state(self, state: defaultdict[torch.Tensor, Any]) -> None:
+        self.wrapped.state = state
+
+    @property
+    def defaults(self) -> dict[str, Any]:
+        """The wrapped optimizer's defaults."""
+        return self.wrapped.defaults
+
+    @defaults.setter
+    def defaults(self, defaults: dict[str, Any]) -> None:
+        self.wrapped.defaults = defaults
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Resets the gradients by calling `zero_grad` of the wrapped optimizer."""
+        self.wrapped.zero_grad(set_to_none)
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Raises an error, because the layout of the communication buffer is fixed when this optimizer is created.
+
+        Raises:
+            ValueError: Always. Add all groups to the optimizer before you wrap it.
+        """
+        if "_worker" in vars(self):  # Otherwise the caller is torch's constructor.
+            raise UsageError(
+                "add_param_group() was called on a DistributedOptimizer, so the new parameters would not be "
+                "synchronised: add all groups before wrapping the optimizer, or call finish() and close() and create "
+                "a new DistributedOptimizer"
+            )
+
+    def __getattr__(self, name: str) -> Any:
+        """Forwards all other public methods and attributes to the wrapped optimizer."""
+        if name.startswith("_") or name in ("wrapped", "found_inf", "grad_scale"):
+            raise AttributeError(f"DistributedOptimizer has no attribute {name!r}")
+        value = getattr(self.wrapped, name)
+        return self._worker.updates.guarded(name, value) if callable(value) else value
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        is_own = name.startswith("_") or name in vars(self) or hasattr(type(self), name)
+        if not is_own and "_worker" in vars(self) and name in vars(self.wrapped):
+            setattr(self.wrapped, name, value)
+        else:
+            super().__setattr__(name, value)
+
+    def __reduce_ex__(self, protocol: Any) -> NoReturn:
+        raise TypeError(
+            "a DistributedOptimizer cannot be copied or pickled, because it is connected to the other ranks: save or "
+            "copy its state_dict()"
+        )
+
+    # -- steps -----------------------------------------------------------------------------------------------------
+
+    def step(self, closure: Callable[[], Any] | None = None, *, num_samples: int | None = None) -> Any:
+        """Takes one step of the algorithm with the gradients in `.grad`.
+
+        Args:
+            closure: A function that computes the loss and the gradients. It is called once, before the step.
+            num_samples: The number of samples that the gradients were averaged over. If it is None, `samples_per_step`
+                is used.
+
+        Returns:
+            The result of `closure`, or None if there is no closure.
+        """
+        loss = None
+        if closure is not None:
+            with torch.enable_grad():
+                loss = closure()
+        # Without this, a scheduler warns about the order of calls if the first update is delayed.
+        for each in parts_of(self.wrapped):
+            each._opt_called = True  # type: ignore[attr-defined]
+        if self.algorithm.updater.unscale(
+            getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
+        ):
+            self._worker.step(self.samples_per_step if num_samples is None else num_samples)
+        else:
+            self._worker.step(None)
+        if self._automatic is not None:
+            self._automatic.after_step(self._worker)
+        return loss
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Returns a context in which `backward()` does not communicate, like `no_sync()` of DDP.
+
+        It makes gradient accumulation faster under all-reduce SGD. It is never needed for correctness.
+        """
+        return self._worker.no_sync()
+
+    def synchronize(self) -> None:
+        """Averages `.grad` over all ranks under all-reduce SGD, as in Horovod. All ranks must call it.
+
+        It does nothing if the gradients are already averaged, or if the algorithm does not average them before
+        `step()`.
+        """
+        self._worker.average_gradients()
+
+    def skip_synchronize(self) -> AbstractContextManager[None]:
+        """Returns a context that does nothing, for Horovod scripts. `step()` never averages gradients a second time."""
+        return nullcontext()
+
+    @property
+    def _step_supports_amp_scaling(self) -> bool:
+        """Makes `GradScaler` call `step` even after an overflow, unless all ranks see that overflow and skip it."""
+        early = self._worker.early_average
+        return not self.trainer_unscales and not (early is not None and early.is_averaged)
+
+    # -- collective calls ------------------------------------------------------------------------------------------
+
+    def consensus(self) -> AbstractContextManager[None]:
+        """Returns a context in which the model holds the consensus weights, for evaluation or saving.
+
+        The consensus model is the mean of all workers' models, and is identical on all ranks. All ranks must enter the
+        context, even if only one of them uses the model. On entry, all communication in flight is completed. On exit,
+        each worker gets its own weights back, unless you changed the parameters inside the context, for example with
+        `load_state_dict`. In that case training continues from the changed parameters.
+        """
+        return self._worker.consensus()
+
+    def finish(self) -> None:
+        """Completes all communication that is in flight. All ranks must call it.
+
+        Ranks may call it after different numbers of steps: a rank that is done keeps serving those that are still
+        training. A second call does nothing, and training may continue afterwards.
+        """
+        self._worker.finish()
+
+    def drain(self) -> None:
+        """Calls `finish()`, except inside `consensus()`, where no communication is in flight."""
+        if not self._worker.is_in_consensus:
+            self.finish()
+
+    def reset(self) -> None:
+        """Restarts the algorithm at the next step, from the parameters as they are then. All ranks must call it."""
+        self._worker.request_restart()
+
+    def close(self) -> None:
+        """Releases the algorithm's communication resources. All ranks must call it, after `finish()`.
+
+        You need it only if the process continues with other work, because the resources are also released at exit. A
+        second call does nothing.
+        """
+        self._worker.close()
+
+    # -- state -----------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the state of the wrapped optimizer and of the algorithm. It does not communicate.
+
+        Directly after `finish()`, the result includes this rank's own algorithm state. If every rank saves it with its
+        own model, the run resumes exactly. At any other time it is enough to save the state and the model of one rank,
+        and all ranks then resume from that model.
+        """
+        return self._state_dict(with_own=not self._worker.is_in_consensus)
+
+    def consensus_state_dict(self) -> dict[str, Any]:
+        """Returns the state without this rank's own algorithm state, as `state_dict()` does inside `consensus()`."""
+        return self._state_dict(with_own=False)
+
+    def _state_dict(self, *, with_own: bool) -> dict[str, Any]:
+        part = self._worker.state_dict(self.name, with_own=with_own)
+        if self._automatic is not None and self._automatic.is_final:
+            part[_CHOSEN] = self._automatic.chosen._asdict()
+        return {**self.wrapped.state_dict(), STATE_KEY: part}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Loads a saved state. It does not communicate, but every rank must load one.
+
+        You may load the model before or after this call, because the algorithm restarts only at the next step. With
+        `algorithm="auto"`, the call is collective if the state holds a choice that this optimizer has not made yet.
+
+        Args:
+            state_dict: The result of `state_dict()`, or the state of a plain optimizer like the wrapped one.
+
+        Raises:
+            ValueError: If the state includes a rank's own state for a different algorithm, or is from a later release.
+        """
+        part = state_dict.get(STATE_KEY)
+        if self._automatic is not None and part:
+            check_format(part, "the optimizer's state")
+            if _CHOSEN in part:
+                self._automatic.resume(self._worker, Chosen(**part[_CHOSEN]))
+            else:  # It belongs to an algorithm that auto has not chosen.
+                part = {**part, "algorithm": None, "own": None}
+        self._worker.load_state_dict(self.name, part)
+        self.wrapped.load_state_dict({key: each for key, each in state_dict.items() if key != STATE_KEY})
+
+    # These hooks are registered on the wrapped optimizer, which does the saving and loading.
+
+    def register_state_dict_pre_hook(self, hook: Any, prepend: bool = False) -> RemovableHandle:
+        return self.wrapped.register_state_dict_pre_hook(hook, prepend)
+
+    def register_state_dict_post_hook(self, hook: Any, prepend: bool = False) -> RemovableHandle:
+        return self.wrapped.register_state_dict_post_hook(hook, prepend)
+
+    def register_load_state_dict_pre_hook(self, hook: Any, prepend: bool = False) -> RemovableHandle:
+        return self.wrapped.register_load_state_dict_pre_hook(hook, prepend)
+
+    def register_load_state_dict_post_hook(self, hook: Any, prepend: bool = False) -> RemovableHandle:
+        return self.wrapped.register_load_state_dict_post_hook(hook, prepend)

@@ -1,0 +1,134 @@
+"""Connects the ranks of a user's script, and holds their communicator."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal, TypeVar
+
+import torch
+
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.runtime import connection
+from pushreduce.communication.runtime.health import shutdown
+from pushreduce.engine import trainers
+from pushreduce.engine.collectives import tensors
+from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.guards import ddp
+
+if TYPE_CHECKING:
+    N = TypeVar("N", float, torch.Tensor)
+
+_communicator: Communicator | None = None
+_worker = "process"
+_deferred_worker: Literal["process", "host"] | None = None
+
+
+def init(
+    *,
+    worker: Literal["process", "host"] = "process",
+    process_group: bool = True,
+    backend: Literal["auto", "mpi", "torch"] = "auto",
+) -> None:
+    """Connects this process to the other ranks that its launcher has started. Without a launcher, it is the only rank.
+
+    Call it on every rank before any other function of this package. A second call with the same `worker` does nothing.
+    After this call, an uncaught exception on one rank ends all ranks, so that the job does not hang.
+
+    Args:
+        worker: The unit that the algorithm treats as one worker. With "process", every rank is a worker. With "host",
+            the ranks of a host train one replica together. Pass the same value to `DistributedOptimizer`.
+        process_group: Whether to also start the default process group of `torch.distributed`, and to set `RANK`,
+            `WORLD_SIZE` and `LOCAL_RANK` as torchrun does. Trainers and libraries need this to see all ranks.
+        backend: "mpi" communicates over Horovod and MPI, and "torch" over gloo and NCCL. With "auto", the environment
+            variable `PUSHREDUCE_BACKEND` decides, or else the launcher: torchrun gets "torch", and mpirun gets "mpi".
+
+    Raises:
+        ValueError: If `init` was already called with a different `worker`.
+        SystemExit: If the ranks cannot be started. The cause is printed in one line, and all ranks exit with code 2.
+    """
+    global _communicator, _worker
+    if _communicator is None:
+        _communicator, _worker = connection.connect(worker=worker, backend=backend), worker
+        shutdown.install_exception_hook(usage_errors_in_one_line=True)
+        coordinator = coordinator_of(_communicator)
+        if process_group and torch.distributed.is_available():
+            from pushreduce.engine.collectives.process_group import start
+
+            start(coordinator)
+        ddp.watch_wrappers()
+        trainers.load_support()
+    elif worker != _worker:
+        raise ValueError(
+            f"init() was called with worker={_worker!r} before: call it only once, with worker={worker!r}"
+        )
+
+
+def init_when_needed(worker: Literal["process", "host"]) -> None:
+    """Makes the first use of the communicator call `init`. Until then, a trainer may still start further ranks."""
+    global _deferred_worker
+    if _communicator is None:
+        _deferred_worker = worker
+    else:
+        init(worker=worker)
+
+
+def is_initialised() -> bool:
+    """Returns whether the ranks are connected."""
+    return _communicator is not None
+
+
+def own_communicator() -> Communicator:
+    """Returns the communicator that connects all ranks.
+
+    Raises:
+        RuntimeError: If `init()` has not been called.
+    """
+    if _communicator is None and _deferred_worker is not None:
+        init(worker=_deferred_worker)
+    if _communicator is None:
+        raise RuntimeError("the ranks have not been started: call pushreduce.init() first")
+    return _communicator
+
+
+def rank() -> int:
+    """Returns the rank of this process, from 0 to `size() - 1`. Call `init()` first."""
+    return own_communicator().rank
+
+
+def size() -> int:
+    """Returns the number of ranks. Call `init()` first."""
+    return own_communicator().size
+
+
+def local_rank() -> int:
+    """Returns the index of this process on its host, counted from 0. Use it to choose a GPU. Call `init()` first."""
+    return own_communicator().local_rank
+
+
+def local_size() -> int:
+    """Returns the number of ranks on this host. Call `init()` first."""
+    return own_communicator().local_size
+
+
+def mean(value: N, *, communicator: Communicator | None = None) -> N:
+    """Averages a number or a tensor over all ranks, for example a loss or a metric.
+
+    All ranks must call it equally often and in the same order. It may be called at any point of a step and does not
+    affect training, with one exception: if the ranks have taken different numbers of steps, it first completes all
+    communication that is in flight, as `DistributedOptimizer.finish` does.
+
+    Args:
+        value: A number, or a tensor that has the same shape on all ranks. Integers are converted to float64.
+        communicator: The ranks to average over. If it is None, all ranks take part.
+
+    Returns:
+        The mean, which is identical on all ranks. It is a float if `value` is a number. Otherwise it is a tensor with
+            the shape and device of `value`, without a gradient.
+    """
+    coordinator = coordinator_of(communicator or own_communicator())
+    if not isinstance(value, torch.Tensor):
+        return tensors.reduce(
+            coordinator, "mean()", torch.tensor(float(value), dtype=torch.float64, device="cpu"), "mean"
+        ).item()
+    return tensors.reduce(
+        coordinator, "mean()", value if value.is_floating_point() else value.double(), "mean"
+    )

@@ -1,0 +1,136 @@
+"""The worker, through which every training loop runs its algorithm."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms import spec
+from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+from pushreduce.algorithms.base.spec import load
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import NoLockedVectorsError
+from pushreduce.engine.host_worker import HostWorker
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+
+class Worker:
+    """One rank's algorithm, from its creation to its replacement or end. The constructor is collective.
+
+    `pushreduce train` uses this class as it is. A script may also load weights, clip gradients and make collective
+    calls at any time, so `DistributedOptimizer` uses `GuardedWorker`, which surrounds these methods with checks.
+
+    Args:
+        build: Creates the algorithm that synchronises the given parameters.
+    """
+
+    def __init__(
+        self, parameters: list[nn.Parameter], build: Callable[[list[nn.Parameter]], Algorithm]
+    ) -> None:
+        self._build = build
+        self.is_closed = False
+        self.syncs_after_backward = True
+        self._start(parameters)
+
+    @property
+    def parameters(self) -> list[nn.Parameter]:
+        """The parameters that the algorithm synchronises."""
+        return self.algorithm.parameters.parameters
+
+    def step(self, num_samples: int | None, *, loss_divisor: int | None = None) -> None:
+        """Takes a step with the arguments of `Algorithm.step`. If `num_samples` is None, it has no gradient."""
+        if num_samples is None:
+            self.algorithm.skip_step()
+        elif loss_divisor is None:  # A user's algorithm may override `step` without that argument.
+            self.algorithm.step(num_samples)
+        else:
+            self.algorithm.step(num_samples, loss_divisor=loss_divisor)
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Returns a context in which `backward()` only accumulates this rank's gradients."""
+        before, self.syncs_after_backward = self.syncs_after_backward, False
+        try:
+            with self.algorithm.accumulating():
+                yield
+        finally:
+            self.syncs_after_backward = before
+
+    def finish(self) -> None:
+        """Drains the algorithm, which means that it completes all communication. All ranks must call it."""
+        self.algorithm.finish()
+
+    def consensus(self) -> AbstractContextManager[None]:
+        """Returns a context in which the model is the mean of all workers' models. All ranks must enter it."""
+        return self.algorithm.consensus()
+
+    def rebuild(self, parameters: list[nn.Parameter]) -> None:
+        """Replaces the drained algorithm by a new result of `build`. All ranks must call it."""
+        previous = self.algorithm
+        self._stop()
+        # The script may have frozen some of them for a while, and a new algorithm would leave those out.
+        frozen = [each.requires_grad_() for each in parameters if not each.requires_grad]
+        self._start(parameters)
+        for each in frozen:
+            each.requires_grad_(False)
+        self.algorithm.begin_at(previous.progress.samples)
+        self.algorithm.stats.add_totals(previous.stats)
+
+    def close(self) -> None:
+        """Releases the algorithm's resources. All ranks must call it."""
+        self._stop()
+        self.is_closed = True
+
+    def _start(self, parameters: list[nn.Parameter]) -> None:
+        self.algorithm = self._build(parameters)
+
+    def _stop(self) -> None:
+        self.algorithm.close()
+
+
+def build_algorithm(
+    name: str,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    communicator: Communicator,
+    settings: Any = None,
+    *,
+    worker: str = "process",
+    seed: int = 0,
+    drop_in: bool = False,
+    **shared: Unpack[Shared],
+) -> Algorithm:
+    """Creates the named algorithm. It is collective.
+
+    Args:
+        settings: the algorithm's own settings, or None for its defaults.
+        worker: "process" makes each rank a worker, and "host" makes all ranks of a host one worker.
+        seed: the seed of the algorithm's random choices. It must be the same on all ranks.
+        drop_in: whether to use the implementation for existing training loops, if the algorithm has a separate one.
+        shared: see `Algorithm`.
+
+    Raises:
+        ValueError: if no such algorithm is registered. See also `Algorithm` and `HostWorker`.
+    """
+    implementation = load((drop_in and spec(name).drop_in) or spec(name).implementation)
+
+    def build_among(workers: Communicator) -> Algorithm:
+        try:
+            algorithm: Algorithm = implementation(model, optimizer, workers, settings, seed=seed, **shared)
+        except NoLockedVectorsError as error:
+            raise NoLockedVectorsError(f"{spec(name).title} ({name}) {error}") from None
+        return algorithm
+
+    if worker == "host":
+        if not spec(name).among_hosts:
+            raise ValueError(
+                f"{spec(name).title} averages over all ranks, so hosts as workers change nothing: use process workers"
+            )
+        return HostWorker(model, optimizer, communicator, build_among, **shared)
+    return build_among(communicator)

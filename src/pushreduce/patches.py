@@ -1,0 +1,75 @@
+"""Installs and undoes every replacement of another library's function. docs/patches.md gives the reason for each."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable
+from pkgutil import resolve_name
+from typing import Any
+
+COLLECTIVES = (
+    "all_reduce reduce broadcast all_gather all_gather_into_tensor all_gather_single gather scatter reduce_scatter "
+    "reduce_scatter_tensor reduce_scatter_single all_to_all all_to_all_single barrier monitored_barrier"
+).split()
+"""The calls for objects are built from these. Some of the names exist only in some versions of torch."""
+
+TARGETS = (
+    "sys:exit",
+    "torch.nn:Module.load_state_dict",
+    "torch.nn.utils:clip_grad_norm_",
+    "torch.distributed:init_process_group",
+    *(f"torch.distributed:{name}" for name in COLLECTIVES),
+    "accelerate.accelerator:Accelerator.prepare",
+    "accelerate.accelerator:Accelerator.prepare_optimizer",
+    "accelerate.accelerator:Accelerator.backward",
+    "accelerate.accelerator:Accelerator.clip_grad_norm_",
+    "accelerate.state:PartialState._prepare_backend",
+    "transformers.trainer:Trainer.train",
+    "transformers.trainer_callback:CallbackHandler.on_train_begin",
+)
+"""The only functions that may be replaced. A test checks that the manual lists them all."""
+
+_installed: dict[str, Callable[..., Any]] = {}
+_undoers: list[Callable[[], object]] = []
+
+
+def install(target: str, replacement: Callable[..., Any]) -> None:
+    """Makes calls of `target` go to `replacement(original, *arguments)`. A second call for a target does nothing."""
+    assert target in TARGETS, f"add {target} to TARGETS and to docs/patches.md"
+    if target in _installed:
+        return
+    original = resolve_name(target)
+
+    @functools.wraps(original)
+    def patched(*arguments: Any, **keywords: Any) -> Any:
+        if (
+            _installed.get(target) is not patched
+        ):  # It was undone, but another library has kept or wrapped it.
+            return original(*arguments, **keywords)
+        return replacement(original, *arguments, **keywords)
+
+    _installed[target] = patched
+    _rebind(target, original, patched)
+    at_undo(lambda: _rebind(target, patched, original))
+
+
+def at_undo(action: Callable[[], object]) -> None:
+    """Registers an action that `undo_all` runs, such as the removal of a global hook."""
+    _undoers.append(action)
+
+
+def undo_all() -> None:
+    """Returns the other libraries to their own behaviour. It runs when the ranks shut down."""
+    _installed.clear()
+    while _undoers:
+        _undoers.pop()()
+
+
+def _rebind(target: str, old: Callable[..., Any], new: Callable[..., Any]) -> None:
+    """Rebinds a method in its class, and a function in all modules, since `from ... import` copies the binding."""
+    module, _, path = target.partition(":")
+    class_name, _, name = path.rpartition(".")
+    for owner in [resolve_name(f"{module}:{class_name}")] if class_name else list(sys.modules.values()):
+        if getattr(owner, "__dict__", {}).get(name) is old:
+            setattr(owner, name, new)

@@ -1,0 +1,88 @@
+"""The uses of torch's private API, which any release of torch may change.
+
+Four subclasses also override or call private methods of their base classes: `PassiveDDP`, `ProcessGroupOverMPI`,
+`SyncBatchNorm`, and `DistributedOptimizer` with `_step_supports_amp_scaling`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.utils import _to_kwargs
+from torch.utils import _pytree
+
+# Each of these handles a list of tensors in a few kernels.
+foreach_add_, foreach_sub_ = torch._foreach_add_, torch._foreach_sub_
+foreach_mul_, foreach_div_ = torch._foreach_mul_, torch._foreach_div_
+foreach_copy_, foreach_zero_ = torch._foreach_copy_, torch._foreach_zero_
+foreach_lerp_, foreach_norm = torch._foreach_lerp_, torch._foreach_norm
+
+tree_leaves, tree_map_only = _pytree.tree_leaves, _pytree.tree_map_only
+inputs_to_device = _to_kwargs
+BatchNorm = nn.modules.batchnorm._BatchNorm
+NormWithStatistics = nn.modules.batchnorm._NormBase
+is_profiling = torch.autograd._profiler_enabled
+current_backward_pass = torch._C._current_graph_task_id
+"""Returns the number of the running backward pass, or -1."""
+current_autograd_node = torch._C._current_autograd_node
+set_versions = torch._C._autograd._unsafe_set_version_counter
+
+
+def version_of(tensor: torch.Tensor | None) -> int:
+    """Returns a number that grows with every write to the tensor, except through `.data` or in inference mode."""
+    return 0 if tensor is None or tensor.is_inference() else tensor._version
+
+
+def shares_memory(tensor: torch.Tensor) -> bool:
+    """Returns whether another tensor uses this one's storage."""
+    # The two expected references are the tensor and the temporary storage object of this query.
+    return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) > 2
+
+
+def at_end_of_backward_pass(action: Callable[[], None]) -> None:
+    """Runs `action` when the running backward pass ends."""
+    torch.autograd.Variable._execution_engine.queue_callback(action)
+
+
+def buffer_of(module: nn.Module, name: str) -> torch.Tensor | None:
+    """Returns a module's own buffer, or None if it has been removed."""
+    return module._buffers.get(name)
+
+
+def mark_as_stepped(optimizer: Any) -> None:
+    """Tells learning-rate schedulers that `optimizer.step()` has been called."""
+    optimizer._opt_called = True
+
+
+def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns False for a wrapper around an optimizer that has not called torch's constructor."""
+    return "_optimizer_step_pre_hooks" in vars(optimizer)
+
+
+def cpu_supports(dtype: torch.dtype) -> bool:
+    """Returns whether this CPU has instructions for matrix products in a 16-bit type."""
+    if not torch.backends.mkldnn.is_available():
+        return False
+    if dtype == torch.bfloat16:
+        return torch.ops.mkldnn._is_mkldnn_bf16_supported()
+    return torch.ops.mkldnn._is_mkldnn_fp16_supported()
+
+
+def default_store() -> Any:
+    """Returns the store of the default process group."""
+    return torch.distributed.distributed_c10d._get_default_store()
+
+
+def name_of_group(group: Any) -> Any:
+    """Returns the name under which torch.distributed has registered a process group."""
+    return torch.distributed.distributed_c10d._world.pg_names[group]
+
+
+def completed_work(outputs: Sequence[torch.Tensor]) -> Any:
+    """Returns the handle of a collective call that has already completed."""
+    future: torch.futures.Future[list[torch.Tensor]] = torch.futures.Future()
+    future.set_result(list(outputs))
+    return torch._C._distributed_c10d._create_work_from_future(future)

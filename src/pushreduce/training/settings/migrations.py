@@ -1,0 +1,58 @@
+"""Migrates the content of a settings file, whether a run saved it or a user wrote it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pushreduce.settings.format_version import (
+    FORMAT_KEY,
+    Content,
+    FormatError,
+    Migrations,
+    check_format,
+    migrate,
+)
+
+MOVED_IN_FORMAT_2 = (
+    ("wire_dtype", "sgp", "wire"),
+    ("image_size", "data", "images"),
+    ("num_synthetic_samples", "data", "images"),
+    ("num_synthetic_classes", "data", "images"),
+)
+"""Each entry is a setting, its section in format 1, and its section in format 2."""
+
+
+def migrate_settings(content: Any, source: object = "the file") -> Any:
+    """Returns the settings in the current layout, without the format version.
+
+    Content of the wrong type is returned as it is, because the caller's validation reports it.
+
+    Raises:
+        FormatError: the format is too new, or a setting appears in both its old and its new section.
+    """
+    if not isinstance(content, dict):
+        return content
+    is_format_1 = any(name in _section(content, old) for name, old, _ in MOVED_IN_FORMAT_2)
+    version = check_format(content, source, unversioned=1 if is_format_1 else 2)
+    return migrate({key: value for key, value in content.items() if key != FORMAT_KEY}, version, _MIGRATIONS)
+
+
+def _section(content: Content, name: str) -> Content:
+    section = content.get(name)
+    return section if isinstance(section, dict) else {}
+
+
+def _from_format_1(content: Content) -> Content:
+    content = {key: dict(value) if isinstance(value, dict) else value for key, value in content.items()}
+    for name, old, new in MOVED_IN_FORMAT_2:
+        if name in _section(content, old) and isinstance(content.setdefault(new, {}), dict):
+            if name in content[new]:
+                raise FormatError(f"{old}.{name} and {new}.{name} are the same setting: remove {old}.{name}")
+            content[new][name] = content[old].pop(name)
+    # Format 1 always took gradients at the worker's own weights. The current default depends on the number of workers.
+    if isinstance(content.setdefault("lasgd", {}), dict):
+        content["lasgd"].setdefault("gradient_point", 1.0)
+    return content
+
+
+_MIGRATIONS: Migrations = {1: _from_format_1}
