@@ -44,7 +44,10 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "compression.differences:CompressedWeights.in_full": "full_precision",
     "compression.matrices:Matrix.rest": "residual",
     "integrations.optimizer:DistributedOptimizer.begin_anew": "reset",
-    "simulation.accuracy:Accuracies.kept_with": "max_workers_kept",
+    "simulation.accuracy:Accuracies.charged": "recommendation:charged",
+    "simulation.accuracy:Accuracies.kept_with": "recommendation:max_workers_kept",
+    "simulation.accuracy:Accuracies.max_workers_kept": "recommendation:max_workers_kept",
+    "simulation.accuracy:Measurement.epochs_factor": "recommendation:epochs_factor",
     "training.evaluate:Evaluation.predictions": "training:evaluation_predictions",
     "training.evaluate:Evaluation.top1_percent": "training:top1_percent",
     "training.evaluate:Evaluation.top1_percent_by_rank": "headline_by_rank",
@@ -101,6 +104,8 @@ RENAMED_ARGUMENTS: dict[str, dict[str, str]] = {
 """Maps a function to the old and new names of its arguments."""
 
 OLD_SIGNATURES: dict[str, str] = {
+    "_compat.adapters.recommendation:choose": "simulation:with_accuracies",
+    "_compat.adapters.recommendation:recommend": "simulation:with_accuracies",
     "algorithms.components.round_counters:RoundCounters.__init__": "algorithms:init_round_tally",
     "algorithms.base.progress:Stats.__init__": "algorithms:init_stats",
     "communication.interface.mailbox:Mailbox.outgoing": "communication:outgoing",
@@ -112,8 +117,6 @@ OLD_SIGNATURES: dict[str, str] = {
     "simulation.plan_view:to_csv": "simulation:with_accuracies",
     "simulation.plan_view:to_markdown": "simulation:with_accuracies",
     "simulation.planning:Prediction.__init__": "simulation:init_prediction",
-    "simulation.recommendation:choose": "simulation:with_accuracies",
-    "simulation.recommendation:recommend": "simulation:with_accuracies",
     "simulation.replay:build_rule": "simulation:build_rule",
     "training.evaluate:Evaluation.__init__": "training:init_evaluation",
     "training.reporting.metrics:MetricsRecord.__init__": "training:init_metrics_record",

@@ -15,6 +15,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "algorithms.allreduce.algorithm": "AllReduceSGD",
         "algorithms.allreduce": "ROOM=SPEC",
     },
+    "algorithms.auto.measurement": {
+        "communication.simulated.cluster.work": "num_products=newton_schulz_products"
+    },
     "algorithms.averaged_gradients": {"_compat.adapters.algorithms": "AveragedGradients average_gradients"},
     "algorithms.base": {
         "algorithms.base.algorithm": "Recorder",
@@ -130,6 +133,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "settings.command_line": {"_compat.adapters.parse_options": "parse_options"},
     "settings_file": {"_compat.adapters.settings": "from_yaml load"},
     "simulate": {"simulation.simulated_run": "MAX_RECORDED_RANKS recorded_ranks"},
+    "simulation.accuracy": {"_compat.adapters.recommendation": "Caveat EPOCHS_PER_POINT find_caveat"},
     "simulation.global_view": {
         "algorithms.allreduce.oracle": "replay_allreduce",
         "algorithms.lasgd.oracle": "replay_lasgd",

@@ -17,8 +17,8 @@ command prints tables of iteration time, exposed communication, arithmetic, accu
 (SGD-AR), and a recommendation with its reason. It writes the tables as .md and .csv files next to the plot. The exit
 code is 2 after a mistake in the options or the file.
 
-Quality is not predicted. The plan recommends only all-reduce SGD and the settings of `--algorithm auto`, which have
-been validated on a suite of tasks. The accuracies in the tables are from experiments on small images, and help to
+Quality is not predicted. The plan recommends what `--algorithm auto` would choose: all-reduce SGD, or a setting that
+has been validated on a suite of tasks. The accuracies in the tables are from experiments on small images, and help to
 decide what else is worth a trial.
 """
 
@@ -42,8 +42,8 @@ from pushreduce.communication.simulated.cluster.shorthands import latency_second
 from pushreduce.compression.setting import compression_named
 from pushreduce.settings.command_line import Parser
 from pushreduce.simulation.accuracy import TOLERANCE, Accuracies
-from pushreduce.simulation.plan_report import BYTES_PER_ELEMENT, parameter_bytes_of, report_plan
-from pushreduce.simulation.planning import rank_counts
+from pushreduce.simulation.plan_report import parameter_bytes_of, report_plan
+from pushreduce.simulation.planning import BYTES_PER_ELEMENT, rank_counts
 
 MAX_RANKS = 1024
 NUM_EQUAL_PARAMETERS = 160

@@ -18,14 +18,8 @@ from typing import Literal
 from pushreduce.communication.simulated.cluster.timeline import Variant
 
 FILE = "accuracies.csv"
-_CAVEATS_FILE = "caveats.csv"
 TOLERANCE = 0.5
 """The default tolerated loss in points of top-1 accuracy. It is the smallest loss that three seeds can detect."""
-EPOCHS_PER_POINT = 4.0
-"""The factor by which the epochs must grow to recover one point of top-1 accuracy.
-
-In experiments/screening, training SGD-AR for three times as many epochs gained 0.79 points.
-"""
 
 Verdict = Literal["kept", "lost", "open"]
 
@@ -56,11 +50,6 @@ class Measurement:
         """The upper end of the confidence interval."""
         return self.points + self.half_width
 
-    @property
-    def epochs_factor(self) -> float:
-        """The multiple of the baseline's epochs that reaches the same accuracy. A measured gain is treated as noise."""
-        return float(EPOCHS_PER_POINT ** max(0.0, -self.points))
-
     def __str__(self) -> str:
         return f"{self.points:+.2f} ± {self.half_width:.2f}"
 
@@ -81,23 +70,6 @@ def measurements() -> tuple[Measurement, ...]:
         )
         for row in csv.DictReader(lines)
     )
-
-
-@dataclass(frozen=True)
-class Caveat:
-    """A known loss of quality that `accuracies.csv` does not cover. Advice that names the variant must mention it."""
-
-    summary: str
-    """A phrase that completes "The variant ..."."""
-    details: str
-    """A clause with the figures and the conditions under which they were measured."""
-
-
-def find_caveat(variant: Variant) -> Caveat | None:
-    """Returns the variant's entry in `caveats.csv` (which is not generated), or None if it has none."""
-    rows = csv.DictReader(files(__package__).joinpath(_CAVEATS_FILE).read_text().splitlines())
-    name = variant.name.removesuffix(" of hosts")
-    return next((Caveat(row["summary"], row["details"]) for row in rows if row["variant"] == name), None)
 
 
 @dataclass(frozen=True)
@@ -123,10 +95,6 @@ class Accuracies:
         """Returns the measurement with exactly this number of workers, or None."""
         return next((each for each in self.of(variant) if each.num_workers == num_workers), None)
 
-    def charged(self, variant: Variant, num_workers: int) -> Measurement | None:
-        """Returns the measurement that sets the extra epochs, which is the first with at least this many workers."""
-        return next((each for each in self.of(variant) if each.num_workers >= num_workers), None)
-
     def evidence(self, variant: Variant, num_workers: int) -> Measurement | None:
         """Returns the measurement that decides the verdict for this number of workers, or None if there is none.
 
@@ -147,8 +115,3 @@ class Accuracies:
         """Returns the verdict for this number of workers, or None if no measurement applies."""
         decisive = self.evidence(variant, num_workers)
         return None if decisive is None else decisive.verdict(self.tolerance)
-
-    def max_workers_kept(self, variant: Variant) -> int:
-        """Returns the largest number of workers with which the variant kept the accuracy, or 0 if it never did."""
-        kept = [each for each in self.of(variant) if each.verdict(self.tolerance) == "kept"]
-        return max((each.num_workers for each in kept), default=0)

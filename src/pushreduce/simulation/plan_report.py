@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 
 from tqdm import tqdm
 
+from pushreduce import algorithms
+from pushreduce.algorithms.auto.candidates import Candidate, candidates_for
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.error_text import listed
 from pushreduce.simulation.accuracy import Accuracies
-from pushreduce.simulation.automatic_advice import advise, candidate_variants, suitable
-from pushreduce.simulation.planning import baseline, num_draws_of, predict
-
-BYTES_PER_ELEMENT = 4
+from pushreduce.simulation.planning import (
+    BYTES_PER_ELEMENT,
+    Prediction,
+    baseline,
+    choice_of_auto,
+    num_draws_of,
+    predict,
+    variant_of,
+)
 
 
 def report_plan(
@@ -37,7 +45,7 @@ def report_plan(
         compressions: see `predict`.
         family: the family of optimizers whose validated settings are predicted and recommended.
     """
-    predictions, candidates = [], candidate_variants(family)
+    predictions = []
     work = sum(num_ranks * num_draws_of(num_ranks) for num_ranks in counts)
     with tqdm(total=work, unit="rank", disable=None, leave=False) as bar:
         for num_ranks in counts:
@@ -50,7 +58,7 @@ def report_plan(
                 seed=seed,
                 tick=tick,
                 compressions=compressions,
-                further=suitable(candidates, num_ranks),
+                further=[variant_of(each) for each in candidates_for(family, num_ranks)],
             )
 
     # Importing matplotlib takes a second.
@@ -68,7 +76,8 @@ def report_plan(
             "on more than one task. The tables show which ones may be worth a trial.\n"
         )
     else:
-        recommendation = "".join(f"- {advice}\n" for advice in advise(predictions, candidates))
+        choices = {each: choice_of_auto(model, parameter_bytes, each, family) for each in counts}
+        recommendation = "".join(f"- {advice}\n" for advice in describe_choices(choices, predictions))
     if compressions:
         recommendation += (
             f"- The rows with {listed(list(compressions), 'and')} show only the speed. The plan recommends no "
@@ -80,6 +89,47 @@ def report_plan(
     write_atomically(output.with_suffix(".csv"), to_csv(predictions, accuracies).encode())
     draw(predictions, accuracies, output, title)
     print(output)
+
+
+def describe_choices(choices: Mapping[int, Candidate], predictions: Sequence[Prediction]) -> Iterator[str]:
+    """Yields a paragraph for each range of rank counts that has the same choice."""
+    for candidate, group in groupby(choices, lambda num_ranks: choices[num_ranks]):
+        counts = list(group)
+        of_variant = {each.variant: each for each in predictions if each.num_ranks == counts[-1]}
+        chosen = of_variant[variant_of(candidate)]
+        # The rule leaves out most arithmetic, which the predictions include.
+        doubt = " Time it against all-reduce first, because the plan predicts no gain." * (
+            chosen.speed_up.value < 1
+        )
+        yield paragraph_about(candidate, counts[0], chosen, of_variant[baseline()]) + doubt
+
+
+def paragraph_about(candidate: Candidate, first: int, chosen: Prediction, reference: Prediction) -> str:
+    """Recommends a candidate from `first` ranks up to those of its prediction. `reference` is the baseline's."""
+    last, name = chosen.num_ranks, reference.variant.name
+    ranks = f"{first} ranks" if first == last else f"{first} to {last} ranks"
+    if chosen is reference:
+        return (
+            f"{ranks}: use PyTorch DDP or {reference.variant.options}, because no validated setting is predicted to "
+            f"gain enough. With {last} ranks, {name} waits {waiting(reference)} per iteration."
+        )
+    most, share = candidate.validated_workers, candidate.loss_reduction
+    limit = " Compare its loss with all-reduce's, because more workers may lose more." * (last > most)
+    if candidate.is_isotropic:
+        limit += " It needs a model with hidden linear layers, such as a Transformer."
+    return (
+        f"{ranks}: use --algorithm {algorithms.AUTO}, or {chosen.variant.options}. With {last} ranks, that setting is "
+        f"predicted to be {chosen.speed_up:.2f} times as fast, because it waits {waiting(chosen)} per iteration where "
+        f"{name} waits {waiting(reference)}. With up to {most} workers and IID data, it reached at "
+        f"least {100 * share:.0f} % of all-reduce's loss reduction on the suite's tasks for its "
+        f"optimizer.{limit}"
+    )
+
+
+def waiting(each: Prediction) -> str:
+    """Returns a phrase such as "12.9 of 202.9 ms" for the exposed time and the time of an iteration."""
+    exposed, iteration = each.exposed_seconds.value, each.iteration_seconds.value
+    return f"{1e3 * max(0.0, exposed):.1f} of {1e3 * iteration:.1f} ms"
 
 
 def parameter_bytes_of(name: str) -> list[int]:

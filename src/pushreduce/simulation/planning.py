@@ -1,8 +1,8 @@
 """Predicts the iteration time of every algorithm on a cluster, for different numbers of ranks.
 
 This module lists the variants to compare and propagates the uncertainty of the cluster model
-(`communication/simulated/cluster/model.py`) through each algorithm's `cost_model.py`. `recommendation.py` chooses an
-algorithm from the predictions, and `plan_view.py` presents them.
+(`communication/simulated/cluster/model.py`) through each algorithm's `cost_model.py`. It also asks
+`--algorithm auto` what it would choose on that cluster. `plan_view.py` presents the predictions.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from scipy.stats import t as student_t
 
 from pushreduce import algorithms
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate, candidates_for
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import (
     Seconds,
@@ -25,10 +26,13 @@ from pushreduce.communication.simulated.cluster.timeline import (
     host_compute_seconds,
 )
 from pushreduce.compression.cost_model import encoding_of
+from pushreduce.settings.file import dataclass_from_values
 
+BYTES_PER_ELEMENT = 4
 NUM_WARM_UP, NUM_ITERATIONS = 20, 120
 _MAX_DRAWS, _MIN_DRAWS = 20, 5
 _RANKS_TIMES_DRAWS = 1280  # This limit keeps predictions for large clusters from taking hours.
+_TITLES = {"isoloco": "IsoLoCo", "nesterov": "DiLoCo"}
 
 
 def variants() -> list[Variant]:
@@ -79,6 +83,42 @@ def baseline() -> Variant:
     assert spec.cost_model is not None
     options = f"--algorithm {spec.name}"
     return next(variant for variant in algorithms.load(spec.cost_model) if variant.options == options)
+
+
+@cache
+def variant_of(candidate: Candidate) -> Variant:
+    """Returns the variant of one of auto's candidates."""
+    if candidate is ALL_REDUCE:
+        return baseline()
+    spec = algorithms.spec(candidate.algorithm)
+    assert spec.settings is not None
+    assert spec.cost_model_of_settings is not None
+    title = _TITLES.get(candidate.settings.get("outer", ""), spec.title)
+    name = f"auto: {title}({candidate.period}), {candidate.compression.removesuffix(':hadamard')}"
+    settings = dataclass_from_values(spec.settings, candidate.settings)
+    return algorithms.load(spec.cost_model_of_settings)(name, candidate.options, settings)
+
+
+def choice_of_auto(
+    model: ClusterModel, parameter_bytes: Sequence[int], num_ranks: int, family: str
+) -> Candidate:
+    """Returns what auto chooses for a family of optimizers if it measures the times of this cluster model."""
+    from pushreduce.algorithms.auto.choice import decide  # Importing torch takes seconds.
+    from pushreduce.algorithms.auto.measurement import Link
+
+    sizes = [each // BYTES_PER_ELEMENT for each in parameter_bytes]
+    candidates = [each for each in candidates_for(family, num_ranks) if each.num_fragments <= len(sizes)]
+    latency_seconds = model.average_seconds(BYTES_PER_ELEMENT, num_ranks)
+    seconds_per_element, isotropic_seconds = {}, 0.0
+    for each in (ALL_REDUCE, *candidates):
+        encoding = encoding_of(each.compression, parameter_bytes)
+        seconds = encoding.average_seconds(model, sum(parameter_bytes), num_ranks)
+        seconds_per_element[each.compression] = max(seconds - latency_seconds, 0.0) / sum(sizes)
+        if each.is_isotropic:
+            isotropic_seconds = variant_of(each).work.newton_schulz_seconds(model, parameter_bytes)
+    link = Link(latency_seconds, seconds_per_element)
+    slowest_step_seconds = model.step_seconds * max((model.rank_slowness or (1.0,))[:num_ranks])
+    return decide(link, candidates, sizes, slowest_step_seconds, isotropic_seconds).candidate
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,7 @@ from pushreduce.integrations.choice import settings_of
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.worker.automatic_choice import NUM_TIMED_STEPS
 from pushreduce.settings.section import SettingsError
+from pushreduce.simulation.planning import choice_of_auto
 from pushreduce.simulation.simulated_run import train_simulated
 from pushreduce.training.settings.command_line import parse, with_algorithm
 from pushreduce.training.settings.run import load
@@ -41,19 +42,22 @@ def network():
     return nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(NUM_LAYERS)))
 
 
-def cluster(bits_per_second, latency_seconds=1e-4, num_hosts=2):
+def cluster_model(bits_per_second, latency_seconds=1e-4, num_hosts=2):
     """Returns hosts whose links average this many bits per parameter in a second."""
     link = bits_per_second * NUM_PARAMETERS * 2 * (num_hosts - 1) / num_hosts
-    model = ClusterModel(num_hosts, link, latency_seconds=latency_seconds, step_seconds=0.0)
-    return simulated_cluster(model)
+    return ClusterModel(num_hosts, link, latency_seconds=latency_seconds, step_seconds=1.0)
 
 
-def choice_of(make_optimizer, bits, make_model=network, num_hosts=2):
+def cluster(*arguments, **keywords):
+    return simulated_cluster(cluster_model(*arguments, **keywords))
+
+
+def choice_of(make_optimizer, bits, make_model=network, **hosts):
     def body(communicator):
         model = make_model()
         return Chooser(communicator, model, make_optimizer(model)).choose(1.0)
 
-    (choice,) = set(cluster(bits, num_hosts=num_hosts).run(body))
+    (choice,) = set(cluster(bits, **hosts).run(body))
     return choice
 
 
@@ -93,6 +97,19 @@ def test_the_choice_and_its_stated_cost_depend_on_the_number_of_workers(family, 
     choice = choice_of(OPTIMIZERS[family], 2.5, num_hosts=num_hosts)
     assert choice.candidate.algorithm == algorithm
     assert f"it cost up to {cost}" in choice.reason
+
+
+@pytest.mark.parametrize("family", OPTIMIZERS)
+@pytest.mark.parametrize(
+    ("num_hosts", "latency_seconds"), [(2, 1e-4), (2, 0.025), pytest.param(6, 1e-4, marks=pytest.mark.slow)]
+)
+def test_the_plan_recommends_what_auto_chooses_on_the_same_cluster(family, num_hosts, latency_seconds):
+    hosts, chosen = {"num_hosts": num_hosts, "latency_seconds": latency_seconds}, set()
+    for bits in (1000, 120, 90, 10, 2.5, 1.5, 0.5, 0.03):
+        planned = choice_of_auto(cluster_model(bits, **hosts), [4 * WIDTH**2] * NUM_LAYERS, num_hosts, family)
+        assert planned is choice_of(OPTIMIZERS[family], bits, **hosts).candidate, bits
+        chosen.add(planned)
+    assert len(chosen) == 3
 
 
 def test_an_optimizer_or_a_model_without_a_validated_setting_gets_all_reduce():

@@ -1,12 +1,15 @@
 """Tests that the plan recommends only all-reduce SGD and the validated settings."""
 
+from dataclasses import replace
+
 import pytest
 
-from pushreduce.algorithms.auto.candidates import CANDIDATES
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, CANDIDATES
 from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.simulation import planning
 from pushreduce.simulation.automatic_advice import advise, candidate_variants, suitable
+from pushreduce.simulation.plan_report import describe_choices
 
 PARAMETER_BYTES = [10**7] * 10
 
@@ -15,15 +18,15 @@ def advice(monkeypatch, family, bits_per_parameter, counts=(2,), device="gpu"):
     monkeypatch.setattr(planning, "variants_of", lambda *_: [planning.baseline()])
     link = bits_per_parameter * sum(PARAMETER_BYTES) / 4
     model = ClusterModel(2, link, latency_seconds=1e-4, step_seconds=1.0, machine=TYPICAL_MACHINES[device])
-    candidates = candidate_variants(family)
+    choices = {each: planning.choice_of_auto(model, PARAMETER_BYTES, each, family) for each in counts}
     predictions = [
         each
-        for count in counts
+        for count, choice in choices.items()
         for each in planning.predict(
-            model, PARAMETER_BYTES, count, seed=0, further=suitable(candidates, count)
+            model, PARAMETER_BYTES, count, seed=0, further=[planning.variant_of(choice)]
         )
     ]
-    return advise(predictions, candidates)
+    return list(describe_choices(choices, predictions))
 
 
 @pytest.mark.parametrize("family", CANDIDATES)
@@ -52,3 +55,25 @@ def test_muon_gets_another_algorithm_on_many_workers(monkeypatch):
 def test_the_outer_step_of_isoloco_is_not_worth_a_small_gain_on_a_cpu(monkeypatch):
     assert "auto" in advice(monkeypatch, "adam", 25.0)[0]
     assert "allreduce" in advice(monkeypatch, "adam", 25.0, device="cpu")[0]
+
+
+def test_the_slowest_rank_sets_the_step_time_as_it_does_for_auto():
+    even = ClusterModel(2, 1e9, latency_seconds=1e-4, step_seconds=1.0)
+    uneven = replace(even, rank_slowness=(1.0, 4.0))
+    assert planning.choice_of_auto(even, PARAMETER_BYTES, 2, "sgd") is CANDIDATES["sgd"][0]
+    assert planning.choice_of_auto(uneven, PARAMETER_BYTES, 2, "sgd") is ALL_REDUCE
+
+
+def test_a_choice_whose_arithmetic_outweighs_its_gain_comes_with_a_warning(monkeypatch):
+    monkeypatch.setitem(TYPICAL_MACHINES, "slow", replace(TYPICAL_MACHINES["gpu"], operation_seconds=0.1))
+    assert "predicts no gain" in advice(monkeypatch, "sgd", 50.0, device="slow")[0]
+    assert "predicts no gain" not in advice(monkeypatch, "sgd", 50.0)[0]
+
+
+@pytest.mark.parametrize("bits", [1000, 2.5])
+def test_the_released_functions_give_the_same_advice_in_a_clear_case(monkeypatch, bits):
+    expected, candidates = advice(monkeypatch, "muon", bits), candidate_variants("muon")
+    link = bits * sum(PARAMETER_BYTES) / 4
+    model = ClusterModel(2, link, latency_seconds=1e-4, step_seconds=1.0, machine=TYPICAL_MACHINES["gpu"])
+    predictions = planning.predict(model, PARAMETER_BYTES, 2, seed=0, further=suitable(candidates, 2))
+    assert advise(predictions, candidates) == expected

@@ -1,4 +1,4 @@
-"""Tests what `pushreduce plan` recommends, and how accuracy evidence carries over to other numbers of workers."""
+"""Tests the advice of commit 0a30a58, and how accuracy evidence carries over to other numbers of workers."""
 
 from __future__ import annotations
 

@@ -115,6 +115,11 @@ def family_of(optimizer: str, learning_rate: float, is_full_fine_tuning: bool = 
     return "slow adam" if family == "adam" and is_slow else family
 
 
+def candidates_for(family: str, num_workers: int) -> tuple[Candidate, ...]:
+    """Returns those of a family's `CANDIDATES` that suit this many workers. An unknown family has none."""
+    return tuple(each for each in CANDIDATES.get(family, ()) if each.suits(num_workers))
+
+
 def too_many_workers(family: str, algorithm: str, settings: Mapping[str, Any], num_workers: int) -> str:
     """Returns a warning if these are the settings of a candidate for fewer workers, or else "".
 

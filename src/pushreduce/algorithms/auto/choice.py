@@ -1,4 +1,7 @@
-"""Chooses the least lossy candidate that hides its communication, and says why."""
+"""Chooses the least lossy candidate that hides its communication, and says why.
+
+`decide` is the rule. `Chooser` gives it the measured times of a job, and `pushreduce plan` those of a cluster file.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,18 @@ from torch import nn
 
 from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
-    CANDIDATES,
     MAX_BLOCKED_SHARE,
     Candidate,
+    candidates_for,
     family_of,
     too_many_workers,
 )
-from pushreduce.algorithms.auto.measurement import Link, measure_isotropic_step, measure_link, num_products
+from pushreduce.algorithms.auto.measurement import Link, measure_isotropic_step, measure_link
 from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.flat import fragment_ends
+from pushreduce.communication.simulated.cluster.work import newton_schulz_products
 
 _OVERLAPPED_SHARE = 0.2
 """The share of a step for which all-reduce SGD's transfers are taken to run beside the backward pass."""
@@ -39,6 +43,63 @@ _LOCAL_MUON_CLASSES = ("SingleDeviceMuon", "SingleDeviceMuonWithAuxAdam")
 """Other libraries' classes that are called just Muon often share the matrices out among the ranks. Each matrix would
 then learn from one rank's data alone, unless the gradients have been averaged.
 """
+
+
+@dataclass(frozen=True)
+class Decision:
+    candidate: Candidate
+    blocked_share: float
+    """The share of their time for which workers are predicted to wait."""
+    is_fast_enough: bool
+    """Whether the candidate was taken because it hardly waits. Otherwise it is only the fastest."""
+
+
+def decide(
+    link: Link,
+    candidates: Sequence[Candidate],
+    sizes: Sequence[int],
+    step_seconds: float,
+    isotropic_seconds: float,
+    num_passes: int = 1,
+) -> Decision:
+    """Takes the least lossy of all-reduce SGD and `candidates` that hides its communication, or else the fastest.
+
+    Args:
+        sizes: the number of elements of each parameter.
+        isotropic_seconds: the time of IsoLoCo's outer step for the whole model.
+        step_seconds, num_passes: see `Chooser.choose`.
+    """
+    seconds = link.average_seconds(sum(sizes)) * max(num_passes, 1)
+    lost = {ALL_REDUCE: seconds - _OVERLAPPED_SHARE * step_seconds}  # These are seconds per step.
+    shares = {ALL_REDUCE: _share(lost[ALL_REDUCE], step_seconds)}
+    if seconds < _NEGLIGIBLE_SECONDS or shares[ALL_REDUCE] <= MAX_BLOCKED_SHARE:
+        return Decision(ALL_REDUCE, shares[ALL_REDUCE], is_fast_enough=True)
+    for each in candidates:
+        blocked = _blocked_seconds(link, each, sizes, step_seconds)
+        shares[each] = _share(blocked, step_seconds)
+        lost[each] = blocked + each.is_isotropic * isotropic_seconds / each.period
+        if shares[each] <= MAX_BLOCKED_SHARE and lost[each] < lost[ALL_REDUCE]:
+            return Decision(each, shares[each], is_fast_enough=True)
+    # A lossier candidate has to be clearly faster.
+    shortest = _WORTHWHILE_SPEED_UP * (step_seconds + min(lost.values()))
+    best = next(each for each in lost if step_seconds + lost[each] <= shortest)
+    return Decision(best, shares[best], is_fast_enough=False)
+
+
+def _blocked_seconds(link: Link, candidate: Candidate, sizes: Sequence[int], step_seconds: float) -> float:
+    """Returns the mean time per step for which a worker would wait."""
+    ends = fragment_ends(sizes, candidate.num_fragments)
+    late_seconds = [
+        link.average_seconds(end - first, candidate.compression) - candidate.staleness * step_seconds
+        for first, end in pairwise(ends)
+    ]
+    # Fragments that are in flight together share the link.
+    excess = link.seconds_per_element[candidate.compression] * ends[-1] - candidate.period * step_seconds
+    return max(sum(max(each, 0.0) for each in late_seconds), excess) / candidate.period
+
+
+def _share(blocked_seconds: float, compute_seconds: float) -> float:
+    return blocked_seconds / (blocked_seconds + compute_seconds) if blocked_seconds > 0 else 0.0
 
 
 @dataclass(frozen=True)
@@ -85,7 +146,7 @@ class Chooser:
 
     def _candidates(self, learning_rate: float) -> tuple[Candidate, ...]:
         family = family_of(self._kind, learning_rate, self._is_full_fine_tuning)
-        return tuple(each for each in CANDIDATES.get(family, ()) if each.suits(self._num_workers))
+        return candidates_for(family, self._num_workers)
 
     def warning_about(self, algorithm: str, settings: dict[str, Any]) -> str:
         """Returns a warning if an earlier choice was made for fewer workers and does not suit these, or else ""."""
@@ -114,14 +175,16 @@ class Chooser:
             return _choice(ALL_REDUCE, "there is only one worker")
         parameters = self._parameters if parameters is None else parameters
         sizes, matrices = [each.numel() for each in parameters], set(self._matrices).intersection(parameters)
-        isotropic_seconds = self._seconds_per_product * sum(num_products(each.shape) for each in matrices)
+        isotropic_seconds = self._seconds_per_product * sum(
+            newton_schulz_products(each.shape) for each in matrices
+        )
         candidates = [each for each in self._candidates(self.learning_rate) if self.fits(each, parameters)]
         seconds = self._link.average_seconds(sum(sizes))
         repeats = f" (for each of {num_passes} backward passes, unless you use no_sync())" * (num_passes > 1)
         facts = f"an all-reduce takes {_duration(seconds)}{repeats} and a step {_duration(step_seconds)}"
-        seconds *= max(num_passes, 1)
-        lost = {ALL_REDUCE: seconds - _OVERLAPPED_SHARE * step_seconds}  # These are seconds per step.
-        if seconds < _NEGLIGIBLE_SECONDS or _share(lost[ALL_REDUCE], step_seconds) <= MAX_BLOCKED_SHARE:
+        decision = decide(self._link, candidates, sizes, step_seconds, isotropic_seconds, num_passes)
+        best = decision.candidate
+        if best is ALL_REDUCE and decision.is_fast_enough:
             return _choice(ALL_REDUCE, f"{facts}, so the link is fast enough")
         if not candidates:
             return _choice(
@@ -129,19 +192,11 @@ class Chooser:
                 f"no other setting has been validated for {self._optimizer_name} on this kind of model, although "
                 f"{facts}: to wait less, name an algorithm and compare its loss",
             )
-        blocked = dict(lost)
-        for each in candidates:
-            blocked[each] = _blocked_seconds(self._link, each, sizes, step_seconds)
-            lost[each] = blocked[each] + each.is_isotropic * isotropic_seconds / each.period
-            if _share(blocked[each], step_seconds) <= MAX_BLOCKED_SHARE and lost[each] < lost[ALL_REDUCE]:
-                optimizer = f"{self._optimizer_name} at a rate of {self.learning_rate:.2g}"
-                why = f"this is the least lossy setting for {optimizer} that hides the communication"
-                return _choice(each, f"{facts}, and {why} ({self._cost(each)})")
-        # A lossier candidate has to be clearly faster.
-        shortest = _WORTHWHILE_SPEED_UP * (step_seconds + min(lost.values()))
-        best = next(each for each in lost if step_seconds + lost[each] <= shortest)
-        percent = 100 * _share(blocked[best], step_seconds)
-        why = f"no setting is faster, although this one waits {percent:.0f} % of the time"
+        if decision.is_fast_enough:
+            optimizer = f"{self._optimizer_name} at a rate of {self.learning_rate:.2g}"
+            why = f"this is the least lossy setting for {optimizer} that hides the communication"
+        else:
+            why = f"no setting is faster, although this one waits {100 * decision.blocked_share:.0f} % of the time"
         return _choice(best, f"{facts}, and {why}" + ("" if best is ALL_REDUCE else f" ({self._cost(best)})"))
 
     def _cost(self, candidate: Candidate) -> str:
@@ -150,18 +205,6 @@ class Chooser:
         if self._num_workers > most:
             return f"{cost}, which had at most {most} workers, so check its loss"
         return f"{cost}, and may cost more on yours"
-
-
-def _blocked_seconds(link: Link, candidate: Candidate, sizes: Sequence[int], step_seconds: float) -> float:
-    """Returns the mean time per step for which a worker would wait."""
-    ends = fragment_ends(sizes, candidate.num_fragments)
-    late_seconds = [
-        link.average_seconds(end - first, candidate.compression) - candidate.staleness * step_seconds
-        for first, end in pairwise(ends)
-    ]
-    # Fragments that are in flight together share the link.
-    excess = link.seconds_per_element[candidate.compression] * ends[-1] - candidate.period * step_seconds
-    return max(sum(max(each, 0.0) for each in late_seconds), excess) / candidate.period
 
 
 def peak_rate(optimizer: torch.optim.Optimizer, earlier: float = 0.0) -> float:
@@ -209,10 +252,6 @@ def _title_of(optimizer_class: type) -> str:
     name = optimizer_class.__name__
     is_other_muon = "Muon" in name and not _kind_of_class(optimizer_class)
     return f"{name} (which is not torch.optim.Muon)" if is_other_muon else name
-
-
-def _share(blocked_seconds: float, compute_seconds: float) -> float:
-    return blocked_seconds / (blocked_seconds + compute_seconds) if blocked_seconds > 0 else 0.0
 
 
 def _duration(seconds: float) -> str:

@@ -10,6 +10,7 @@ import torch
 
 from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.simulated.cluster.work import newton_schulz_products
 from pushreduce.compression.formats import format_named
 
 _FIRST_ELEMENTS, _MAX_ELEMENTS, _GROWTH = 1 << 10, 1 << 24, 4
@@ -69,14 +70,9 @@ def _average_seconds(communicator: Communicator, device: torch.device, compressi
     return min(sum(each) / len(each) for each in zip(*communicator.allgather(trials), strict=True))
 
 
-def num_products(shape: Sequence[int]) -> int:
-    """Returns the number of multiplications in one Newton-Schulz step for a matrix of this shape."""
-    return min(shape) ** 2 * (2 * max(shape) + min(shape))
-
-
 def measure_isotropic_step(communicator: Communicator, matrices: Sequence[torch.Tensor]) -> float:
-    """Returns the slowest rank's time to make a typical matrix isotropic, per `num_products`. It is collective."""
-    typical = sorted(matrices, key=lambda each: num_products(each.shape))[len(matrices) // 2]
+    """Returns the slowest rank's time to make a typical matrix isotropic, per multiplication. It is collective."""
+    typical = sorted(matrices, key=lambda each: newton_schulz_products(each.shape))[len(matrices) // 2]
     # A CPU reaches its full speed with small matrices, and would need minutes for a large one.
     shape = [min(each, _MAX_SIDE_ON_CPU) if typical.is_cpu else each for each in typical.shape]
     sample, trials = torch.ones(shape, dtype=torch.float32, device=typical.device).triu_(), []
@@ -85,4 +81,4 @@ def measure_isotropic_step(communicator: Communicator, matrices: Sequence[torch.
         make_isotropic(sample)
         sample[0, 0].item()  # This waits for a GPU.
         trials.append(communicator.clock.now() - start)
-    return float(max(communicator.allgather(min(trials)))) / num_products(shape)
+    return float(max(communicator.allgather(min(trials)))) / newton_schulz_products(shape)

@@ -66,7 +66,7 @@ class Work:
             num_bytes * self.passes * machine.memory_seconds_per_byte
             + num_bytes * num_products * machine.product_seconds_per_byte
             + len(parameter_bytes) * self.operations_per_parameter * machine.operation_seconds
-            + self.newton_schulz_steps * _newton_schulz_flops(parameter_bytes) * machine.flop_seconds
+            + self.newton_schulz_seconds(model, parameter_bytes)
         )
         if self.num_peers:  # The sender rounds such a message itself, which `passes` includes.
             sent_bytes = min(self.num_peers, num_workers - 1) * encoding.share * num_bytes
@@ -86,12 +86,20 @@ class Work:
             return Charge(lost_seconds / num_steps, own_seconds / num_steps)
         return Charge((lost_seconds + own_seconds) / num_steps, 0.0)
 
+    def newton_schulz_seconds(self, model: ClusterModel, parameter_bytes: Sequence[int]) -> float:
+        """Returns the time of the `newton_schulz_steps` for all parameters."""
+        sizes = sorted(each / 4 for each in parameter_bytes if 1000 * each > max(parameter_bytes))
+        num_products = 0.0
+        for size in sizes:
+            block = min(size, sizes[len(sizes) // 2])
+            width = math.sqrt(block / 4)
+            num_products += size / block * newton_schulz_products((width, 4 * width))
+        return self.newton_schulz_steps * 2 * num_products * model.machine.flop_seconds
 
-def _newton_schulz_flops(parameter_bytes: Sequence[int]) -> float:
-    """Returns the operations of one step: two products of the matrix's size, and one of a quarter of it."""
-    sizes = sorted(each / 4 for each in parameter_bytes if 1000 * each > max(parameter_bytes))
-    typical = sizes[len(sizes) // 2] if sizes else 0.0
-    return sum(2 * 2.25 * each * math.sqrt(min(each, typical) / 4) for each in sizes)
+
+def newton_schulz_products(shape: Sequence[float]) -> float:
+    """Returns the number of multiplications in one Newton-Schulz step for a matrix of this shape."""
+    return min(shape) ** 2 * (2 * max(shape) + min(shape))
 
 
 def _lost_seconds(background_seconds: float, transfer_seconds: float, compute_seconds: float) -> float:

@@ -1,6 +1,6 @@
 """Names the algorithm that is predicted to reach the baseline's accuracy first with a small image classifier.
 
-`pushreduce plan` does not print this advice, but that of `automatic_advice.py`, which rests on more tasks.
+`pushreduce plan` printed this advice in commit 0a30a58. It now prints the choice of `--algorithm auto`.
 
 Shorter iterations reach that accuracy sooner, but accuracy that a variant lost in the experiments (`accuracy.py`) must
 be recovered with extra epochs. Among the variants that stayed within the tolerance, the one with the shortest resulting
@@ -10,13 +10,20 @@ All accuracies come from small image classifiers, so every sentence that relies 
 models (`caveats.csv`) do not affect the choice, but the advice mentions them whenever it names that variant.
 """
 
+# The import hook adds the methods below to `Accuracies` and `Measurement`, which mypy cannot see.
+# mypy: disable-error-code="attr-defined"
+
 from __future__ import annotations
 
+import csv
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from importlib.resources import files
 from itertools import groupby
 
-from pushreduce.simulation.accuracy import Accuracies, find_caveat
+from pushreduce.communication.simulated.cluster.timeline import Variant
+from pushreduce.simulation.accuracy import Accuracies, Measurement
+from pushreduce.simulation.plan_report import waiting
 from pushreduce.simulation.planning import Prediction, baseline
 
 MIN_SPEED_UP = 1.05
@@ -26,6 +33,48 @@ MAX_LOCAL_STEPS = 6.0
 """The maximum number of local steps per average at which a variant that never waits can be recommended."""
 
 _ON_CLASSIFIERS = "on small image classifiers"
+_CAVEATS_FILE = "caveats.csv"
+EPOCHS_PER_POINT = 4.0
+"""The factor by which the epochs must grow to recover one point of top-1 accuracy.
+
+Training SGD-AR for three times as many epochs gained 0.79 points.
+"""
+
+
+@dataclass(frozen=True)
+class Caveat:
+    """A known loss of quality that `accuracies.csv` does not cover. Advice that names the variant must mention it."""
+
+    summary: str
+    """A phrase that completes "The variant ..."."""
+    details: str
+    """A clause with the figures and the conditions under which they were measured."""
+
+
+def find_caveat(variant: Variant) -> Caveat | None:
+    """Returns the variant's entry in `caveats.csv` (which is not generated), or None if it has none."""
+    rows = csv.DictReader(files(__package__).joinpath(_CAVEATS_FILE).read_text().splitlines())
+    name = variant.name.removesuffix(" of hosts")
+    return next((Caveat(row["summary"], row["details"]) for row in rows if row["variant"] == name), None)
+
+
+def _epochs_factor(self: Measurement) -> float:
+    """The multiple of the baseline's epochs that reaches the same accuracy. A measured gain is treated as noise."""
+    return float(EPOCHS_PER_POINT ** max(0.0, -self.points))
+
+
+epochs_factor = property(_epochs_factor)
+
+
+def charged(self: Accuracies, variant: Variant, num_workers: int) -> Measurement | None:
+    """Returns the measurement that sets the extra epochs, which is the first with at least this many workers."""
+    return next((each for each in self.of(variant) if each.num_workers >= num_workers), None)
+
+
+def max_workers_kept(self: Accuracies, variant: Variant) -> int:
+    """Returns the largest number of workers with which the variant kept the accuracy, or 0 if it never did."""
+    kept = [each for each in self.of(variant) if each.verdict(self.tolerance) == "kept"]
+    return max((each.num_workers for each in kept), default=0)
 
 
 def choose(predictions: Sequence[Prediction], accuracies: Accuracies) -> Prediction:
@@ -176,12 +225,6 @@ def _trial_priority(each: Prediction, accuracies: Accuracies) -> tuple[int, bool
 
 def _speed(each: Prediction) -> float:
     return each.speed_up.value
-
-
-def waiting(each: Prediction) -> str:
-    """Returns a phrase such as "12.9 of 202.9 ms" for the exposed time and the time of an iteration."""
-    exposed, iteration = each.exposed_seconds.value, each.iteration_seconds.value
-    return f"{1e3 * max(0.0, exposed):.1f} of {1e3 * iteration:.1f} ms"
 
 
 def _describe(each: Prediction, accuracies: Accuracies) -> str:
