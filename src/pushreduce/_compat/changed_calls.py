@@ -35,6 +35,7 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "algorithms.families.weight_averaging:WeightAveraging._under_way": "_in_flight",
     "algorithms.pipesgd.payloads:LowRankSlots.rests": "residuals",
     "algorithms.pipesgd.payloads:LowRankSlots.stacks": "compression:stacks",
+    "algorithms.pipesgd.settings:PipeSGDSettings.__init_subclass__": "pipesgd_settings:init_subclass",
     "communication.interface.host_copy:HostCopy.is_under_way": "is_in_flight",
     "communication.runtime.health.exit_barrier:ExitBarrier.call": "report_blocked",
     "communication.runtime.health.exit_barrier:ExitBarrier.call_off": "report_unblocked",
@@ -81,6 +82,7 @@ RENAMED_ARGUMENTS: dict[str, dict[str, str]] = {
     "algorithms.pipesgd.payloads:LowRankSlots.restore": {"rests": "residuals"},
     "algorithms.pipesgd.payloads:LowRankPayload.__init__": {"kept": "shared"},
     "algorithms:register": {"room": "spec"},
+    "communication.simulated.cluster.model:ClusterModel.average_seconds": {"is_rounded": "in_16_bits"},
     "communication.simulated.cluster.timeline:Timeline.__init__": {
         "steps_per_allreduce": "steps_per_average"
     },
@@ -108,10 +110,14 @@ OLD_SIGNATURES: dict[str, str] = {
     "_compat.adapters.recommendation:recommend": "simulation:with_accuracies",
     "algorithms.components.round_counters:RoundCounters.__init__": "algorithms:init_round_tally",
     "algorithms.base.progress:Stats.__init__": "algorithms:init_stats",
+    "algorithms.lasgd.cost_model:lasgd": "cost_models:lasgd",
+    "algorithms.pipesgd.cost_model:pipesgd": "cost_models:pipesgd",
     "communication.interface.mailbox:Mailbox.outgoing": "communication:outgoing",
     "communication.mpi.horovod_mpi:HorovodHandle.__init__": "communication:init_horovod_handle",
     "communication.mpi.horovod_mpi:HorovodMPI.broadcast": "communication:broadcast",
     "communication.simulated.cluster.timeline:Variant.__init__": "simulation:init_variant",
+    "communication.simulated.cluster.weight_averages:weight_averages": "cost_models:weight_averages",
+    "communication.simulated.cluster.weight_averages:weights_seconds": "cost_models:weights_seconds",
     "communication.simulated.communicator:SimulatedCommunicator.broadcast": "communication:broadcast",
     "simulation.plan_view:draw": "simulation:draw",
     "simulation.plan_view:to_csv": "simulation:with_accuracies",
@@ -144,6 +150,9 @@ The adapter receives the current function, followed by the arguments of the old 
 
 INTERCEPTED_CALLS: dict[str, str] = {
     "algorithms.lasgd.oracle:replay_lasgd": "traces:replay_lasgd",
+    "algorithms.pipesgd.settings:PipeSGDSettings.__post_init__": "pipesgd_settings:post_init",
+    "cli.plan:cluster_model": "plan_arguments:with_defaults",
+    "cli.plan:plan": "plan_arguments:with_defaults",
     "training.run_directory:RunDirectory.create": "run_directory:create",
     "training.reporting.view:RunView.evaluation": "training:show_evaluation",
     "workloads:workload_of_rank": "workload_settings:workload_of_rank",

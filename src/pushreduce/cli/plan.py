@@ -169,8 +169,8 @@ def plan(arguments: argparse.Namespace) -> None:
         raise ValueError(
             f"--max-workers {arguments.max_workers}: give a number from {possible[0]} to {MAX_RANKS}"
         )
-    if not 0 < (learning_rate := vars(arguments).get("learning_rate", 1e-3)) < math.inf:
-        raise ValueError(f"--learning-rate {learning_rate:g}: give a number above 0")
+    if not 0 < arguments.learning_rate < math.inf:
+        raise ValueError(f"--learning-rate {arguments.learning_rate:g}: give a number above 0")
     if arguments.seed < 0:
         raise ValueError(f"--seed {arguments.seed}: give 0 or more")
     if not 0 <= arguments.tolerance <= 100:
@@ -181,7 +181,7 @@ def plan(arguments: argparse.Namespace) -> None:
         )
     if arguments.output.suffix != ".png":
         raise ValueError(f"--output {arguments.output}: give a name that ends in .png")
-    formats = dict.fromkeys(map(compression_named, vars(arguments).get("compression", ())))
+    formats = dict.fromkeys(map(compression_named, arguments.compression))
     parameter_bytes = sizes_of_parameters(arguments)
 
     accuracies = Accuracies(is_skewed=arguments.shards == "dirichlet", tolerance=arguments.tolerance)
@@ -193,15 +193,13 @@ def plan(arguments: argparse.Namespace) -> None:
         seed=arguments.seed,
         output=arguments.output,
         compressions=[each.name for each in formats if not each.is_none],
-        family=family_of(vars(arguments).get("optimizer", "sgd"), learning_rate),
+        family=family_of(arguments.optimizer, arguments.learning_rate),
     )
 
 
 def cluster_model(arguments: argparse.Namespace) -> ClusterModel:
     """Returns the model in the cluster file, with the values that the arguments override."""
-    # A program may pass arguments that it has built itself, without the newer options.
-    given = vars(arguments)
-    round_trip_ms, device, backend = (given.get(name) for name in ("round_trip_ms", "device", "backend"))
+    round_trip_ms, device, backend = arguments.round_trip_ms, arguments.device, arguments.backend
     latency = None if round_trip_ms is None else latency_seconds_of(round_trip_ms, "--round-trip-ms")
     model = load_cluster_model(
         arguments.cluster,

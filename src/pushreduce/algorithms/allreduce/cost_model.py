@@ -37,7 +37,7 @@ def allreduce(
         is_rounded: whether the gradients are sent in bfloat16 or float16.
     """
     num_workers = compute_seconds.shape[1]
-    seconds = model.average_seconds(sum(parameter_bytes), num_workers, is_rounded=is_rounded)
+    seconds = model.average_seconds(sum(parameter_bytes), num_workers, in_16_bits=is_rounded)
     if has_counters:
         counters = _counters_seconds(model, len(parameter_bytes), num_workers)
         seconds = (

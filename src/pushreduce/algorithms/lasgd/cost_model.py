@@ -29,7 +29,6 @@ def lasgd(
     compute_seconds: Seconds,
     tau_max: int,
     *,
-    is_rounded: bool = False,
     encoding: Encoding = FLOAT32,
 ) -> Timeline:
     """Returns the timeline of LASGD, whose workers take local steps while an all-reduce of the weights is in flight.
@@ -41,7 +40,7 @@ def lasgd(
         num_model_bytes: the size of the weights.
         compute_seconds: the compute times [iterations, workers]. A worker that has taken all its steps still takes part
             in the all-reduces, as it does in `finish()`.
-        is_rounded, encoding: see `weights_seconds`.
+        encoding: the format in which the weights are sent.
     """
     num_iterations, num_workers = compute_seconds.shape
     num_bytes = num_model_bytes + CONTROL_COUNTER_BYTES
@@ -75,9 +74,7 @@ def lasgd(
             has_steps = num_steps[workers] < num_iterations
             now[workers[~has_steps]] = done_seconds
             workers = workers[has_steps]
-        average_seconds = weights_seconds(
-            model, num_bytes, num_workers, is_rounded=is_rounded, encoding=encoding
-        )
+        average_seconds = weights_seconds(model, num_bytes, num_workers, encoding=encoding)
     return Timeline(compute_seconds, ends, steps_per_average=+steps_per_average)
 
 

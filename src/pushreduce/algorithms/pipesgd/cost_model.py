@@ -22,7 +22,7 @@ from pushreduce.communication.simulated.cluster.timeline import (
 )
 from pushreduce.communication.simulated.cluster.weight_averages import CONTROL_COUNTER_BYTES
 from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ, Work
-from pushreduce.compression.cost_model import compressible, encoding_of, with_own_compression
+from pushreduce.compression.cost_model import compressible, with_own_compression
 
 _CONTRIBUTION_BYTES = 4
 """The size of an entry of `Contributions`, which has one per parameter, one learning rate and the number of samples."""
@@ -33,7 +33,6 @@ def pipesgd(
     parameter_bytes: Sequence[int],
     compute_seconds: Seconds,
     pipeline_steps: int,
-    sent_rank: int | None = None,
     *,
     encoding: Encoding = FLOAT32,
 ) -> Timeline:
@@ -44,10 +43,7 @@ def pipesgd(
     Args:
         parameter_bytes: the size of each parameter's gradient. The optimizer is assumed to have one learning rate.
         compute_seconds: the compute times [iterations, workers].
-        sent_rank: a compression rank, which stands for that low-rank `encoding`.
     """
-    if sent_rank is not None:
-        encoding = encoding_of(f"lowrank:{sent_rank}", parameter_bytes)
     num_workers, num_bytes = compute_seconds.shape[1], sum(parameter_bytes)
     counter_bytes = CONTROL_COUNTER_BYTES + _CONTRIBUTION_BYTES * (len(parameter_bytes) + 2)
     # With a codec, the counters are an all-reduce of their own, and the latencies of consecutive rounds overlap.

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import InitVar, dataclass, field
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 from pushreduce.algorithms.base.shared_settings import COMPRESSION_RANK, STALENESS, WireSettings
 from pushreduce.settings.section import Alias, SettingsError
 
 _DAMPED_RANK, _DAMPED_SHARE = 4, 0.1
 _GIVEN, _UNSET = "damped_rank was given", "damped_rank was unset"
-
-
-def _is_origin(value: object) -> bool:
-    return isinstance(value, str) and value in (_GIVEN, _UNSET)
 
 
 @dataclass(frozen=True)
@@ -55,23 +51,8 @@ class PipeSGDSettings(WireSettings):
         "sent_rank": "[1, inf)",
     }
 
-    def __init_subclass__(cls, **options: Any) -> None:
-        """Hides `_rank_origin` from the `__post_init__` of a subclass or its mixins, which do not expect it."""
-        super().__init_subclass__(**options)
-        hooks = (vars(each).get("__post_init__") for each in cls.__mro__ if each is not PipeSGDSettings)
-        if (own := next(filter(None, hooks), None)) is None:
-            return
-
-        def post_init(self: PipeSGDSettings, *values: Any, **keywords: Any) -> None:
-            PipeSGDSettings.__post_init__(self, *values)
-            own(self, *(each for each in values if not _is_origin(each)), **keywords)
-            PipeSGDSettings.__post_init__(self)  # The subclass may have changed the share.
-
-        cls.__post_init__ = post_init  # type: ignore[method-assign]
-
-    def __post_init__(self, *values: Any) -> None:
-        """Resolves an unset rank. `values` are those of all InitVars, to which a subclass may have added some."""
-        origin = next(filter(_is_origin, values), vars(self).get("_rank_origin"))
+    def __post_init__(self, origin: str | None) -> None:
+        """Resolves an unset rank."""
         if self.damped_rank is None or (origin == _UNSET and self.damped_rank == 0):
             object.__setattr__(self, "damped_rank", _DAMPED_RANK * (self.damped_share != _DAMPED_SHARE))
             object.__setattr__(self, "_rank_origin", _GIVEN if self.damped_rank else _UNSET)

@@ -225,10 +225,9 @@ def _sections_of(name: str, settings: type[Section]) -> dict[str, type[Section]]
             bases=(settings,),
             frozen=True,
             # This section lacks the shared values, so `Settings.check` checks the algorithm's whole settings instead.
-            namespace={"__doc__": settings.__doc__, "check": Section.check},
+            # It leaves unset values as they are, because later options may change what they stand for.
+            namespace={"__doc__": settings.__doc__, "check": Section.check, "__post_init__": lambda *_: None},
         )
-        # The section leaves unset values as they are, because later options may change what they stand for.
-        found[name].__post_init__ = lambda *_: None  # type: ignore[attr-defined]
     return found
 
 

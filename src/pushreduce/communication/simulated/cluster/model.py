@@ -142,7 +142,7 @@ class ClusterModel:
         """Returns the cluster as the hosts' leaders see it, with one rank per host."""
         return replace(self, ranks_per_host=1, rank_slowness=None)
 
-    def average_seconds(self, num_bytes: int, num_ranks: int, *, is_rounded: bool = False) -> float:
+    def average_seconds(self, num_bytes: int, num_ranks: int, *, in_16_bits: bool = False) -> float:
         """Returns the time of an all-reduce of `num_bytes` over the first `num_ranks` ranks, on otherwise idle links.
 
         The time counts from the entry of the last rank. Each segment in turn uses the algorithm that MPICH would choose
@@ -160,11 +160,11 @@ class ClusterModel:
         each, after one in which gloo's receivers say that they are ready.
 
         With `averages_hosts_first`, n is the number of hosts, and the all-reduce within a host is added. With
-        `is_rounded`, half of `num_bytes` is sent as a compressed average, whose coding `encoding.py` adds.
+        `in_16_bits`, half of `num_bytes` is sent as a compressed average, whose coding `encoding.py` adds.
         """
         if num_ranks == 1:
             return 0.0
-        if is_rounded:
+        if in_16_bits:
             sent_bytes = (num_ranks - 1) / num_ranks * num_bytes
             return self.direct_seconds(sent_bytes, num_ranks) + self.direct_latency_seconds(2, num_ranks)
         return self.negotiation_seconds(num_ranks) + self.average_message_seconds(num_bytes, num_ranks)

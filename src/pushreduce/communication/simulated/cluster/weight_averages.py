@@ -13,7 +13,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from pushreduce.communication.simulated.cluster.average_queue import AverageQueue
-from pushreduce.communication.simulated.cluster.encoding import FLOAT32, HALF_PRECISION, Encoding
+from pushreduce.communication.simulated.cluster.encoding import FLOAT32, Encoding
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline
 
@@ -27,14 +27,10 @@ def weights_seconds(
     num_bytes: int,
     num_workers: int,
     *,
-    is_rounded: bool = False,
     encoding: Encoding = FLOAT32,
 ) -> float:
-    """Returns the time to average weights and their control counters, which total `num_bytes` before compression.
-
-    `is_rounded` stands for an `encoding` in 16 bits.
-    """
-    encoding, weight_bytes = HALF_PRECISION if is_rounded else encoding, num_bytes - CONTROL_COUNTER_BYTES
+    """Returns the time to average weights and their control counters, which total `num_bytes` before compression."""
+    weight_bytes = num_bytes - CONTROL_COUNTER_BYTES
     if encoding.codec is None:
         return model.average_seconds(
             round(encoding.share * weight_bytes) + CONTROL_COUNTER_BYTES, num_workers
@@ -50,7 +46,6 @@ def weight_averages(
     period: int,
     delay_steps: int,
     *,
-    is_rounded: bool = False,
     encoding: Encoding = FLOAT32,
     starts_in_full: bool = True,
 ) -> Timeline:
@@ -64,12 +59,11 @@ def weight_averages(
         compute_seconds: the compute time of each step, with shape [iterations, workers].
         period: each fragment is sent once in this many steps.
         delay_steps: the number of steps between sending and waiting. With 0, a worker waits in the same step.
-        is_rounded, encoding: see `weights_seconds`.
+        encoding: the format in which the weights are sent.
         starts_in_full: whether the first round of each fragment is sent at full precision.
     """
     num_iterations, num_workers = compute_seconds.shape
     num_fragments = len(fragment_bytes)
-    encoding = HALF_PRECISION if is_rounded else encoding
 
     def average_seconds(num_bytes: int) -> float:
         is_first = starts_in_full and len(rounds) <= num_fragments
