@@ -44,6 +44,7 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "communication.simulated.cluster.timeline:Timeline.steps_per_allreduce": "simulation:steps_per_allreduce",
     "compression.differences:CompressedWeights.in_full": "full_precision",
     "compression.matrices:Matrix.rest": "residual",
+    "compression.wire:Wire.rounded": "compressed",
     "integrations.optimizer:DistributedOptimizer.begin_anew": "reset",
     "simulation.accuracy:Accuracies.charged": "recommendation:charged",
     "simulation.accuracy:Accuracies.kept_with": "recommendation:max_workers_kept",

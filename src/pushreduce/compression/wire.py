@@ -1,6 +1,6 @@
 """The wire format of a PushSum message, which holds a share of the numerator and its canary [num_elements + 1].
 
-This module rounds the values and checks them at both ends. The canary is the last element. It is scaled like a
+This module compresses the values and checks them at both ends. The canary is the last element. It is scaled like a
 parameter, so the values themselves show which PushSum weight they carry.
 """
 
@@ -40,7 +40,7 @@ class Wire:
             FloatingPointError: if the values do not fit float16.
         """
         if self._device.type != "cpu":
-            sent = self.rounded(x, share)
+            sent = self.compressed(x, share)
             self.write(sent, memory)
             return sent
         sent = torch.mul(x, share, out=self.view(memory))
@@ -54,12 +54,12 @@ class Wire:
         for piece, place in in_cpu_pieces(x, self.view(memory)):
             piece.sub_(self.encode(piece, share, place.view(torch.uint8).numpy()), alpha=num_receivers)
 
-    def rounded(self, x: torch.Tensor, share: float) -> torch.Tensor:
+    def compressed(self, x: torch.Tensor, share: float) -> torch.Tensor:
         """Returns the values that `encode` would write, on x's device."""
         return (x * share).to(self.dtype)
 
     def write(self, sent: torch.Tensor, memory: NDArray[np.uint8]) -> None:
-        """Copies the result of `rounded` into `memory`. It raises the errors of `encode`."""
+        """Copies the result of `compressed` into `memory`. It raises the errors of `encode`."""
         self._check_fits(self.view(memory).copy_(sent))
 
     def view(self, memory: NDArray[np.uint8]) -> torch.Tensor:

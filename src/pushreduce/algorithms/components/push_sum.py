@@ -158,7 +158,7 @@ class PushSum:
         """Sends a share of x and w to each rank in `to`. Subtracting the rounded values from x conserves the sum."""
         mailbox, weight = self._mailbox, share * self.weight
         if isinstance(mailbox, StagedMailbox):
-            sent = self._wire.rounded(self.x, share)
+            sent = self._wire.compressed(self.x, share)
             mailbox.send_later(self.sending_round, to, weight, sent, memory)
             self.x.sub_(sent, alpha=len(to))
         else:

@@ -113,7 +113,7 @@ def replay_lasgd(
                 g = gradient(worker.rank, step, worker.y.copy())
                 moved = worker.rule.update(worker.y, g, learning_rate) - worker.y
                 worker.x, worker.y = worker.x + moved, worker.y + moved
-            case {"event": "post", "round": t, "rounded": is_rounded}:
+            case {"event": "post", "round": t, "rounded": is_compressed}:
                 if worker.snapshot is not None:
                     reject(worker.rank, event, f"round {worker.num_rounds - 1} is still outstanding")
                 if t != worker.num_rounds:
@@ -122,11 +122,11 @@ def replay_lasgd(
                 worker.snapshot = snapshots[worker.rank] = worker.x.copy()
                 if len(snapshots) == len(workers):
                     sent = np.stack([snapshots[rank] for rank in range(len(workers))])
-                    if is_rounded and wire:
+                    if is_compressed and wire:
                         centre = centre + wire.mean(sent - centre, np.ones(len(workers)))
                     elif wire:
                         centre = sent.mean(axis=0) + wire.flush()
-                    elif is_rounded:
+                    elif is_compressed:
                         distance, residuals = rounded_mean(sent - centre, wire_dtype)
                         for each, residual in zip(workers, residuals, strict=True):
                             each.snapshot = each.snapshot - residual

@@ -39,7 +39,7 @@ def replay(
     See `AlgorithmSpec.oracle`.
 
     Raises:
-        ValueError: if messages were rounded. See also `replay_sgp` and `replay_sgp_by_event`.
+        ValueError: if messages were compressed. See also `replay_sgp` and `replay_sgp_by_event`.
     """
     if settings.wire_dtype != "full":
         raise ValueError(

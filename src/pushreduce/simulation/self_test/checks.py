@@ -43,9 +43,9 @@ class Check:
 
     @property
     def wire_dtype(self) -> str | None:
-        """The dtype to which messages are rounded, or None if they keep their precision."""
-        is_rounded = isinstance(self.settings, WireSettings) and self.settings.wire_dtype != "full"
-        return self.settings.wire_dtype if is_rounded else None
+        """The dtype to which messages are compressed, or None if they keep their precision."""
+        is_compressed = isinstance(self.settings, WireSettings) and self.settings.wire_dtype != "full"
+        return self.settings.wire_dtype if is_compressed else None
 
 
 def all_checks() -> list[Check]:
@@ -61,8 +61,8 @@ def all_checks() -> list[Check]:
         checks += [default, *variants]
         if spec.among_hosts:
             checks.append(replace(default, worker="host"))
-        rounded = [each for each in variants if each.wire_dtype]
-        checks += [replace(each, dtype="float32") for each in (default, *rounded)]
+        compressed = [each for each in variants if each.wire_dtype]
+        checks += [replace(each, dtype="float32") for each in (default, *compressed)]
     return checks
 
 

@@ -97,14 +97,14 @@ def judge(check: Check, recording: Recording) -> Result:
         if check.wire_dtype is None:
             difference = _difference(check, check.settings, recording)
         else:
-            difference, tolerance = _with_rounded_messages(check, check.wire_dtype, recording)
+            difference, tolerance = _with_compressed_messages(check, check.wire_dtype, recording)
     except ValueError as error:
         return Result("FAILED", f"the oracle rejects the run: {error}")
     verdict: Literal["ok", "FAILED"] = "ok" if difference <= tolerance else "FAILED"  # NaN fails.
     return Result(verdict, f"difference {difference:.0e}, limit {tolerance:.0e}")
 
 
-def _with_rounded_messages(check: Check, wire_dtype: str, recording: Recording) -> tuple[float, float]:
+def _with_compressed_messages(check: Check, wire_dtype: str, recording: Recording) -> tuple[float, float]:
     """Returns the difference from the oracle and its tolerance."""
     coarse = _ROUNDINGS * torch.finfo(getattr(torch, wire_dtype)).eps
     try:
