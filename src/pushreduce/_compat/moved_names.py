@@ -58,10 +58,21 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.sgp": {"algorithms.sgp.algorithm": "SGP", "algorithms.sgp": "ROOM=SPEC"},
     "algorithms.tally": {"algorithms.components.control_counters": "Tally=ControlCounters"},
     "algorithms.waiting": {"algorithms.base.waiting": "Questions=PollSchedule"},
+    "cluster.emulated.fair_links": {"cluster.emulated.link_commands": "commands=fair_link_commands"},
+    "cluster.emulated.packet_loss": {"cluster.emulated.link_commands": "commands=packet_loss_commands"},
     "command_line": {"_compat.adapters.settings": "parse"},
     "communication.base": {"_compat.adapters.communicator": "Communicator"},
     "communication.contract.rounding": {"communication.torch_distributed.direct_average": "part_of"},
     "communication.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
+    "communication.mpi.rma.mailbox_check": {
+        "communication.mpi.rma.checks": "find_problem=find_mailbox_problem"
+    },
+    "communication.mpi.rma.vector_check": {
+        "communication.mpi.rma.checks": "find_problem=find_vector_problem"
+    },
+    "communication.mpi.startup.visible_gpus": {
+        "communication.mpi.connection": "restore=restore_visible_gpus"
+    },
     "communication.mpi_settings": {
         "communication.interface.averages": "RING_THRESHOLD_BYTES SEGMENT_BYTES",
         "communication.runtime.launch": "read_launch",
@@ -89,6 +100,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "SimulatedHost",
         "communication.simulated.scheduler": "Deadlock",
     },
+    "communication.simulated.cluster.shorthands": {
+        "communication.simulated.cluster.model": "expanded=without_shorthands"
+    },
     "communication.simulated_exchange": {"communication.simulated.exchange": "Meeting=CollectiveOperation"},
     "communication.startup": {
         "communication.runtime.health.shutdown": "BAD_INPUT abort before_shut_down exit_with_bad_input "
@@ -107,6 +121,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "communication.simulated.cluster.weight_averages": "TALLY_BYTES=CONTROL_COUNTER_BYTES"
     },
     "communication.virtual.exchange": {"communication.simulated.exchange": "Meeting=CollectiveOperation"},
+    "compression.formats.hadamard": {"compression.formats.quantised": "SIZE=ROTATION_SIZE"},
     "integrations.optimizer": {"integrations.optimizer": "apart_from_gradients=without_autograd"},
     "main": {"training.device": "choose_device", "training.rank_setup": "run_rank"},
     "programs.calibrate": {"simulation.calibration_run": "Progress build_step"},
@@ -191,6 +206,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "workloads.images": "ROOM=SPEC",
     },
     "workloads.images.dataset": {"workloads.images.dataset": "drawing_from=seeded_transforms"},
+    "workloads.images.matlab_file": {
+        "workloads.images.validation_labels": "read_columns=read_matlab_columns"
+    },
     "workloads.images.workload": {"workloads.images.workload": "deal_images=partition_images"},
     "workloads.language": {"workloads.language": "ROOM=SPEC"},
     "workloads.language.workload": {"workloads.language.workload": "deal_text=partition_text"},

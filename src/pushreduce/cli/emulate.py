@@ -32,8 +32,7 @@ import signal
 import sys
 
 from pushreduce.cli.entry import fail
-from pushreduce.cluster.emulated import delay, host_failures, links, namespaces, plan, running, secure_shell
-from pushreduce.cluster.emulated.description import describe
+from pushreduce.cluster.emulated import delay, links, namespaces, operations, plan, secure_shell
 from pushreduce.cluster.emulated.namespaces import SystemRefusalError
 from pushreduce.cluster.emulated.plan import Cluster, UserError
 from pushreduce.settings.command_line import Parser
@@ -219,7 +218,7 @@ def up(arguments: argparse.Namespace) -> int:
         if namespaces.remove(arguments.name):
             print(f"removed what was left of an earlier cluster {arguments.name}", file=sys.stderr)
         namespaces.build(cluster, secure_shell.start)
-        print(describe(cluster))
+        print(operations.describe(cluster))
         _warn_of_load(cluster)
     if cluster.delay_by == "wirefilter" and not namespaces.permits_real_time():
         print(
@@ -249,7 +248,7 @@ def run(arguments: argparse.Namespace) -> int:
             f"--host {arguments.host}: cluster {cluster.name} has hosts 0 to {cluster.num_hosts - 1}"
         )
     namespaces.check_delay_lines(cluster)
-    return running.run(cluster, cluster.hosts[arguments.host], command)
+    return operations.run(cluster, cluster.hosts[arguments.host], command)
 
 
 def change(arguments: argparse.Namespace) -> int:
@@ -278,14 +277,14 @@ def change(arguments: argparse.Namespace) -> int:
 
 def kill(arguments: argparse.Namespace) -> int:
     """Kills a host."""
-    host_failures.kill_host(arguments.name, arguments.host, wipe_disk=arguments.wipe_disk)
+    operations.kill_host(arguments.name, arguments.host, wipe_disk=arguments.wipe_disk)
     print(f"host {arguments.host}: killed{', and its disk is empty' if arguments.wipe_disk else ''}")
     return 0
 
 
 def revive(arguments: argparse.Namespace) -> int:
     """Brings back a host that was killed."""
-    host_failures.revive_host(arguments.name, arguments.host)
+    operations.revive_host(arguments.name, arguments.host)
     print(f"host {arguments.host}: up")
     return 0
 
@@ -307,7 +306,7 @@ def status(_arguments: argparse.Namespace) -> int:
             if namespaces.is_whole(name):
                 cluster = namespaces.find(name)
                 pids = namespaces.pids_in([cluster.namespace(host) for host in cluster.hosts])
-                print(describe(cluster) + f"\n  processes: {len(pids)}")
+                print(operations.describe(cluster) + f"\n  processes: {len(pids)}")
             else:
                 print(f"cluster {name} is incomplete or broken: take it down (--name {name})")
         if not names:

@@ -15,8 +15,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import NoReturn
 
-from pushreduce.settings.error_text import in_one_line
-from pushreduce.settings.extras import MissingExtraError, explain_missing_extras
+from pushreduce.settings.error_text import MissingExtraError, explain_missing_extras, in_one_line
 from pushreduce.settings.section import BAD_INPUT
 
 CLOSED_PIPE = 128 + signal.SIGPIPE

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from pushreduce.cli.entry import fail
 from pushreduce.cluster.launch import (
+    Launcher,
     mpirun_command,
     mpirun_is_open_mpi,
     number_of_ranks,
@@ -25,7 +26,6 @@ from pushreduce.cluster.launch import (
     read_hosts,
     unreachable,
 )
-from pushreduce.cluster.launcher import Launcher
 from pushreduce.settings.command_line import Parser
 from pushreduce.settings.error_text import in_one_line
 

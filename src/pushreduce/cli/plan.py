@@ -36,9 +36,9 @@ from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
 from pushreduce.communication.simulated.cluster.model import (
     DISTANT_LATENCY_SECONDS,
     ClusterModel,
+    latency_seconds_of,
     load_cluster_model,
 )
-from pushreduce.communication.simulated.cluster.shorthands import latency_seconds_of
 from pushreduce.compression.setting import compression_named
 from pushreduce.settings.command_line import Parser
 from pushreduce.simulation.accuracy import TOLERANCE, Accuracies

@@ -63,8 +63,7 @@ def main(argv: list[str] | None = None) -> None:
         options = Options(**build_parser().parse_given(sys.argv[1:] if argv is None else argv))
         check(options)
         # This imports torch, which takes a second.
-        from pushreduce.workloads.language.documents import Documents
-        from pushreduce.workloads.language.file_selection import largest_skipped
+        from pushreduce.workloads.language.documents import Documents, largest_skipped
         from pushreduce.workloads.language.preparation import prepare
 
         documents = Documents(options.text, options.separator, options.column)

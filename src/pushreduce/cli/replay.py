@@ -52,8 +52,7 @@ def _judge(run_dir: Path) -> int:
     if not run_dir.is_dir():
         raise ValueError(f"{run_dir} is not a directory: give the directory of a run made with --trace")
     # These import torch, which takes seconds that --help should not wait for.
-    from pushreduce.simulation.replay import replay_run
-    from pushreduce.simulation.traces import read_num_ranks
+    from pushreduce.simulation.replay import read_num_ranks, replay_run
 
     settings = load(run_dir / "settings.yaml")
     dtype = settings.training.dtype

@@ -22,8 +22,8 @@ from pushreduce.cli.entry import fail
 from pushreduce.settings.command_line import Parser, from_word
 from pushreduce.settings.section import SettingsError
 from pushreduce.training.settings import command_line
-from pushreduce.training.settings.emulation import EmulationSettings
 from pushreduce.training.settings.run import Settings
+from pushreduce.training.settings.training import EmulationSettings
 
 if TYPE_CHECKING:
     from pushreduce.communication.simulated.cluster.model import ClusterModel

@@ -14,10 +14,8 @@ produced no new checkpoint. A signal to this command is forwarded to all ranks, 
 from __future__ import annotations
 
 from pushreduce.cli.entry import fail
-from pushreduce.cluster.job_command import JobCommand
-from pushreduce.cluster.launch import mpirun_is_open_mpi
-from pushreduce.cluster.launcher import Launcher
-from pushreduce.cluster.supervisor import run_supervised
+from pushreduce.cluster.launch import Launcher, mpirun_is_open_mpi
+from pushreduce.cluster.supervisor import JobCommand, run_supervised
 from pushreduce.settings.command_line import Parser
 
 

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
 
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.combined_handle import CombinedHandle
 from pushreduce.compression.error_feedback import ErrorFeedback, Tensors, refuse_lost_residuals, views_of
 from pushreduce.compression.formats import format_named
+from pushreduce.compression.matrices import restore_factors
 from pushreduce.compression.projection import Projection
 from pushreduce.compression.setting import Compression
-from pushreduce.compression.stacks import restore_factors
 
 
 class Compressor(ABC):
@@ -210,3 +209,24 @@ def load_states(compressors: Sequence[Compressor], state: Mapping[str, Any]) -> 
         compressor.load_state_dict(
             {"rests": residuals, "bases": bases[number] if number < len(bases) else []}
         )
+
+
+class CombinedHandle:
+    """A single handle for several all-reduces in flight.
+
+    Args:
+        complete: waits for them and returns the result. `wait` calls it once.
+    """
+
+    def __init__(self, handles: Sequence[Handle], complete: Callable[[], torch.Tensor]) -> None:
+        self._handles, self._complete = handles, complete
+        self._result: torch.Tensor | None = None
+
+    def done(self) -> bool:
+        return all(handle.done() for handle in self._handles)
+
+    def wait(self) -> torch.Tensor:
+        if self._result is None:
+            with torch.no_grad():
+                self._result = self._complete()
+        return self._result

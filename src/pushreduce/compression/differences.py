@@ -14,8 +14,7 @@ import torch
 
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.communication.interface.host_copy import LateReads
-from pushreduce.compression.combined_handle import CombinedHandle
-from pushreduce.compression.compressors import compressor_for
+from pushreduce.compression.compressors import CombinedHandle, compressor_for
 from pushreduce.compression.error_feedback import Tensors
 from pushreduce.compression.setting import Compression
 

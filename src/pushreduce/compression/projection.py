@@ -21,9 +21,8 @@ from collections.abc import Iterator, Sequence
 import torch
 
 from pushreduce.compression.error_feedback import ErrorFeedback, Tensors
-from pushreduce.compression.matrices import first_right, orthonormalise_stacks, without_empty_columns
+from pushreduce.compression.matrices import first_right, orthonormalise_stacks, times, without_empty_columns
 from pushreduce.compression.setting import num_factor_elements
-from pushreduce.compression.stacks import times
 
 
 class Projection:

@@ -17,7 +17,7 @@ from weakref import WeakSet
 
 import torch
 
-from pushreduce.settings.extras import explain_missing_extras
+from pushreduce.settings.error_text import explain_missing_extras
 
 with explain_missing_extras():
     from accelerate.accelerator import Accelerator

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from pushreduce.settings.extras import explain_missing_extras
+from pushreduce.settings.error_text import explain_missing_extras
 
 with explain_missing_extras():
     from lightning.fabric.plugins import CheckpointIO, ClusterEnvironment

@@ -20,7 +20,7 @@ from unittest import mock
 
 import torch
 
-from pushreduce.settings.extras import explain_missing_extras
+from pushreduce.settings.error_text import explain_missing_extras
 
 with explain_missing_extras():
     import transformers

@@ -9,7 +9,7 @@ from pathlib import Path
 from pushreduce.communication.simulated.cluster.model import save_cluster_model
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.simulation.calibration import Calibration
-from pushreduce.simulation.repetition import format_bytes
+from pushreduce.simulation.measurement import format_bytes
 
 POOR_FIT = 0.25
 NUMBERS = (  # Each entry has a field, its label, a scale factor and a unit.

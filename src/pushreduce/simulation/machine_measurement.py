@@ -21,7 +21,7 @@ from pushreduce.communication.simulated.cluster.machine import PRODUCT_RANK, Mac
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.work import ADD
 from pushreduce.compression.formats import format_named
-from pushreduce.compression.stacks import times
+from pushreduce.compression.matrices import times
 from pushreduce.training.device import synchronise
 
 _NUM_MATRICES, _SIDE = 16, 1024

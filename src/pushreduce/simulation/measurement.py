@@ -1,9 +1,9 @@
 """Measures a cluster's communication times at several message sizes, and its compute time, within a time budget.
 
-This module decides what is timed and between which ranks. `repetition.py` decides how often, and `calibration.py` fits
-a model to the results. The measurements use the same communicator as training. Lower-level operations (plain messages,
-all-reduces without Horovod and sums within a host) go through a `LowLevelTimers`, so that the same measurements
-also run in virtual time.
+`Measurer` decides what is timed and between which ranks. `Repetition` decides how often and up to which size,
+identically on all ranks, and `calibration.py` fits a model to the results. The measurements use the same communicator
+as training. Lower-level operations (plain messages, all-reduces without Horovod and sums within a host) go through a
+`LowLevelTimers`, so that the same measurements also run in virtual time.
 
 The clocks of two ranks are never compared, because every interval starts and ends on the same rank. An all-reduce is
 timed by a rank that deliberately enters it last, since the times of the other ranks include waiting for that rank.
@@ -11,17 +11,17 @@ timed by a rank that deliberately enters it last, since the times of the other r
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import torch
 
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.mailbox import Mailbox
+from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.simulated.cluster.model import DISTANT_LATENCY_SECONDS
 from pushreduce.simulation.calibration import Kind, Sample
-from pushreduce.simulation.mailbox_turns import Turns
-from pushreduce.simulation.repetition import READY_SECONDS, Repetition
 
 AVERAGE_BYTES = (8, 1 << 20, 1 << 22, 1 << 24, 1 << 26)
 MESSAGE_BYTES = (8, 1 << 20, 1 << 22, 1 << 24)
@@ -35,6 +35,29 @@ _NUM_WARM_UP_STEPS = 2
 _NUM_STEPS = (5, 200)
 _STEPS_SHARE = 0.2
 """The fraction of the time budget for timing training steps."""
+
+T = TypeVar("T")
+
+READY_SECONDS = 5e-3
+"""The pause after a barrier until all ranks are ready to receive. Ranks leave a barrier up to a millisecond apart."""
+_ALWAYS_MEASURED_BYTES = 1 << 20
+"""Sizes up to this one are measured even if the budget is too small for them."""
+_NUM_REPETITIONS = (5, 25)
+_NUM_SLOW_REPETITIONS, _SLOW_SECONDS = 3, 0.2
+"""An operation that takes this long, as on a distant link, varies little and needs fewer repetitions."""
+# The first all-reduces under a new name need a full negotiation, and every slot and buffer must be touched once.
+_NUM_WARM_UPS = 2
+_SHARES: dict[Kind, float] = {
+    "message": 0.1,
+    "sum": 0.02,
+    "average": 0.35,
+    "put": 0.3,
+    "in-host sum": 0.03,
+}
+"""The fraction of the time budget for each kind of measurement."""
+
+_RING_ROUNDS = 3
+_TURN_ROUNDS = _RING_ROUNDS + 2
 
 
 class LowLevelTimers(Protocol):
@@ -206,3 +229,169 @@ class Measurer:
         self, kind: Kind, num_bytes: int, num_ranks: int, one: Callable[[int], float | None]
     ) -> Sample:
         return Sample(kind, num_bytes, num_ranks, tuple(self._repetition.repeat(one)))
+
+
+class Repetition:
+    """One rank's schedule of repeated measurements. Every method is collective.
+
+    Args:
+        budget_seconds: The approximate total time for all measurements.
+        say: A progress callback, which is called on every rank with the name of the next measurement.
+    """
+
+    def __init__(
+        self, communicator: Communicator, *, budget_seconds: float, say: Callable[[str], None]
+    ) -> None:
+        self._communicator, self._budget_seconds, self._say = communicator, budget_seconds, say
+
+    def ladder(self, kind: Kind, sizes: Sequence[int]) -> Iterator[int]:
+        """Yields the sizes in ascending order until the budget for this kind of measurement runs out."""
+        self.start(kind)
+        fixed_seconds = 0.0
+        for index, num_bytes in enumerate(sizes):
+            self._num_sizes_left = len(sizes) - index
+            if num_bytes > _ALWAYS_MEASURED_BYTES:
+                growth = num_bytes / sizes[index - 1]
+                # The time of the smallest size is mostly round trips, which do not grow with the size.
+                seconds = fixed_seconds + growth * max(0.0, self._repetition_seconds - fixed_seconds)
+                if self._from_rank_0(self._seconds_left() < (_NUM_WARM_UPS + _fewest(seconds)) * seconds):
+                    return
+            self._say(f"{kind}s of {format_bytes(num_bytes)}")
+            yield num_bytes
+            if index == 0:
+                fixed_seconds = self._repetition_seconds
+
+    def start(self, kind: Kind) -> None:
+        """Starts the budget for this kind of measurement. `ladder` calls this itself."""
+        self._deadline = self._communicator.clock.now() + _SHARES[kind] * self._budget_seconds
+        self._num_sizes_left = 1
+        self._repetition_seconds = 0.0
+
+    def _seconds_left(self) -> float:
+        return self._deadline - self._communicator.clock.now()
+
+    def repeat(self, one: Callable[[int], T | None]) -> list[T]:
+        """Calls `one(0)`, `one(1)`, ...
+
+        and returns the results of all ranks, without the warm-up calls and None values.
+        """
+        clock = self._communicator.clock
+        for repetition in range(_NUM_WARM_UPS):
+            one(repetition)
+        start = clock.now()
+        found = [one(_NUM_WARM_UPS)]
+        self._repetition_seconds = clock.now() - start
+        fewest, most = _fewest(self._repetition_seconds), _NUM_REPETITIONS[1]
+        affordable = self._seconds_left() / self._num_sizes_left / max(self._repetition_seconds, 1e-9)
+        num_repetitions = self._from_rank_0(int(min(most, max(fewest, affordable))))
+        found += [one(_NUM_WARM_UPS + repetition) for repetition in range(1, num_repetitions)]
+        return [each for rank in self._communicator.allgather(found) for each in rank if each is not None]
+
+    def _from_rank_0(self, value: T) -> T:
+        """Returns rank 0's `value`, so that all ranks make the same decision even if their clocks disagree."""
+        return self._communicator.allgather(value)[0]
+
+
+def _fewest(seconds: float) -> int:
+    """Returns the smallest number of repetitions of an operation that takes `seconds`."""
+    return _NUM_SLOW_REPETITIONS if seconds > _SLOW_SECONDS else _NUM_REPETITIONS[0]
+
+
+def format_bytes(num_bytes: int) -> str:
+    """Formats a size in the largest of the units B, KiB and MiB in which it is at least 1."""
+    for unit, power in (("MiB", 20), ("KiB", 10)):
+        if num_bytes >= 1 << power:
+            return f"{num_bytes / (1 << power):.4g} {unit}"
+    return f"{num_bytes} B"
+
+
+class Turns:
+    """A mailbox for one message size. Each turn times three rounds in a ring of hosts and then one round trip.
+
+    It defines the sender and receiver of each round and the interval that is timed. The times leave out an algorithm's
+    arithmetic, which the planner charges separately. `Measurer` chooses the sizes and the repetitions.
+    """
+
+    def __init__(self, communicator: Communicator, leaders: Sequence[int], num_bytes: int) -> None:
+        self._communicator, self._leaders = communicator, leaders
+        self._mailbox: Mailbox = communicator.open_mailbox(
+            TurnTopology(communicator.size, leaders), num_payload_bytes=num_bytes, num_slot_rounds=2
+        )
+        self.num_message_bytes = self._mailbox.num_message_bytes
+        self.free = self._mailbox.free
+
+    def one(self, turn: int, first: int, second: int) -> tuple[float, float] | None:
+        """Runs one turn and returns the seconds per message, first alone and then while every host sends one.
+
+        The result is None on every rank except `first`.
+
+        Args:
+            turn: The number of the turn, counting from 0 in successive calls.
+            first, second: The ranks of the round trip. They must be the pair that `TurnTopology` uses in this turn.
+        """
+        communicator, clock = self._communicator, self._communicator.clock
+        begin = turn * _TURN_ROUNDS
+
+        at_once = 0.0
+        for round_number in range(begin, begin + _RING_ROUNDS):
+            # The rounds are spaced out, as training steps are. Otherwise a message's counter would share the link with
+            # the sender's next message.
+            communicator.barrier()
+            clock.sleep(READY_SECONDS)
+            start = clock.now()
+            if communicator.rank in self._leaders:
+                self._send(round_number)
+            self._receive(round_number)
+            at_once += (clock.now() - start) / _RING_ROUNDS
+
+        there, back = begin + _RING_ROUNDS, begin + _RING_ROUNDS + 1
+        for sender, receiver, round_number in ((first, second, there), (second, first, back)):
+            if communicator.rank == sender:
+                self._mailbox.reserve(round_number, receiver)
+                self._mailbox.outgoing(round_number, [receiver])
+        communicator.barrier()
+        clock.sleep(READY_SECONDS if communicator.rank == first else 0.0)
+        start = clock.now()
+        if communicator.rank == first:
+            self._send(there)
+        self._receive(there)
+        if communicator.rank == second:
+            self._send(back)
+        self._receive(back)
+        alone = (clock.now() - start) / 2
+        return (alone, at_once) if communicator.rank == first else None
+
+    def _send(self, round_number: int) -> None:
+        (to,) = self._mailbox.topology.out_neighbours(self._communicator.rank, round_number)
+        self._mailbox.reserve(round_number, to)
+        self._mailbox.outgoing(round_number, [to])
+        self._mailbox.send(round_number, [to], 0.5)
+
+    def _receive(self, round_number: int) -> None:
+        mailbox = self._mailbox
+        mailbox.wait(lambda: mailbox.num_rounds_received > round_number, round_number, lambda message: None)
+
+
+class TurnTopology(Topology):
+    """A topology whose turns are three rounds in a ring of the hosts' first ranks and one pair's round trip."""
+
+    def __init__(self, size: int, leaders: Sequence[int]) -> None:
+        self.size, self._leaders = size, leaders
+
+    @property
+    def max_in_degree(self) -> int:
+        return 1
+
+    def out_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
+        return tuple(to for sender, to in self._pairs(round_number) if sender == rank)
+
+    def in_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
+        return tuple(sender for sender, to in self._pairs(round_number) if to == rank)
+
+    def _pairs(self, round_number: int) -> list[tuple[int, int]]:
+        turn, place = divmod(round_number, _TURN_ROUNDS)
+        leaders, num_leaders = self._leaders, len(self._leaders)
+        if place < _RING_ROUNDS:
+            return [(leaders[i], leaders[(i + 1) % num_leaders]) for i in range(num_leaders)]
+        first, second = leaders[turn % num_leaders], leaders[(turn + 1) % num_leaders]
+        return [(first, second) if place == _RING_ROUNDS else (second, first)]

@@ -22,7 +22,7 @@ from pushreduce.training.model import compile_model
 from pushreduce.training.moving_average import MovingAverage
 from pushreduce.training.replication.checkpoints import ReplicatedCheckpoints
 from pushreduce.training.reporting.append_only_file import disk_failure_handler
-from pushreduce.training.reporting.run_metadata import RunMetadata
+from pushreduce.training.reporting.metrics import RunMetadata
 from pushreduce.training.reporting.trace import Trace
 from pushreduce.training.reporting.view import RunView
 from pushreduce.training.run_directory import RunDirectory

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from pushreduce.workloads.batches import Batch, TrainBatches
 from pushreduce.workloads.components.fingerprint import fingerprint
-from pushreduce.workloads.metric import Metric
+from pushreduce.workloads.workload_spec import Metric
 
 
 class ImageSamples(NamedTuple):

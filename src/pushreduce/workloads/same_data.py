@@ -12,8 +12,7 @@ from collections.abc import Callable
 
 from pushreduce.communication.interface.agreement import AgreedError, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.settings.error_text import in_one_line, without_breaks
-from pushreduce.settings.extras import explain_missing_extras
+from pushreduce.settings.error_text import explain_missing_extras, in_one_line, without_breaks
 from pushreduce.workloads.interface import Workload
 
 logger = logging.getLogger(__name__)

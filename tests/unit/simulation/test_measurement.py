@@ -11,8 +11,7 @@ import torch
 from pushreduce.communication.simulated.cluster.model import ClusterModel, Uncertainty
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.simulation.calibration import fit, fit_steps
-from pushreduce.simulation.mailbox_turns import TurnTopology
-from pushreduce.simulation.measurement import Measurer
+from pushreduce.simulation.measurement import Measurer, TurnTopology
 
 COUNTER_BYTES = 8
 MODEL = ClusterModel(

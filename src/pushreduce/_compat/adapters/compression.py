@@ -9,11 +9,10 @@ import torch
 from torch import nn
 
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.combined_handle import CombinedHandle
-from pushreduce.compression.compressors import compressor_for
+from pushreduce.compression.compressors import CombinedHandle, compressor_for
 from pushreduce.compression.differences import CompressedWeights
+from pushreduce.compression.matrices import Stack
 from pushreduce.compression.setting import compression_named
-from pushreduce.compression.stacks import Stack
 
 
 class RoundedWeights(CompressedWeights):

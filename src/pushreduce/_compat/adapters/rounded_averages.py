@@ -9,8 +9,7 @@ import torch
 
 from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.wire_format import HalfPrecision
-from pushreduce.communication.simulated.averages import CompressedHandle
-from pushreduce.communication.simulated.exchange import Exchange
+from pushreduce.communication.simulated.exchange import CompressedHandle, Exchange
 
 
 def split_rounded(vector: torch.Tensor, dtype: torch.dtype, size: int) -> torch.Tensor:

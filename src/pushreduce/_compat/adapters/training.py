@@ -11,8 +11,7 @@ from torch import Tensor
 
 from pushreduce._compat.adapters.workloads import Predictions, predictions_of, samples_of
 from pushreduce._compat.formats.results import FORMAT_1_DECLARED, record_from_format_1
-from pushreduce.training.reporting.metrics import MetricsRecord, Record
-from pushreduce.training.reporting.run_metadata import RunMetadata
+from pushreduce.training.reporting.metrics import MetricsRecord, Record, RunMetadata
 from pushreduce.workloads.interface import Samples
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import torch
 
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.combined_handle import CombinedHandle
+from pushreduce.compression.compressors import CombinedHandle
 from pushreduce.compression.differences import CompressedWeights
 
 

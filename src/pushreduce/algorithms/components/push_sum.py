@@ -24,8 +24,7 @@ from pushreduce.communication.interface.flat import FlatParameters, in_cpu_piece
 from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.communication.interface.mailbox import Bytes, Mailbox, Message
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.compression.staged_mailbox import StagedMailbox
-from pushreduce.compression.wire import Wire
+from pushreduce.compression.wire import StagedMailbox, Wire
 
 _SMALLEST_WEIGHT = 1e-9
 

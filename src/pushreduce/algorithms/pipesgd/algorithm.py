@@ -10,8 +10,8 @@ run out. gamma is the mean of the ranks' learning rates when they computed the g
 own learning rates would drift apart.
 
 There are three optional additions. At a high learning rate, stale gradients overshoot in the steepest directions, so
-the updates can be damped in those directions (`damping.py`, equations 2 to 4). The gradients can also be computed at a
-prediction of x_k (`look_ahead.py`, equation 5). If an all-reduce would take longer than a step, the gradients can be
+the updates can be damped in those directions (`delay_compensation.py`, equations 2 to 4). The gradients can also be
+computed at a prediction of x_k (equation 5 there). If an all-reduce would take longer than a step, the gradients can be
 compressed with error feedback (`payloads.py`).
 
 A single worker runs plain SGD.
@@ -34,8 +34,7 @@ from pushreduce.algorithms.components.averaged_gradients import GradientPayload
 from pushreduce.algorithms.components.control_counters import ControlCounters
 from pushreduce.algorithms.components.counted_message import CountedMessage
 from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
-from pushreduce.algorithms.pipesgd.damping import Damping
-from pushreduce.algorithms.pipesgd.look_ahead import LookAhead
+from pushreduce.algorithms.pipesgd.delay_compensation import Damping, LookAhead
 from pushreduce.algorithms.pipesgd.payloads import (
     ElementwisePayload,
     LowRankPayload,

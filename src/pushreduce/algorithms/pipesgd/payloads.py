@@ -15,13 +15,11 @@ import torch
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.averaged_gradients import Contributions, own_gradients
 from pushreduce.communication.interface.communicator import Handle
-from pushreduce.compression.combined_handle import CombinedHandle
-from pushreduce.compression.compressors import compressor_for
+from pushreduce.compression.compressors import CombinedHandle, compressor_for
 from pushreduce.compression.error_feedback import Tensors
-from pushreduce.compression.matrices import as_gradient_of
+from pushreduce.compression.matrices import as_gradient_of, restore_factors
 from pushreduce.compression.projection import Projection
 from pushreduce.compression.setting import Compression
-from pushreduce.compression.stacks import restore_factors
 
 
 class LowRankPayload:

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from pushreduce.communication.simulated.cluster.average_queue import AverageQueue
 from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.communication.simulated.cluster.queues import AverageQueue
 from pushreduce.communication.simulated.cluster.timeline import (
     Program,
     Seconds,

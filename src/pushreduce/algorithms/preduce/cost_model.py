@@ -13,9 +13,9 @@ from functools import partial
 
 import numpy as np
 
-from pushreduce.communication.simulated.cluster.event_queue import EventQueue
 from pushreduce.communication.simulated.cluster.locked_vectors import Vectors
 from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.communication.simulated.cluster.queues import EventQueue
 from pushreduce.communication.simulated.cluster.timeline import Program, Seconds, Timeline, Variant
 from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ, Work
 
@@ -72,7 +72,7 @@ class _Groups:
         self._num_iterations, num_workers = compute_seconds.shape
         self._compute_seconds: list[list[float]] = compute_seconds.tolist()
         self._num_model_bytes, self._group_size, self._group_steps = num_model_bytes, group_size, group_steps
-        self._list_bytes = 8 * (2 + group_size + num_workers)  # See `group_formation.py`.
+        self._list_bytes = 8 * (2 + group_size + num_workers)  # See `FormingGroup`.
         self._may_stay_out = num_workers >= 2 * group_size
         self._queue = EventQueue()
         self._vectors = Vectors(model, self._queue, num_workers, has_real_locks=has_real_locks)

@@ -1,14 +1,19 @@
-"""Derives a cluster's problems, each one line with a remedy, and the table of its hosts from the collected results."""
+"""Checks a cluster, and reports its problems, each in one line with a remedy, and a table of its hosts."""
 
 from __future__ import annotations
 
 import re
+import shlex
+import sys
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import median
 
-from pushreduce.cluster.check.answers import Answer
+from pushreduce.cluster import launch
+from pushreduce.cluster.check import trial
+from pushreduce.cluster.check.answers import Answer, ask
 from pushreduce.cluster.check.trial import PARTS, Outcome
 from pushreduce.communication.runtime import consistency
 
@@ -21,6 +26,39 @@ _LEAST_FREE = {
 }
 _SLOW_LINK = 0.5
 """A link counts as slow below this fraction of the median bandwidth."""
+
+
+def report_on_hosts(hostfile: Path) -> bool:
+    """Prints a table of the hosts and a list of their problems. Returns whether there are no problems."""
+    hosts = launch.read_hosts(hostfile, None)
+    say(f"querying {len(hosts)} hosts")
+    answers = ask(hosts)
+    problems = about_hosts(answers)
+    unfit = frozenset[int]().union(*(problem.hosts for problem in problems))
+    fit = [index for index in range(len(hosts)) if index not in unfit]
+    outcome = trial.Outcome({}, "")
+    if len(fit) > 1 or len(hosts) == 1 == len(fit):
+        say(f"starting a rank on each of {len(fit)} hosts")
+        outcome = trial.run([hosts[index] for index in fit])
+        problems += about_trial(outcome, fit, answers)
+    else:
+        fit = []
+    if versions := versions_of(answers):
+        print(f"{versions}\n")
+    print(table(answers, outcome, fit, problems))
+    if not problems:
+        command = f"pushreduce launch --hostfile {shlex.quote(str(hostfile))} pushreduce train"
+        print(f"\nall checks passed; to train, run: {command}")
+        return True
+    print(f"\nproblems to fix before checking again ({len(problems)}):")
+    for problem in problems:
+        print(f"- {problem.text}")
+    return False
+
+
+def say(text: str) -> None:
+    """Prints a line of progress to standard error."""
+    print(text, file=sys.stderr, flush=True)
 
 
 @dataclass(frozen=True)

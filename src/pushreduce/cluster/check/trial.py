@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from pushreduce.cluster import launch
 from pushreduce.cluster.hostfile import Host
-from pushreduce.cluster.launcher import environment_of_launcher
+from pushreduce.cluster.launch import environment_of_launcher
 from pushreduce.communication.mpi import connection
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
 """Changes the links of a running cluster, even while programs use them: rates, packet loss and outages.
 
-This module runs the commands of `plan.py` and `packet_loss.py`, and reads the state back from the kernel. A change
+This module runs the commands of `plan.py` and `link_commands.py`, and reads the state back from the kernel. A change
 takes the same lock as `up` and `down`, so the cluster cannot be removed meanwhile. The lock is not held while an outage
 lasts.
 """
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from pushreduce.cluster.emulated import delay, large_packets, namespaces, packet_loss, plan
+from pushreduce.cluster.emulated import delay, large_packets, link_commands, namespaces, plan
 from pushreduce.cluster.emulated.namespaces import SystemRefusalError
 from pushreduce.cluster.emulated.plan import Cluster, UserError
 
@@ -74,7 +74,9 @@ def change_loss(name: str, numbers: Sequence[int] | None, percent: float) -> Non
         cluster = namespaces.find(name)
         links = present(cluster)
         for host in chosen_hosts(cluster, numbers):
-            for command in packet_loss.commands(cluster, host, percent, lossy=links[host].is_lossy):
+            for command in link_commands.packet_loss_commands(
+                cluster, host, percent, lossy=links[host].is_lossy
+            ):
                 namespaces.call(command)
 
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from pushreduce.cluster.emulated import delay, fair_links, large_packets, plan
+from pushreduce.cluster.emulated import delay, large_packets, link_commands, plan
 from pushreduce.cluster.emulated.plan import Cluster, UserError
 
 GRACE_SECONDS = 3.0
@@ -66,7 +66,7 @@ def build(cluster: Cluster, start_ssh: Callable[[Cluster], None]) -> None:
             for command in large_packets.commands(cluster, host, cluster.rate):
                 call(command)
         if cluster.has_fair_links:
-            for command in fair_links.commands(cluster):
+            for command in link_commands.fair_link_commands(cluster):
                 call(command)
         if cluster.delay_by is not None:
             _start_delay_lines(cluster)

@@ -12,8 +12,7 @@ from typing import TypeVar, cast
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.settings.error_text import in_one_line
-from pushreduce.settings.extras import explain_missing_extras
+from pushreduce.settings.error_text import explain_missing_extras, in_one_line
 
 T = TypeVar("T")
 _NO_MEMORY = re.compile("can't allocate memory|out of memory|Storage size calculation overflowed")

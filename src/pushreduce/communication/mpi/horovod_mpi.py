@@ -36,11 +36,9 @@ from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.interface.wire_format import WireFormat
-from pushreduce.communication.mpi.byte_channel import MPIByteChannel
+from pushreduce.communication.mpi.channels import MPIByteChannel, MPISideChannel
 from pushreduce.communication.mpi.collectives import horovod_thread, host_leaders
-from pushreduce.communication.mpi.collectives.compressed_averages import CompressedAverages
-from pushreduce.communication.mpi.collectives.named_messages import NamedMessages
-from pushreduce.communication.mpi.collectives.side_channel import MPISideChannel
+from pushreduce.communication.mpi.collectives.compressed_averages import CompressedAverages, NamedMessages
 from pushreduce.communication.mpi.collectives.transfers import Steps, Transfers, completion, raise_first_error
 from pushreduce.communication.mpi.rma import one_sided
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds

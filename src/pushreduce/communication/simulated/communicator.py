@@ -1,8 +1,8 @@
 """The `Communicator` of a simulated cluster, which runs in one process in virtual time.
 
 Tests use it to expose algorithms to adversarial interleavings. This module has the calls that a rank can make, and
-delegates to `averages.py` (handles), `exchange.py` (matching collectives), `transport.py` (durations), `scheduler.py`
-(the order of ranks), `mailbox.py` and `locked_vectors.py`. Ranks account for compute time with `clock.sleep`.
+delegates to `exchange.py` (collectives and their handles), `transport.py` (durations), `scheduler.py` (the order of
+ranks), `mailbox.py` and `locked_vectors.py`. Ranks account for compute time with `clock.sleep`.
 """
 
 from __future__ import annotations
@@ -27,12 +27,15 @@ from pushreduce.communication.interface.communicator import (
 from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.interface.wire_format import WireFormat
-from pushreduce.communication.simulated.averages import AverageHandle, CompressedHandle
-from pushreduce.communication.simulated.exchange import Exchange
+from pushreduce.communication.simulated.exchange import (
+    AverageHandle,
+    CompressedHandle,
+    Exchange,
+    SimulatedSideChannel,
+)
 from pushreduce.communication.simulated.locked_vectors import SimulatedVectors
 from pushreduce.communication.simulated.mailbox import SimulatedMailbox
 from pushreduce.communication.simulated.scheduler import Deadlock, Scheduler
-from pushreduce.communication.simulated.side_channel import SimulatedSideChannel
 from pushreduce.communication.simulated.transport import JitteryTransport, Transport
 
 __all__ = ["Aborted", "Deadlock", "SimulatedCluster", "SimulatedCommunicator"]

@@ -6,10 +6,12 @@ the error is never larger than x, whatever its distribution. Error feedback need
 
 from __future__ import annotations
 
+import random
+from functools import cache
+
 import torch
 
 from pushreduce.communication.interface.wire_format import scratch
-from pushreduce.compression.formats import hadamard
 from pushreduce.compression.formats.blocks import BlockFormat
 
 _STEP_PER_MEAN_MAGNITUDE = 1.25
@@ -17,6 +19,9 @@ _STEP_PER_MEAN_MAGNITUDE = 1.25
 
 _WORDS = {4: torch.int16, 2: torch.int32, 1: torch.int64}
 """For each number of bits, the integer type that has one byte for every code that fits into a byte."""
+
+_SIDE = 16
+ROTATION_SIZE = _SIDE * _SIDE
 
 
 class Quantised(BlockFormat):
@@ -29,7 +34,7 @@ class Quantised(BlockFormat):
         is_rotated: whether each block is first rotated, which spreads its outliers over all its values.
     """
 
-    block_elements = hadamard.SIZE
+    block_elements = ROTATION_SIZE
 
     def __init__(self, bits: int, *, is_rotated: bool = False) -> None:
         self._bits, self._is_rotated = bits, is_rotated
@@ -40,7 +45,7 @@ class Quantised(BlockFormat):
     def _encode_blocks(self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor) -> None:
         levels = scratch("levels", values.view(-1)).view_as(values)
         if self._is_rotated:
-            values = hadamard.rotate(values)
+            values = rotate(values)
         middle = self._largest_code / 2
         magnitudes = torch.abs(values, out=levels)
         if self._bits >= 4:
@@ -54,7 +59,7 @@ class Quantised(BlockFormat):
         self._centre(levels)
         squares = torch.linalg.vector_norm(levels, dim=1, keepdim=True).square_().clamp_(min=1.0)
         if self._is_rotated:
-            squares.mul_(hadamard.SIZE)  # A rotation and its inverse together multiply by this number.
+            squares.mul_(ROTATION_SIZE)  # A rotation and its inverse together multiply by this number.
         # Dividing before the sum keeps it from overflowing.
         scales.copy_(levels.div_(squares).mul_(values).sum(1, keepdim=True))
 
@@ -64,7 +69,7 @@ class Quantised(BlockFormat):
         levels = scratch("levels", out.view(-1)).copy_(self._unpack(codes.view(-1))).view_as(out)
         self._centre(levels)
         if self._is_rotated:  # The sums of whole numbers are exact, so their order does not matter.
-            levels = hadamard.rotate_back(levels)
+            levels = rotate_back(levels)
         if alpha is None:
             torch.mul(levels, scales, out=out)
         else:
@@ -102,3 +107,47 @@ class Quantised(BlockFormat):
 
     def _shifts(self) -> list[int]:
         return [(8 - self._bits) << step for step in range((8 // self._bits).bit_length() - 1)]
+
+
+def rotate(blocks: torch.Tensor) -> torch.Tensor:
+    """Returns H D x for each row x of `blocks` [blocks, ROTATION_SIZE], where D holds the random signs.
+
+    This random Hadamard rotation makes each value a sum of all. The signs are fixed, so nothing has to be agreed or
+    saved. Neither direction is normalised: together they multiply by `ROTATION_SIZE`. Both return memory that the next
+    call in the same thread may overwrite.
+    """
+    result = scratch("rotated", blocks.view(-1)).view_as(blocks)
+    _, signs = _constants(blocks.dtype, blocks.device)
+    return _transform(torch.mul(blocks, signs, out=result), result)
+
+
+def rotate_back(blocks: torch.Tensor) -> torch.Tensor:
+    """Returns D H y for each row y of `blocks`."""
+    result = scratch("rotated", blocks.view(-1)).view_as(blocks)
+    _, signs = _constants(blocks.dtype, blocks.device)
+    return _transform(blocks, result).mul_(signs)
+
+
+def _transform(blocks: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
+    """Computes H x. With x as a square matrix X, that is h X h with a small h, which takes an eighth of the work."""
+    if blocks.dtype == torch.float32 and blocks.is_cpu and _may_multiply_in_bfloat16():
+        # With this setting of the user's, only some CPUs round to bfloat16, so hosts would decode different means.
+        wide = blocks.double()
+        return out.copy_(_transform(wide, wide))
+    small, _ = _constants(blocks.dtype, blocks.device)
+    half = scratch("half rotated", blocks.view(-1)).view(-1, _SIDE)
+    torch.mm(blocks.view(-1, _SIDE), small, out=half)
+    torch.bmm(small.expand(len(blocks), -1, -1), half.view(-1, _SIDE, _SIDE), out=out.view(-1, _SIDE, _SIDE))
+    return out
+
+
+def _may_multiply_in_bfloat16() -> bool:
+    return bool(torch.backends.mkldnn.matmul.fp32_precision == "bf16")  # type: ignore[attr-defined]
+
+
+@cache
+def _constants(dtype: torch.dtype, device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
+    small = [[(-1) ** (row & column).bit_count() for column in range(_SIDE)] for row in range(_SIDE)]
+    generator = random.Random(0)
+    signs = [2 * generator.getrandbits(1) - 1 for _ in range(ROTATION_SIZE)]
+    return torch.tensor(small, dtype=dtype, device=device), torch.tensor(signs, dtype=dtype, device=device)

@@ -22,7 +22,7 @@ from torch import nn
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.emulated_host import this_host
 from pushreduce.communication.simulated.cluster.timeline import FORWARD_SHARE
-from pushreduce.training.settings.emulation import EmulationSettings
+from pushreduce.training.settings.training import EmulationSettings
 
 
 class EmulatedCompute:

@@ -11,7 +11,7 @@ from typing import Any
 from pushreduce._compat.formats.settings import migrate_settings
 from pushreduce.settings.file import load_values
 from pushreduce.settings.section import documented_option
-from pushreduce.training.reporting.run_metadata import RunMetadata
+from pushreduce.training.reporting.metrics import RunMetadata
 from pushreduce.training.reporting.summary import Summary, shown_rows
 from pushreduce.training.settings.run import all_rules, run_settings, settings_class
 

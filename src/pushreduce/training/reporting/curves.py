@@ -20,8 +20,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.ticker import LogFormatter, MaxNLocator, StrMethodFormatter
 
-from pushreduce.training.reporting.metrics import read_metadata, read_records
-from pushreduce.training.reporting.run_metadata import RunMetadata
+from pushreduce.training.reporting.metrics import RunMetadata, read_metadata, read_records
 from pushreduce.training.reporting.summary import PHASES, Summary
 
 # Colour-blind readers can distinguish the colours of Okabe and Ito's palette.

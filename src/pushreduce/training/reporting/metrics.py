@@ -1,9 +1,9 @@
 """Writes and reads a rank's metrics file, `metrics.rankN.jsonl`.
 
 Each line is one JSON record of a step, an evaluation or a checkpoint. The first line holds the format version and the
-run's metadata (`run_metadata.py`), so that the file can be interpreted on its own.
+run's metadata (`RunMetadata`), so that the file can be interpreted on its own.
 
-`summary.py`, `tensorboard_view.py`, `progress_bar.py` and `curves.py` summarise and display the records.
+`summary.py`, `tensorboard_view.py`, `view.py` and `curves.py` summarise and display the records.
 """
 
 from __future__ import annotations
@@ -12,15 +12,17 @@ import json
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from pushreduce._compat.formats.old_keys import evaluation_with_old_keys
 from pushreduce._compat.formats.results import migrate_records
 from pushreduce._compat.formats.version import with_format
+from pushreduce.algorithms.base.spec import Quantity
 from pushreduce.settings.atomic_file import atomic_file
 from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
-from pushreduce.training.reporting.run_metadata import RunMetadata
+from pushreduce.workloads.workload_spec import Metric
 
 if TYPE_CHECKING:  # That module imports torch.
     from pushreduce.training.reporting.pending_losses import StepFacts
@@ -30,6 +32,47 @@ Record = dict[str, Any]
 FLUSH_INTERVAL_SECONDS = 2.0
 
 _encode = json.JSONEncoder(allow_nan=False, separators=(",", ":")).encode
+
+
+@dataclass(frozen=True)
+class RunMetadata:
+    """Describes the values that a run records in addition to those that every run has."""
+
+    metrics: tuple[Metric, ...]
+    """The workload's metrics. The first is the headline metric, by which runs are compared."""
+    shows: tuple[Quantity, ...]
+    """The quantities that the algorithm reports."""
+    sample_noun: str
+    """The plural noun for the samples, such as "images"."""
+
+    @property
+    def headline(self) -> Metric:
+        return self.metrics[0]
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "metrics": [asdict(each) for each in self.metrics],
+            "shows": [asdict(each) for each in self.shows],
+            "sample_noun": self.sample_noun,
+        }
+
+    @classmethod
+    def from_json(cls, content: Mapping[str, Any]) -> RunMetadata:
+        """Rebuilds the metadata from the output of `to_json`, ignoring additional entries.
+
+        Raises:
+            ValueError: `content` does not have the form that `to_json` returns.
+        """
+        try:
+            return cls(
+                metrics=tuple(Metric(**each) for each in content["metrics"]),
+                shows=tuple(Quantity(**each) for each in content["shows"]),
+                sample_noun=content["sample_noun"],
+            )
+        except (KeyError, TypeError) as error:
+            raise ValueError(
+                f"the run's metadata is invalid ({error}): check whether another version of pushreduce wrote it"
+            ) from error
 
 
 class MetricsRecord:

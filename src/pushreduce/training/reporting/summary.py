@@ -18,8 +18,7 @@ from pushreduce._compat.formats.old_keys import summary_with_old_keys
 from pushreduce._compat.formats.results import FORMAT_1_DECLARED, migrate_records, migrate_summary
 from pushreduce._compat.formats.version import with_format
 from pushreduce.settings.atomic_file import write_atomically
-from pushreduce.training.reporting.metrics import Record
-from pushreduce.training.reporting.run_metadata import RunMetadata
+from pushreduce.training.reporting.metrics import Record, RunMetadata
 
 PHASES = ("loading", "compute", "local_update", "communication", "blocked")
 """The timed phases of an iteration. The remaining time is the loop's own overhead for recording metrics."""

@@ -1,7 +1,8 @@
 """Writes a run's TensorBoard charts on rank 0. View them with `tensorboard --logdir RUN_DIR`.
 
 This module defines the tags, the chart layout and how often points are written. All values come from the records of
-`metrics.py`, which remain the authoritative data.
+`metrics.py`, which remain the authoritative data. A full disk is an ordinary error, and the event files are truncated
+when a run resumes.
 
 The horizontal axis is the global sample count, except for tags that end in "by wall-clock ms".
 """
@@ -10,21 +11,24 @@ from __future__ import annotations
 
 import html
 import re
+import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from pushreduce._compat.formats.old_keys import hyperparameters_with_old_keys, tensorboard_tags
 from pushreduce.algorithms.base.spec import Quantity
-from pushreduce.training.reporting.append_only_file import OnFailure
-from pushreduce.training.reporting.event_file import cut_events, open_events
-from pushreduce.training.reporting.metrics import Record
-from pushreduce.training.reporting.run_metadata import RunMetadata
+from pushreduce.settings.atomic_file import atomic_file
+from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
+from pushreduce.training.reporting.metrics import Record, RunMetadata
 from pushreduce.training.reporting.summary import PHASES
 from pushreduce.workloads.interface import Samples, TextSamples
+
+if TYPE_CHECKING:
+    from torch.utils.tensorboard import SummaryWriter
 
 # TensorBoard sorts groups (the part before the slash) by name and opens the first two, which are evaluation and loss.
 # It truncates titles after about thirty characters, and its Custom Scalars page draws nothing for a tag with
@@ -36,6 +40,9 @@ _LEARNING_RATE = "optimizer/learning rate"
 _ITERATION = "speed/iteration, ms"
 _PHASE = "speed/iteration: {}, ms"
 _CHECKPOINT = "speed/pause for a checkpoint, ms"
+
+_NAME = "events.out.tfevents.{}"
+_FLUSH_SECONDS = 5.0
 
 
 class _Tags:
@@ -317,3 +324,72 @@ def _draw_grid(images: np.ndarray, captions: Sequence[str]) -> np.ndarray:
         grid.paste(scaled, (left, top + text_height))
         draw.text((left + side / 2, top + text_height / 2), caption, fill="black", font=font, anchor="mm")
     return np.asarray(grid)
+
+
+def open_events(directory: Path, on_failure: OnFailure | None) -> SummaryWriter:
+    """Returns a `SummaryWriter` for a new event file in `directory`.
+
+    TensorBoard's own writer uses a thread that dies with a traceback if the disk is full, which loses all later events.
+    It is therefore used only to start the file, and an `AppendOnlyFile` writes the events.
+    """
+    # The import takes a second, and only rank 0 needs it.
+    from torch.utils.tensorboard import SummaryWriter
+
+    writer = SummaryWriter(str(directory))
+    assert writer.file_writer is not None
+    writer.file_writer.event_writer.close()
+    newest = max(directory.glob(_NAME.format("*")))
+    writer.file_writer.event_writer = _EventWriter(newest, on_failure)
+    return writer
+
+
+class _EventWriter:
+    """A replacement for TensorBoard's `EventFileWriter` with the methods that `FileWriter` calls."""
+
+    def __init__(self, path: Path, on_failure: OnFailure | None) -> None:
+        from tensorboard.summary.writer.record_writer import RecordWriter  # type: ignore[import-untyped]
+
+        self._file = AppendOnlyFile(path, on_failure=on_failure)
+        self._records = RecordWriter(self._file)
+        self._last_flush = time.monotonic()
+
+    def add_event(self, event: Any) -> None:
+        self._records.write(event.SerializeToString())
+        if time.monotonic() - self._last_flush >= _FLUSH_SECONDS:
+            self.flush()
+
+    def flush(self) -> None:
+        self._last_flush = time.monotonic()
+        self._file.flush()
+
+    def close(self) -> None:
+        self._file.close()
+
+
+def cut_events(directory: Path, samples: int) -> None:
+    """Removes the events after `samples` global samples from the files in `directory`, which are in time order."""
+    for number, path in enumerate(sorted(directory.glob(_NAME.format("*")))):
+        _cut(path, samples)
+        # TensorBoard reads files in the order of their names, which consist of a time, a host and a process ID. Without
+        # the rename, the resumed run's file could sort first if its host's clock is behind or it starts in the same
+        # second.
+        path.rename(directory / _NAME.format(f"{number:010d}.before-resume"))
+
+
+def _cut(path: Path, samples: int) -> None:
+    from tensorboard.backend.event_processing.event_file_loader import (  # type: ignore[import-untyped]
+        RawEventFileLoader,
+    )
+    from tensorboard.compat.proto.event_pb2 import Event  # type: ignore[import-untyped]
+    from tensorboard.summary.writer.record_writer import RecordWriter
+
+    with atomic_file(path) as file:
+        writer = RecordWriter(file)
+        for raw in RawEventFileLoader(str(path)).Load():
+            event = Event.FromString(raw)
+            tags = [value.tag for value in event.summary.value]
+            if event.step > samples and not all(tag.endswith("ms") for tag in tags):
+                break
+            # Drop the final results of the earlier process, because the run continues.
+            if not any(tag.startswith(("_hparams_/", "summary/")) for tag in tags):
+                writer.write(raw)

@@ -14,10 +14,9 @@ from typing import Any, get_type_hints
 
 from pushreduce import algorithms, recipes
 from pushreduce._compat.formats.settings import migrate_settings
-from pushreduce.settings.command_line import Parser, add_settings, from_word, metavar_of, with_values
+from pushreduce.settings.command_line import Parser, add_settings, from_word, help_of, metavar_of, with_values
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.file import UnreadableFileError, dataclass_from_yaml, read_text
-from pushreduce.settings.help_text import help_of
 from pushreduce.settings.section import (
     Alias,
     SettingsError,

@@ -17,9 +17,8 @@ from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.settings import file as settings_file
 from pushreduce.settings import section
 from pushreduce.settings.section import OnlyWith, Section, SettingsError, SharedSection, leaves
-from pushreduce.training.settings.emulation import EmulationSettings
 from pushreduce.training.settings.optimizer import OptimizerSettings
-from pushreduce.training.settings.training import TrainingSettings
+from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
 from pushreduce.workloads.settings import DataSettings
 from pushreduce.workloads.workload_spec import WorkloadSpec
 

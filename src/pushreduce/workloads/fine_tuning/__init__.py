@@ -1,8 +1,7 @@
 """Fine-tuning: a pretrained causal language model from Hugging Face, trained on the user's text or chats."""
 
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
-from pushreduce.workloads.metric import Metric
-from pushreduce.workloads.workload_spec import WorkloadSpec
+from pushreduce.workloads.workload_spec import Metric, WorkloadSpec
 
 SPEC = WorkloadSpec(
     name="fine_tuning",

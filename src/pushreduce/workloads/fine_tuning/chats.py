@@ -10,8 +10,7 @@ import numpy as np
 from jinja2 import TemplateError
 
 from pushreduce.workloads.language.columns import read_json_rows
-from pushreduce.workloads.language.documents import without_surrogates
-from pushreduce.workloads.language.file_selection import format_of
+from pushreduce.workloads.language.documents import format_of, without_surrogates
 
 PLAIN_TEMPLATE = (
     "{{ bos_token if bos_token and bos_token != eos_token else '' }}"

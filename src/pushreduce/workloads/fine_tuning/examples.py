@@ -6,16 +6,18 @@ import hashlib
 import json
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 
-from pushreduce.workloads.components.data_file import plain_name
-from pushreduce.workloads.components.file_names import is_system_file
+from pushreduce.workloads.batches import Batch, Loaded, Request
+from pushreduce.workloads.components.data_file import is_system_file, plain_name
+from pushreduce.workloads.components.fingerprint import fingerprint
 from pushreduce.workloads.fine_tuning.chats import (
     FORMS,
     PLAIN_TEMPLATE,
@@ -23,15 +25,48 @@ from pushreduce.workloads.fine_tuning.chats import (
     read_chats,
     tokenise_chat,
 )
-from pushreduce.workloads.fine_tuning.sequences import Example, TokenSequences
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
-from pushreduce.workloads.language.documents import Documents, in_parts
-from pushreduce.workloads.language.file_selection import is_named_as_json, largest_skipped
+from pushreduce.workloads.language.documents import Documents, in_parts, is_named_as_json, largest_skipped
 from pushreduce.workloads.language.holdout import Holdout
+
+IGNORED = -100
+"""The target of a position that does not count. It is the default of torch's cross-entropy."""
+
+Example = tuple[np.ndarray, np.ndarray]
+"""A sequence's tokens (int32), and for each whether the model is to predict it. The first is never predicted."""
 
 MAX_BYTES = 10**9
 """The limit on the size of the data. Every rank tokenises all of it at the start."""
 _VALIDATION_SHARE, _MAX_VALIDATION_CHATS, _MAX_VALIDATION_BYTES = 0.05, 1000, 10**6
+
+
+class TokenSequences:
+    """A `Source` of batches whose inputs and targets are int64 [batch, length], padded at the end."""
+
+    def __init__(self, examples: Sequence[Example]) -> None:
+        self.examples = examples
+
+    def __len__(self) -> int:
+        return len(self.examples)
+
+    def __getitem__(self, request: Request) -> Loaded:
+        chosen = [self.examples[row] for row in request.rows]
+        shape = len(chosen), max(len(tokens) for tokens, _ in chosen) - 1
+        inputs, targets = np.zeros(shape, np.int64), np.full(shape, IGNORED, np.int64)
+        for row, (tokens, is_target) in enumerate(chosen):
+            inputs[row, : len(tokens) - 1] = tokens[:-1]
+            targets[row, : len(tokens) - 1] = np.where(is_target[1:], tokens[1:], IGNORED)
+        return Loaded(Batch(torch.from_numpy(inputs), torch.from_numpy(targets)))
+
+    def select(self, rows: np.ndarray) -> TokenSequences:
+        return TokenSequences([self.examples[row] for row in rows])
+
+    @property
+    def num_targets(self) -> int:
+        return sum(int(is_target[1:].sum()) for _, is_target in self.examples)
+
+    def fingerprint(self) -> str:
+        return fingerprint(*(part for example in self.examples for part in example))
 
 
 @dataclass(frozen=True)

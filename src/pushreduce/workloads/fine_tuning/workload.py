@@ -14,9 +14,8 @@ from pushreduce.workloads import partition
 from pushreduce.workloads.batches import Batch, SampleStream, TrainBatches, load_batches, requests_in_order
 from pushreduce.workloads.components.loss import cross_entropy, perplexity_of
 from pushreduce.workloads.fine_tuning import SPEC
-from pushreduce.workloads.fine_tuning.examples import Examples, read_examples
+from pushreduce.workloads.fine_tuning.examples import IGNORED, Examples, read_examples
 from pushreduce.workloads.fine_tuning.pretrained import CausalModel, Pretrained
-from pushreduce.workloads.fine_tuning.sequences import IGNORED
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 from pushreduce.workloads.interface import TextSamples, Workload
 from pushreduce.workloads.settings import DataSettings

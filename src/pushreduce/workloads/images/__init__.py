@@ -1,8 +1,7 @@
 """Image classification on digits, Fashion-MNIST, CIFAR-10, ImageNet (directories or shards) and synthetic images."""
 
 from pushreduce.workloads.images.settings import ImageSettings
-from pushreduce.workloads.metric import Metric
-from pushreduce.workloads.workload_spec import WorkloadSpec
+from pushreduce.workloads.workload_spec import Metric, WorkloadSpec
 
 _DATASETS = ("digits", "fashion-mnist", "cifar10", "imagefolder", "webdataset", "synthetic")
 

@@ -16,8 +16,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from pushreduce.workloads.batches import Batch, Loaded, Request
-from pushreduce.workloads.components.data_file import open_bytes
-from pushreduce.workloads.components.file_names import find_entry
+from pushreduce.workloads.components.data_file import find_entry, open_bytes
 from pushreduce.workloads.components.fingerprint import fingerprint, spread_rows
 from pushreduce.workloads.images.dataset import ImageDataset, ImageSplit, Normalisation
 from pushreduce.workloads.images.settings import ImageSettings

@@ -11,7 +11,7 @@ import numpy as np
 from torchvision.datasets import ImageFolder
 from torchvision.datasets.folder import IMG_EXTENSIONS
 
-from pushreduce.workloads.components.file_names import entries_of, find_entry, is_system_file
+from pushreduce.workloads.components.data_file import entries_of, find_entry, is_system_file
 from pushreduce.workloads.images.dataset import ImageDataset
 from pushreduce.workloads.images.encoded import image_dataset
 from pushreduce.workloads.images.settings import ImageSettings

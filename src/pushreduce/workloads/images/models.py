@@ -8,7 +8,7 @@ import math
 import torch
 from torch import nn
 
-from pushreduce.settings.extras import MissingExtraError, explain_missing_extras
+from pushreduce.settings.error_text import MissingExtraError, explain_missing_extras
 
 _OWN_MODELS = ("mlp", "lenet", "cnn", "resnet18-cifar")
 

@@ -23,8 +23,7 @@ import numpy as np
 
 from pushreduce.settings.atomic_file import atomic_file
 from pushreduce.settings.text_file import encoding_of
-from pushreduce.workloads.components.data_file import plain_name
-from pushreduce.workloads.components.file_names import entries_of, is_system_file
+from pushreduce.workloads.components.data_file import entries_of, is_system_file, plain_name
 from pushreduce.workloads.images.dataset import ImageDataset
 from pushreduce.workloads.images.encoded import image_dataset
 from pushreduce.workloads.images.settings import ImageSettings

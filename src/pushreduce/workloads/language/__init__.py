@@ -1,8 +1,7 @@
 """Language modelling: next-token prediction on any text, read from tokenised shards."""
 
 from pushreduce.workloads.language.settings import LanguageSettings
-from pushreduce.workloads.metric import Metric
-from pushreduce.workloads.workload_spec import WorkloadSpec
+from pushreduce.workloads.workload_spec import Metric, WorkloadSpec
 
 SPEC = WorkloadSpec(
     name="language",

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from pushreduce.settings.extras import explain_missing_extras
+from pushreduce.settings.error_text import explain_missing_extras
 from pushreduce.workloads.components.csv_file import MissingColumnError, find_column, read_csv
 from pushreduce.workloads.components.data_file import read_text
 

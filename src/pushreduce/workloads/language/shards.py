@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from pushreduce.workloads.batches import Batch, Loaded, Request
-from pushreduce.workloads.components.file_names import entries_of
+from pushreduce.workloads.components.data_file import entries_of
 from pushreduce.workloads.components.fingerprint import fingerprint, spread_rows
 
 _NUM_CHECKED_TOKENS = 1024

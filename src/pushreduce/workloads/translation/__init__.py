@@ -1,8 +1,7 @@
 """Machine translation with a Transformer on parallel text, such as WMT English-German."""
 
-from pushreduce.workloads.metric import Metric
 from pushreduce.workloads.translation.settings import TranslationSettings
-from pushreduce.workloads.workload_spec import WorkloadSpec
+from pushreduce.workloads.workload_spec import Metric, WorkloadSpec
 
 SPEC = WorkloadSpec(
     name="translation",

@@ -14,10 +14,10 @@ from typing import IO
 from pushreduce.workloads.components.data_file import (
     COMPRESSION_SUFFIXES,
     UNDECODABLE,
+    find_entry,
     not_text_error,
     open_text,
 )
-from pushreduce.workloads.components.file_names import find_entry
 
 
 def find_text(directory: Path, name: str, language: str) -> Path:

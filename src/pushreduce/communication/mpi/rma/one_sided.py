@@ -1,6 +1,6 @@
 """Opens mailboxes and locked vectors after a self-test has shown that one-sided MPI works on this cluster.
 
-This module sets the time limits of the self-tests (`mailbox_check.py`, `vector_check.py`) and reports their failures.
+This module sets the time limits of the self-tests (`checks.py`) and reports their failures.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox, MailboxError
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.mpi.rma.mailbox_check import (
+from pushreduce.communication.mpi.rma.checks import (
     LIMIT_SECONDS,
     LimitedWait,
-    find_problem,
+    find_mailbox_problem,
+    find_vector_problem,
     num_end_bytes,
 )
 from pushreduce.communication.mpi.rma.push_sum_window import PushSumWindow
-from pushreduce.communication.mpi.rma.vector_check import find_problem as find_problem_of_vectors
 from pushreduce.communication.mpi.rma.vector_windows import VectorWindows
 from pushreduce.communication.mpi.rma.windows import OutOfWindowMemoryError
 from pushreduce.communication.mpi.startup import mpi_start
@@ -65,7 +65,7 @@ def open_mailbox(
     shutdown.before_shut_down(mailbox.free)
     wait.limit_seconds = LIMIT_SECONDS * this_host().time_stretch
     mailbox.send_ends_only(num_end_bytes(mailbox))
-    if problem := find_problem(mailbox, communicator.allgather):
+    if problem := find_mailbox_problem(mailbox, communicator.allgather):
         _fail(communicator, mailbox, problem)
     mailbox.restart()
     wait.limit_seconds = math.inf
@@ -94,7 +94,7 @@ def _test_vectors(communicator: Communicator, ranks: MPI.Intracomm, dtype: DType
     except ValueError as error:
         raise ValueError(_failure_message(communicator, str(error))) from error
     shutdown.before_shut_down(trial.free)
-    if problem := find_problem_of_vectors(trial, wait, communicator.allgather):
+    if problem := find_vector_problem(trial, wait, communicator.allgather):
         _fail(communicator, trial, problem)
     trial.free()
 

@@ -25,7 +25,7 @@ import mpi4py
 
 from pushreduce.communication.interface.mailbox import Bytes
 from pushreduce.communication.mpi.helper_thread import HelperThread
-from pushreduce.communication.mpi.rma.window_memory import WindowMemory
+from pushreduce.communication.mpi.rma.push_sum_window import WindowMemory
 
 mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
 from mpi4py import MPI  # noqa: E402

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from pushreduce.communication.simulated.cluster.event_queue import EventQueue
 from pushreduce.communication.simulated.cluster.network import Network
+from pushreduce.communication.simulated.cluster.queues import EventQueue
 
 
 @dataclass(frozen=True)

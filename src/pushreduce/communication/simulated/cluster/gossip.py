@@ -16,9 +16,9 @@ import numpy as np
 
 from pushreduce.communication.interface.mailbox import num_message_bytes
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.simulated.cluster.event_queue import EventQueue
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.network import Network
+from pushreduce.communication.simulated.cluster.queues import EventQueue
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline
 from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ
 

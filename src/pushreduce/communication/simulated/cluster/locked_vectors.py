@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from pushreduce.communication.simulated.cluster.event_queue import EventQueue
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.network import Network
+from pushreduce.communication.simulated.cluster.queues import EventQueue
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline
 
 Target = tuple[int, int]

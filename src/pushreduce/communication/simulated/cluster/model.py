@@ -8,18 +8,18 @@ This module defines their names, units, ranges and YAML format, and the closed-f
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
-from pushreduce.communication.simulated.cluster.machine import Machine
-from pushreduce.communication.simulated.cluster.shorthands import expanded
+from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES, Machine
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.file import MissingKeysError, UnreadableFileError, load_dataclass, to_yaml
 from pushreduce.settings.section import SettingsError
+from pushreduce.settings.spelling import meant_name, meant_value
 
 _BITS = 8
 _MAX_DIRECT_RANKS = 16
@@ -317,7 +317,7 @@ def load_cluster_model(
 
     def with_defaults(content: Any) -> Any:
         return (
-            defaults | expanded(content or {}, default_device)
+            defaults | without_shorthands(content or {}, default_device)
             if isinstance(content, dict | None)
             else content
         )
@@ -334,3 +334,35 @@ def load_cluster_model(
 def save_cluster_model(model: ClusterModel, path: Path) -> None:
     """Writes the file that `load_cluster_model` reads."""
     write_atomically(path, to_yaml(model).encode())
+
+
+def latency_seconds_of(round_trip_ms: Any, name: str = "round_trip_ms") -> float:
+    """Returns the one-way time of a round trip, or raises SettingsError about the key or option `name`."""
+    if type(round_trip_ms) not in (int, float) or not 0 <= round_trip_ms < math.inf:
+        raise SettingsError(
+            f"{name} is {round_trip_ms!r}: give the milliseconds that ping reports, as a number from 0 without a unit"
+        )
+    return float(min(round_trip_ms, 1e300)) / 2e3
+
+
+def without_shorthands(content: dict[Any, Any], default_device: str | None) -> dict[Any, Any]:
+    """Returns a file's content with `latency_seconds` and `machine` in place of their shorthands.
+
+    The figures of the device apply wherever `machine` gives none.
+    """
+    names = [meant_name(key, ("round_trip_ms", "device")) for key in content]
+    if twice := [name for name in names if names.count(name) > 1]:
+        raise SettingsError(f"{twice[0]} is given twice, in different spellings: keep one")
+    content = dict(zip(names, content.values(), strict=True))
+    if "round_trip_ms" in content:
+        if "latency_seconds" in content:
+            raise SettingsError("round_trip_ms and latency_seconds describe the same delay: remove one")
+        content["latency_seconds"] = latency_seconds_of(meant_value(content.pop("round_trip_ms"), float))
+    if "device" not in content and default_device is None:
+        return content
+    device = meant_name(content.pop("device", default_device), TYPICAL_MACHINES)
+    if not isinstance(device, str) or device not in TYPICAL_MACHINES:
+        raise SettingsError(f"device is {device!r}: choose {' or '.join(TYPICAL_MACHINES)}")
+    if isinstance(given := content.get("machine", {}), dict):  # The loader reports anything else.
+        content["machine"] = asdict(TYPICAL_MACHINES[device]) | given
+    return content

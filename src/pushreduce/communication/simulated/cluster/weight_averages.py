@@ -12,9 +12,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from pushreduce.communication.simulated.cluster.average_queue import AverageQueue
 from pushreduce.communication.simulated.cluster.encoding import FLOAT32, Encoding
 from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.communication.simulated.cluster.queues import AverageQueue
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline
 
 CONTROL_COUNTER_BYTES = 20

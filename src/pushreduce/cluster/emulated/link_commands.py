@@ -1,10 +1,4 @@
-"""The commands that make links behave like those of the simulated cluster: shared evenly, and with almost no backlog.
-
-A plain link has one queue, and a socket buffers 4 MB. A small model that stands in for a large one therefore fits into
-the queue whole, ahead of TCP's acknowledgements and MPI's replies. experiments/simulated_cluster measures the cost.
-
-Many kernels lack fq_codel, so the queues are htb classes that limit nothing and only take turns.
-"""
+"""The commands for two optional properties of links: even sharing and packet loss."""
 
 from __future__ import annotations
 
@@ -25,8 +19,16 @@ _SOCKET_SECONDS = 0.0034
 _MIN_SOCKET_BYTES = 16384
 
 
-def commands(cluster: Cluster) -> list[list[str]]:
-    """Returns the commands to run after `plan.build_commands`. A later change of rate keeps queues and socket sizes."""
+def fair_link_commands(cluster: Cluster) -> list[list[str]]:
+    """Returns the commands that make links like simulated ones: shared evenly, and with almost no backlog.
+
+    Run them after `plan.build_commands`. A later change of rate keeps queues and socket sizes.
+
+    A plain link has one queue, and a socket buffers 4 MB. A small model that stands in for a large one therefore fits
+    into the queue whole, ahead of TCP's acknowledgements and MPI's replies.
+
+    Many kernels lack fq_codel, so the queues are htb classes that limit nothing and only take turns.
+    """
     # A socket also keeps what is in flight, and a program may refill it only once a third of it is free.
     seconds = _SOCKET_SECONDS + 2 * (cluster.delay_ms + cluster.jitter_ms) / 1000
     socket_bytes = max(_MIN_SOCKET_BYTES, round(plan.bits_per_second(cluster.rate) / 8 * seconds))
@@ -59,3 +61,35 @@ def _queues(namespace: str, device: str, place_of_other_host: int) -> list[list[
             f"{match} u8 {number} {_NUM_QUEUES - 1:#x} at {place_of_other_host} flowid {name}",
         ]
     return [["tc", "-n", namespace, *line.split()] for line in lines]
+
+
+def packet_loss_commands(cluster: Cluster, host: str, percent: float, lossy: bool) -> list[list[str]]:
+    """Returns the commands that make a host's link drop a percentage of its packets at random, in each direction.
+
+    Segmentation offload is turned off, because otherwise up to 64 kB of TCP data would be dropped at once.
+
+    Many kernels lack netem, so a filter drops the packets. It sits on the receiving side, so the sender is not
+    notified.
+
+    Args:
+        lossy: whether the link already drops packets.
+    """
+    found = []
+    for namespace, device in ((cluster.namespace(host), plan.INTERFACE), (cluster.switch, host)):
+        tc, at_device = ["tc", "-n", namespace], ["dev", device]
+        segments = "1" if percent else "65535"
+        found.append(["ip", "-n", namespace, "link", "set", device, "gso_max_segs", segments])
+        if lossy:
+            found.append([*tc, "qdisc", "del", *at_device, "clsact"])
+        if percent:
+            found.append([*tc, "qdisc", "add", *at_device, "clsact"])
+            program = ["bpf", "direct-action", "bytecode", _dropping(percent / 100)]
+            found.append([*tc, "filter", "add", *at_device, "ingress", *program])
+    return found
+
+
+def _dropping(share: float) -> str:
+    """Returns classic BPF for tc: the number of instructions, then each one's code, two jumps and constant."""
+    random, accept, drop = 0xFFFFF000 + 56, 0xFFFFFFFF, 2  # SKF_AD_RANDOM, TC_ACT_UNSPEC, TC_ACT_SHOT
+    last_dropped = min(round(share * 2**32), 2**32 - 1)
+    return f"4,32 0 0 {random},37 0 1 {last_dropped},6 0 0 {accept},6 0 0 {drop}"

@@ -1,17 +1,18 @@
-"""The mailbox's self-test, which checks before a run that messages arrive intact, once, and in the right slot.
+"""The self-tests of mailboxes and locked vectors, which run before training. They do not need torch.
 
-Some MPI libraries silently lose data that is put into their windows. The test works on any `Mailbox`, uses the run's
-real neighbours, and limits its waits so that a lost message cannot hang it.
+Messages must arrive intact, once, and in the right slot. Concurrent changes of a vector must be neither lost nor torn.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from numpy.typing import NDArray
 
+from pushreduce.communication.interface.locked_vectors import Change
 from pushreduce.communication.interface.mailbox import (
     HEADER_BYTES,
     TRAILER_BYTES,
@@ -22,11 +23,17 @@ from pushreduce.communication.interface.mailbox import (
     WaitUntil,
 )
 
+if TYPE_CHECKING:
+    from pushreduce.communication.mpi.rma.vector_windows import VectorWindows
+
 LIMIT_SECONDS = 20.0
 """A longer wait counts as a failure. A successful self-test takes a fraction of a second."""
 _NUM_BYTES = 4 << 20  # the total that each rank sends: a third of a second at 100 Mbit/s
 _MAX_PERIOD = 16
 _TOLERANCE = 1e-9
+
+_NUM_OWNERS = 3
+"""The number of vectors that each rank changes. It is fixed so that a rank's traffic does not grow with the job."""
 
 
 class WaitedTooLongError(MailboxError):
@@ -47,11 +54,14 @@ class LimitedWait:
         return is_true
 
 
-def find_problem(mailbox: Mailbox, allgather: Callable[[Any], list[Any]]) -> str:
+def find_mailbox_problem(mailbox: Mailbox, allgather: Callable[[Any], list[Any]]) -> str:
     """Tests an unused mailbox, and returns a clause that describes the problem, or "". All ranks get the same result.
 
     This collective call runs PushSum for at least one period of the topology (up to 16 rounds) and uses every slot more
     than once, so the mailbox needs a reset afterwards. If messages are lost, it returns only if the waits are limited.
+
+    Some MPI libraries silently lose data that is put into their windows. The test works on any `Mailbox`, uses the
+    run's real neighbours, and limits its waits so that a lost message cannot hang it.
     """
     problem, is_timeout, weight = "", False, math.nan
     try:
@@ -142,3 +152,49 @@ class _Pattern:
 
 def _key(source: int, round_number: int) -> np.uint8:
     return np.uint8((source * 37 + round_number * 101 + 1) % 256)
+
+
+def find_vector_problem(
+    vectors: VectorWindows, wait: WaitUntil, allgather: Callable[[Any], list[Any]]
+) -> str:
+    """Tests vectors of zeros, and returns a clause that describes the problem, or "". All ranks get the same result.
+
+    In this collective call, all ranks add to their neighbours' vectors at the same time, and no addition may be lost.
+    If a change never completes, the call returns only if `wait` is limited.
+    """
+    rank, size = vectors.rank, len(vectors.num_elements)
+    owners = [(rank + distance) % size for distance in range(min(size, _NUM_OWNERS))]
+    torn, sums = [], []
+
+    def add(vector: NDArray[Any]) -> bool:
+        torn.extend([rank] if vector.min() != vector.max() else [])
+        vector += 1 + rank
+        return True
+
+    def read(vector: NDArray[Any]) -> bool:
+        sums.append(vector.mean(dtype=np.float64).item())
+        return False
+
+    def agree(problem: str) -> str:
+        return next(filter(None, allgather(problem)), "")
+
+    def wait_for(changes: list[Change]) -> str:
+        problem = ""
+        try:
+            for change in changes:
+                wait(change.done, math.inf)
+        except WaitedTooLongError as error:
+            problem = f"rank {rank}: {error}"
+        return agree(problem)  # Call it on success too, because the other ranks wait there.
+
+    if problem := wait_for([vectors.change(owner, add) for owner in owners]):
+        return problem
+    if problem := wait_for([vectors.change(rank, read)]):
+        return problem
+    expected = sum(1 + (rank - distance) % size for distance in range(len(owners)))
+    if torn or sums != [expected]:
+        problem = (
+            f"concurrent additions to the vector of rank {rank} were lost or torn (their sum is {sums[0]:g}, and "
+            f"{expected} was expected)"
+        )
+    return agree(problem)
