@@ -7,7 +7,6 @@ supplies the compute times.
 
 from __future__ import annotations
 
-import gc
 from dataclasses import dataclass
 from functools import partial
 
@@ -88,13 +87,7 @@ class _Groups:
         self.ends = [[0.0] * num_workers for _ in range(self._num_iterations)]
 
     def run(self) -> None:
-        for rank, seconds in enumerate(self._compute_seconds[0]):
-            self._queue.at(seconds, partial(self._computed, rank))
-        gc.disable()  # The simulation creates no cycles, and looking for them takes a tenth of its time.
-        try:
-            self._queue.run()
-        finally:
-            gc.enable()
+        self._queue.run_workers(self._compute_seconds[0], self._computed)
         assert not self._num_behind, "a worker waits for ever"
 
     def _computed(self, rank: int) -> None:

@@ -11,17 +11,14 @@ import threading
 from collections import deque
 from typing import Any
 
-import mpi4py
 import numpy as np
 
 from pushreduce.communication.interface.byte_channel import ByteChannel
 from pushreduce.communication.interface.side_channel import MAX_HEADER_BYTES
+from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.status_channel import StatusChannel
-
-mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
-from mpi4py import MPI  # noqa: E402
 
 _LENGTH_BYTES = 2
 

@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any, NoReturn, cast
 
 import horovod.torch as hvd
-import mpi4py
 import numpy as np
 import torch
 from horovod.common.exceptions import HorovodInternalError
@@ -40,15 +39,13 @@ from pushreduce.communication.mpi.channels import MPIByteChannel, MPISideChannel
 from pushreduce.communication.mpi.collectives import horovod_thread, host_leaders
 from pushreduce.communication.mpi.collectives.compressed_averages import CompressedAverages, NamedMessages
 from pushreduce.communication.mpi.collectives.transfers import Steps, Transfers, completion, raise_first_error
+from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma import one_sided
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
 from pushreduce.communication.runtime import waiting
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.waiting import SingleRankHandle, WallClock
-
-mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
-from mpi4py import MPI  # noqa: E402
 
 
 class HorovodMPI(Communicator):

@@ -6,16 +6,13 @@
 
 from __future__ import annotations
 
-import mpi4py
 import numpy as np
 import torch
 
 from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
-
-mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
-from mpi4py import MPI  # noqa: E402
 
 _NUM_SUMS = 20
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from weakref import WeakSet
 
-import mpi4py
 import numpy as np
 import torch
 from numpy.typing import DTypeLike
@@ -17,6 +16,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox, MailboxError
 from pushreduce.communication.interface.topology import Topology
+from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma.checks import (
     LIMIT_SECONDS,
     LimitedWait,
@@ -31,9 +31,6 @@ from pushreduce.communication.mpi.startup import mpi_start
 from pushreduce.communication.runtime.emulated_host import this_host
 from pushreduce.communication.runtime.environment import transport_settings
 from pushreduce.communication.runtime.health import shutdown
-
-mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
-from mpi4py import MPI  # noqa: E402
 
 _TEST_ELEMENTS = 8192
 _tested: WeakSet[Communicator] = WeakSet()

@@ -21,14 +21,10 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-import mpi4py
-
 from pushreduce.communication.interface.mailbox import Bytes
 from pushreduce.communication.mpi.helper_thread import HelperThread
+from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma.push_sum_window import WindowMemory
-
-mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
-from mpi4py import MPI  # noqa: E402
 
 
 @dataclass(eq=False)

@@ -16,7 +16,6 @@ from __future__ import annotations
 import math
 from collections import deque
 
-import mpi4py
 import numpy as np
 from numpy.typing import NDArray
 
@@ -29,11 +28,9 @@ from pushreduce.communication.interface.mailbox import (
     WaitUntil,
 )
 from pushreduce.communication.interface.topology import Topology
+from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma.publisher import PendingCounter, Publisher, Put
 from pushreduce.communication.mpi.rma.windows import make_windows
-
-mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
-from mpi4py import MPI  # noqa: E402
 
 _Slots = list[tuple[int, tuple[int, int]]]
 

@@ -19,17 +19,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-import mpi4py
 import numpy as np
 from numpy.typing import NDArray
 
 from pushreduce.communication.interface.locked_vectors import LockedVectors, failed
 from pushreduce.communication.interface.mailbox import WaitUntil
 from pushreduce.communication.mpi.helper_thread import HelperThread
+from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma.windows import make_windows
-
-mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
-from mpi4py import MPI  # noqa: E402
 
 _COUNTER = MPI.INT64_T
 _LAST, _CHANGED = 0, 1

@@ -15,11 +15,9 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-import mpi4py
 import numpy as np
 
-mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
-from mpi4py import MPI  # noqa: E402
+from pushreduce.communication.mpi.library import MPI
 
 _SHARED_MEMORY = Path("/dev/shm")
 _MAX_PROBLEM_BYTES = 400

@@ -7,7 +7,6 @@ messages share links. Control counters are left out, because no worker waits for
 
 from __future__ import annotations
 
-import gc
 from collections import Counter
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -152,14 +151,7 @@ class _GossipSimulation:
         self.staleness: Counter[int] = Counter()
 
     def run(self) -> None:
-        for rank in range(len(self._workers)):
-            self._queue.at(self._compute_seconds[0][rank], partial(self._computed, rank))
-        # The events create no reference cycles, and garbage collection takes a tenth of the time.
-        gc.disable()
-        try:
-            self._queue.run()
-        finally:
-            gc.enable()
+        self._queue.run_workers(self._compute_seconds[0], self._computed)
         assert all(worker.has_ended for worker in self._workers), "the workers are deadlocked"
 
     def _computed(self, rank: int) -> None:

@@ -7,7 +7,6 @@ share links. Control counters are left out, because no worker waits for them.
 
 from __future__ import annotations
 
-import gc
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import cache, partial
@@ -96,14 +95,7 @@ class _Workers:
         self.ends = [[0.0] * num_workers for _ in range(num_iterations)]
 
     def run(self) -> None:
-        for rank in range(len(self._workers)):
-            self._queue.at(self._compute_seconds[0][rank], partial(self._computed, rank))
-        # The events create no reference cycles, and garbage collection takes a tenth of the time.
-        gc.disable()
-        try:
-            self._queue.run()
-        finally:
-            gc.enable()
+        self._queue.run_workers(self._compute_seconds[0], self._computed)
         assert all(worker.step == self._num_iterations for worker in self._workers), "a worker is deadlocked"
 
     def _computed(self, rank: int) -> None:

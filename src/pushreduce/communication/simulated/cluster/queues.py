@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 
 
 class EventQueue:
@@ -37,6 +39,17 @@ class EventQueue:
         while events:
             self._now, _, action = heapq.heappop(events)
             action()
+
+    def run_workers(self, first_seconds: Sequence[float], computed: Callable[[int], None]) -> None:
+        """Calls `computed` with each rank when it has computed its first step, and runs all actions that follow."""
+        for rank, seconds in enumerate(first_seconds):
+            self.at(seconds, partial(computed, rank))
+        # The events create no reference cycles, and garbage collection takes a tenth of the time.
+        gc.disable()
+        try:
+            self.run()
+        finally:
+            gc.enable()
 
 
 class AverageQueue:
