@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import subprocess
+import sys
+from argparse import Namespace
 from pathlib import Path
 
 import pytest
 from launch import ROOT, python
+
+from pushreduce.cli import plan
 
 EXAMPLE = ROOT / "hostfiles" / "ten_gigabit.yaml"
 
@@ -34,20 +38,30 @@ EXAMPLE = ROOT / "hostfiles" / "ten_gigabit.yaml"
         ("--cluster {example} --model-bytes 1e6 --seed -1", ["--seed -1", "0 or more"]),
     ],
 )
-def test_mistakes(arguments: str, words: list[str], tmp_path: Path) -> None:
+def test_mistakes(arguments: str, words: list[str], tmp_path: Path, monkeypatch, capfd) -> None:
     text = EXAMPLE.read_text().replace("link_bits_per_second: 9.4e+9", "link_bits_per_second: 0")
     (tmp_path / "bad.yaml").write_text(text)
-    done = subprocess.run(
-        python(str(ROOT / "scripts" / "plan"), *arguments.format(example=EXAMPLE).split()),
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=120,
-    )
-    assert done.returncode == 2, done.stderr
-    assert done.stdout == ""
-    assert len(done.stderr.splitlines()) == 1, done.stderr
-    assert done.stderr.startswith("plan: ")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["plan", *arguments.format(example=EXAMPLE).split()])
+    with pytest.raises(SystemExit) as ending:
+        plan.main()
+    output, error = capfd.readouterr()
+    assert (ending.value.code, output) == (2, "")
+    (line,) = error.splitlines()
+    assert line.startswith("plan: ")
     for word in words:
-        assert word in done.stderr
+        assert word in line
     assert [path.name for path in tmp_path.iterdir()] == ["bad.yaml"]
+
+
+@pytest.mark.slow
+def test_the_script_exits_with_one_line_after_a_mistake(tmp_path: Path) -> None:
+    command = python(str(ROOT / "scripts" / "plan"), "--cluster", "none.yaml", "--model-bytes", "1e6")
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert (done.returncode, done.stdout) == (2, "")
+    (line,) = done.stderr.splitlines()
+    assert "none.yaml cannot be read" in line
+
+
+def test_a_program_may_build_arguments_without_the_newer_options() -> None:
+    assert plan.cluster_model(Namespace(cluster=EXAMPLE, step_seconds=2.0)).step_seconds == 2.0

@@ -37,6 +37,13 @@ OPTIMIZERS = {
 }
 
 
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+FAMILIES = [each if each == "adam" else slow(each) for each in OPTIMIZERS]
+
+
 def network():
     torch.manual_seed(0)
     return nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(NUM_LAYERS)))
@@ -99,10 +106,8 @@ def test_the_choice_and_its_stated_cost_depend_on_the_number_of_workers(family, 
     assert f"it cost up to {cost}" in choice.reason
 
 
-@pytest.mark.parametrize("family", OPTIMIZERS)
-@pytest.mark.parametrize(
-    ("num_hosts", "latency_seconds"), [(2, 1e-4), (2, 0.025), pytest.param(6, 1e-4, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize(("num_hosts", "latency_seconds"), [(2, 1e-4), slow(2, 0.025), slow(6, 1e-4)])
 def test_the_plan_recommends_what_auto_chooses_on_the_same_cluster(family, num_hosts, latency_seconds):
     hosts, chosen = {"num_hosts": num_hosts, "latency_seconds": latency_seconds}, set()
     for bits in (1000, 120, 90, 10, 2.5, 1.5, 0.5, 0.03):
@@ -185,7 +190,7 @@ def weights(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach().clone()
 
 
-@pytest.mark.parametrize("family", OPTIMIZERS)
+@pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize(("bits", "step_seconds"), [(250.0, 0.001), (0.25, 1000.0), (0.25, 10.0)])
 def test_a_loop_switches_to_the_choice_for_its_own_step_time(family, bits, step_seconds, capsys):
     def body(communicator):
@@ -324,7 +329,7 @@ def test_the_peak_of_a_later_scheduler_decides_among_the_settings_for_adam(rate,
 
 @pytest.mark.parametrize(
     ("created_with", "peak", "is_misjudged"),
-    [(1e-3, 2e-5, True), (0.0, 1e-3, True), (1e-3, 1e-3, False), (2e-5, 2e-5, False)],
+    [(1e-3, 2e-5, True), slow(0.0, 1e-3, True), slow(1e-3, 1e-3, False), slow(2e-5, 2e-5, False)],
 )
 def test_rates_that_contradict_the_choice_give_one_warning(created_with, peak, is_misjudged, recwarn):
     def body(communicator):
@@ -341,6 +346,7 @@ def test_rates_that_contradict_the_choice_give_one_warning(created_with, peak, i
 
 
 @pytest.mark.parametrize(("rate", "factor", "is_misjudged"), [(1e-3, 0.1, False), (1.0, 5e-5, True)])
+@pytest.mark.slow
 def test_a_scheduler_s_peak_is_trusted_unless_it_is_only_a_factor(rate, factor, is_misjudged, recwarn):
     def body(communicator):
         model = network()
@@ -462,6 +468,7 @@ def without_signals_and_plots(monkeypatch):
 
 
 @pytest.mark.usefixtures("without_signals_and_plots")
+@pytest.mark.slow
 def test_a_run_with_a_choice_for_few_workers_warns_when_it_resumes_on_many(tmp_path):
     command = (
         "--dataset synthetic --model mlp --image-size 4 --num-synthetic-samples 80 --batch-size-per-rank 4 "

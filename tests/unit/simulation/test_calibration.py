@@ -75,7 +75,7 @@ numbers = st.fixed_dictionaries(
 
 
 @given(numbers)
-@settings(max_examples=30, deadline=None)
+@settings(deadline=None)
 def test_exact_times_are_explained_exactly(drawn: dict) -> None:
     model = replace(MODEL, **drawn)
     calibration = fitted(model, samples_of(model))

@@ -71,6 +71,7 @@ def test_a_slow_link_makes_the_asynchronous_ones_win() -> None:
         assert each.iteration_seconds.value == pytest.approx(total, rel=0.05)
 
 
+@pytest.mark.slow
 def test_a_fast_link_leaves_nothing_to_gain() -> None:
     model = replace(MODEL, link_bits_per_second=1e13, latency_seconds=1e-7, step_jitter=0.0)
     predictions = predict(model, SIZES, 8, seed=0)
@@ -84,6 +85,7 @@ def test_a_fast_link_leaves_nothing_to_gain() -> None:
     )
 
 
+@pytest.mark.slow
 def test_model_uncertainty_widens_the_prediction_interval() -> None:
     still = replace(MODEL, step_jitter=0.0)
     exact = by_name(predict(still, SIZES, 4, seed=0))
@@ -99,11 +101,13 @@ def test_model_uncertainty_widens_the_prediction_interval() -> None:
     assert hidden.high - hidden.low < 1e-9
 
 
+@pytest.mark.slow
 def test_the_same_seed_predicts_the_same() -> None:
     assert predict(MODEL, SIZES, 4, seed=3) == predict(MODEL, SIZES, 4, seed=3)
     assert predict(MODEL, SIZES, 4, seed=3) != predict(MODEL, SIZES, 4, seed=4)
 
 
+@pytest.mark.slow
 def test_whole_hosts_are_workers_where_hosts_have_several_ranks() -> None:
     model = replace(MODEL, ranks_per_host=4, in_host_latency_seconds=0.001)
     assert not any(each.variant.worker_is_host for each in predict(model, SIZES, 4, seed=0))
@@ -141,6 +145,7 @@ def test_compressed_variants_are_valid_and_new(compression: str) -> None:
     assert "Pipe-SGD(1), damped, lowrank:8" not in names  # It is listed as "rank 8", with its accuracy.
 
 
+@pytest.mark.slow
 def test_formats_without_a_measured_accuracy_are_shown_but_never_advised() -> None:
     slow = replace(MODEL, link_bits_per_second=2e7)
     predictions = predict(slow, SIZES, 2, seed=0, compressions=["1bit"])

@@ -52,6 +52,7 @@ def test_every_algorithm_is_checked_in_its_main_variants() -> None:
     }
 
 
+@pytest.mark.slow
 def test_a_title_selects_the_same_settings_for_training() -> None:
     for check in {each.title: each for each in CHECKS}.values():
         settings = parse(["--algorithm", *check.title.split()])
@@ -74,6 +75,7 @@ def test_compression_applies_to_the_model() -> None:
     assert abs(final("powersgd") - final("powersgd --compression-rank 2")).max() > 1e-3
 
 
+@pytest.mark.slow
 def test_a_slightly_wrong_gradient_on_one_rank_fails_every_algorithm(command, monkeypatch) -> None:
     loss = running.Regression.loss
 
