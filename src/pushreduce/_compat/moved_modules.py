@@ -107,7 +107,6 @@ MOVED_MODULES: dict[str, str] = {
     "communication.mpi.collectives.side_channel": "communication.mpi.channels",
     "communication.mpi.rma.mailbox_check": "communication.mpi.rma.checks",
     "communication.mpi.rma.vector_check": "communication.mpi.rma.checks",
-    "communication.mpi.rma.window_memory": "communication.mpi.rma.push_sum_window",
     "communication.mpi.startup.visible_gpus": "communication.mpi.connection",
     "communication.mpi_settings": "communication.mpi.startup.mpi_settings",
     "communication.push_sum_window": "communication.mpi.rma.push_sum_window",

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from pushreduce.communication.interface.mailbox import Bytes
 from pushreduce.communication.mpi.helper_thread import HelperThread
 from pushreduce.communication.mpi.library import MPI
-from pushreduce.communication.mpi.rma.push_sum_window import WindowMemory
+from pushreduce.communication.mpi.rma.window_memory import WindowMemory
 
 
 @dataclass(eq=False)

@@ -1,9 +1,9 @@
 """The PushSum mailbox over one-sided MPI. A message costs the receiver's main thread nothing until it is applied.
 
 This module has the main thread's part: the send buffers and the synchronisation between ranks. `interface/mailbox.py`
-assigns slots, `WindowMemory` lays them out, `publisher.py` flushes and publishes messages, and `checks.py` tests the
-MPI library. If all ranks are on one host, a message is written directly into its slot and published at once, without a
-send buffer, put or flush.
+assigns slots, `window_memory.py` lays them out, `publisher.py` flushes and publishes messages, and `checks.py`
+tests the MPI library. If all ranks are on one host, a message is written directly into its slot and published at once,
+without a send buffer, put or flush.
 
 Between hosts, a put makes progress only if both ends call MPI regularly. Horovod's background thread does so, as do the
 waiting helper thread and every wait in this module. A program with a mailbox must use only mpi4py's upper-case (buffer)
@@ -19,24 +19,13 @@ from collections import deque
 import numpy as np
 from numpy.typing import NDArray
 
-from pushreduce.communication.interface.mailbox import (
-    HEADER_BYTES,
-    TRAILER_BYTES,
-    Bytes,
-    Mailbox,
-    MailboxError,
-    WaitUntil,
-)
+from pushreduce.communication.interface.mailbox import Bytes, Mailbox, MailboxError, WaitUntil
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma.publisher import PendingCounter, Publisher, Put
-from pushreduce.communication.mpi.rma.windows import make_windows
+from pushreduce.communication.mpi.rma.window_memory import WindowMemory, aligned
 
 _Slots = list[tuple[int, tuple[int, int]]]
-
-_ALIGNMENT_BYTES = 64
-_COUNTER = MPI.INT64_T
-_MIN_PART_BYTES, _MAX_PARTS = 65536, 64
 
 
 class PushSumWindow(Mailbox):
@@ -200,186 +189,3 @@ class PushSumWindow(Mailbox):
     def _check_failure(self) -> None:
         if self._publisher.failure is not None:
             raise MailboxError(f"the mailbox of rank {self.rank} has failed") from self._publisher.failure
-
-
-class WindowMemory:
-    """This rank's slots and counters, and access to those of the other ranks.
-
-    The constructor is collective, and the windows stay locked until `free()`.
-
-    There is one window of slots (bytes) and one of counters (int64). This class lays out the slots and counters of all
-    ranks and makes the one-sided MPI calls. `PushSumWindow` and `publisher.py` decide what is sent and when, and do the
-    waiting.
-
-    If all ranks are on one host, the windows are in shared memory and other ranks' slots and counters are written
-    directly. `Sync` then acts as the memory barrier between a message and its counter.
-
-    MPI implementations impose some rules in addition to those in `windows.py`. Atomic operations must use int64, the
-    origin and target datatypes of an Accumulate must have the same name (MPICH rejects a mixture), and windows must be
-    unlocked before MPI is finalised.
-
-    Args:
-        communicator: the MPI communicator of all ranks. The caller remains responsible for freeing it.
-        num_slot_rounds, num_places: the shape of the array of slots.
-        num_message_bytes: the size of a slot, which is a multiple of 64.
-        shared: writes directly to other ranks' memory if all ranks are on one host and MPI supports shared windows.
-
-    Raises:
-        OutOfWindowMemoryError: on all ranks, if a host has too little shared memory.
-        ValueError: on all ranks, if a window cannot be created or does not have the unified memory model.
-    """
-
-    def __init__(
-        self,
-        communicator: MPI.Intracomm,
-        *,
-        num_slot_rounds: int,
-        num_places: int,
-        num_message_bytes: int,
-        shared: bool,
-    ) -> None:
-        self._rank, self._num_slot_rounds, self._num_places = communicator.rank, num_slot_rounds, num_places
-        self._num_message_bytes = num_message_bytes
-        num_slots = num_slot_rounds * num_places
-        self._slots, self._counters, self.is_shared = make_windows(
-            communicator,
-            num_slots * num_message_bytes + _ALIGNMENT_BYTES,
-            num_slots + communicator.size * num_slot_rounds,
-            shared=shared,
-        )
-        # MPI aligns only to 8 or 16 bytes, so the offset differs between ranks.
-        memory = np.asarray(self._slots.tomemory())
-        start = -memory.ctypes.data % _ALIGNMENT_BYTES
-        self._starts = np.empty(communicator.size, np.int64)
-        communicator.Allgather(np.array([start], np.int64), self._starts)
-        self._memory = self._slots_in(memory, communicator.rank)
-        counters = np.asarray(self._counters.tomemory()).view(np.int64)
-        self._arrived = counters[:num_slots].reshape(num_slot_rounds, num_places)
-        self._granted = counters[num_slots:].reshape(communicator.size, num_slot_rounds)
-        self._memory_of: list[Bytes] = []
-        self._counters_of: list[NDArray[np.int64]] = []
-        if self.is_shared:
-            for rank in range(communicator.size):
-                self._memory_of.append(self._slots_in(np.asarray(self._slots.Shared_query(rank)[0]), rank))
-                self._counters_of.append(np.asarray(self._counters.Shared_query(rank)[0]).view(np.int64))
-        self.put_all()
-        self._slots.Lock_all(MPI.MODE_NOCHECK)  # No rank takes an exclusive lock.
-        self._counters.Lock_all(MPI.MODE_NOCHECK)
-
-    def _slots_in(self, memory: Bytes, rank: int) -> Bytes:
-        """Returns the slots [num_slot_rounds, num_places, num_message_bytes] within a rank's whole window."""
-        shape = (self._num_slot_rounds, self._num_places, self._num_message_bytes)
-        start = int(self._starts[rank])
-        return memory[start : start + math.prod(shape)].reshape(shape)
-
-    # -- local memory ----------------------------------------------------------------------------------------------
-
-    def slot(self, s: int, p: int) -> Bytes:
-        """Returns one of this rank's slots, as uint8 [num_message_bytes]."""
-        return self._memory[s, p]
-
-    def read_arrived(self) -> NDArray[np.int64]:
-        """Returns the arrival counters [num_slot_rounds, num_places]. The slots are at least as recent afterwards."""
-        self._counters.Sync()
-        arrived = self._arrived.copy()
-        self._slots.Sync()
-        return arrived
-
-    def read_granted(self, receiver: int, s: int) -> int:
-        """Returns the latest grant from `receiver` to this rank for slot round `s`."""
-        self._counters.Sync()
-        granted = int(self._granted[receiver, s])
-        self._slots.Sync()  # A slot must be written only after its grant has been read.
-        return granted
-
-    def clear(self) -> None:
-        """Zeroes the counters and both ends of each slot, which may still hold messages from an earlier window.
-
-        No rank may be writing during the call.
-        """
-        self._memory[..., :HEADER_BYTES] = 0
-        self._memory[..., -TRAILER_BYTES:] = 0
-        self._slots.Sync()
-        self._arrived[:] = 0
-        self._granted[:] = 0
-        self._counters.Sync()
-
-    # -- other ranks' memory ---------------------------------------------------------------------------------------
-
-    def put_all(self) -> None:
-        """Makes later puts send the whole message."""
-        self._set_ranges([slice(0, self._num_message_bytes)])
-
-    def put_ends_only(self, num_bytes: int) -> None:
-        """Makes later puts send only the first and the last `num_bytes` of a longer message."""
-        if 2 * num_bytes < self._num_message_bytes:
-            end = self._num_message_bytes
-            self._set_ranges([slice(0, num_bytes), slice(end - num_bytes, end)])
-
-    def _set_ranges(self, ranges: list[slice]) -> None:
-        least = -(-self._num_message_bytes // (_MAX_PARTS * _ALIGNMENT_BYTES)) * _ALIGNMENT_BYTES
-        step = max(_MIN_PART_BYTES, least)
-        self.parts = [
-            slice(start, min(start + step, each.stop))
-            for each in ranges
-            for start in range(each.start, each.stop, step)
-        ]
-        """The ranges of a message that are sent, each by a separate put."""
-
-    def begin_put(self, message: Bytes, part: slice, to: int, slot: tuple[int, int]) -> MPI.Request:
-        """Starts putting a part of `message` into a slot on `to`. The request completes locally, not at the target."""
-        s, p = slot
-        start = int(self._starts[to]) + (s * self._num_places + p) * self._num_message_bytes + part.start
-        num_bytes = part.stop - part.start
-        return self._slots.Rput((message[part], num_bytes, MPI.BYTE), to, (start, num_bytes, MPI.BYTE))
-
-    def flush(self, to: int) -> None:
-        """Spins until all puts to rank `to` have completed at the target."""
-        self._slots.Flush(to)
-
-    def slot_at(self, to: int, slot: tuple[int, int]) -> Bytes:
-        """Returns a slot of `to` in shared memory, as uint8 [num_message_bytes]. Write it before its counter."""
-        return self._memory_of[to][slot]
-
-    def copy(self, message: Bytes, to: int, slot: tuple[int, int]) -> None:
-        """Copies `message`, or only its ends, into a slot of `to` in shared memory."""
-        for part in self.parts:
-            self._memory_of[to][slot][part] = message[part]
-
-    def set_counter(self, to: int, index: int, value: int) -> None:
-        """Sets a counter on rank `to`. `index` comes from `arrived_index` or `granted_index`.
-
-        Without shared memory, the call spins until the counter is set.
-        """
-        if self.is_shared:
-            self._slots.Sync()  # Complete all earlier reads and writes first.
-            self._counters_of[to][index] = value
-            self._counters.Sync()
-            return
-        number = np.array([value], np.int64)  # MPI may read this array until the flush.
-        self._counters.Accumulate([number, 1, _COUNTER], to, (index, 1, _COUNTER), op=MPI.REPLACE)
-        self._counters.Flush(to)
-
-    def arrived_index(self, slot: tuple[int, int]) -> int:
-        """Returns the index of a slot's arrival counter."""
-        return slot[0] * self._num_places + slot[1]
-
-    def granted_index(self, s: int) -> int:
-        """Returns the index of the counter on a sender that holds this rank's grants for slot round `s`."""
-        return self._arrived.size + self._rank * self._num_slot_rounds + s
-
-    def free(self) -> None:
-        """Frees the windows. It is collective, and no rank may be writing."""
-        del self._memory, self._arrived, self._granted  # These views become invalid with the windows.
-        self._memory_of.clear()
-        self._counters_of.clear()
-        for window in (self._counters, self._slots):
-            window.Unlock_all()
-            window.Free()
-
-
-def aligned(num_bytes: int) -> Bytes:
-    """Allocates a zeroed message buffer with the same alignment as the slots."""
-    memory = np.zeros(num_bytes + _ALIGNMENT_BYTES, np.uint8)
-    start = -memory.ctypes.data % _ALIGNMENT_BYTES
-    return memory[start : start + num_bytes]

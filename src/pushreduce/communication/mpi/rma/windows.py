@@ -2,7 +2,7 @@
 
 Only `Win.Allocate` and `Win.Allocate_shared` are used, because some implementations lose data in windows over
 user-allocated memory. MPI does not check whether a host has enough shared memory, so this module does.
-`push_sum_window.py` and `vector_windows.py` define what the windows contain.
+`window_memory.py` and `vector_windows.py` define what the windows contain.
 """
 
 from __future__ import annotations
