@@ -406,7 +406,7 @@ def test_a_rank_whose_data_ends_early_only_postpones_the_choice():
     assert cluster(0.25).run(body) == [("localsgd", "allreduce")] * 2
 
 
-@pytest.mark.parametrize("family", OPTIMIZERS)
+@pytest.mark.parametrize("family", FAMILIES)
 def test_a_loaded_state_keeps_its_choice_on_another_link_and_resumes_exactly(family):
     def first_part(communicator):
         model, optimizer = wrapped(communicator, family)

@@ -24,9 +24,14 @@ OPTIONS = {  # These options enable features that the defaults would leave untes
     "localsgd": "--local-steps 4 --staleness 4 --num-fragments 3 --outer nesterov --allreduce-warmup-steps 3",
     "pipesgd": "--staleness 2 --compression-rank 4",
 }
+NAMES = [  # tests/parallel compares every algorithm with its oracle, so a few suffice for the command.
+    pytest.param(name, marks=() if name in (algorithms.DEFAULT, "localsgd") else pytest.mark.slow)
+    for name, spec in algorithms.specs().items()
+    if spec.oracle
+]
 
 
-@pytest.mark.parametrize("name", [spec.name for spec in algorithms.specs().values() if spec.oracle])
+@pytest.mark.parametrize("name", NAMES)
 def test_the_oracle_reaches_the_parameters_of_the_run(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
