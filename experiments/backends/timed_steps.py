@@ -12,12 +12,12 @@ import sys
 import torch
 from torch import nn
 
-from pushreduce import algorithms
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.connection import connect
 from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.worker import build_algorithm
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
-from pushreduce.training.settings.emulation import EmulationSettings
+from pushreduce.training.settings.training import EmulationSettings
 
 ALGORITHMS = {
     "allreduce": ("allreduce", {}),
@@ -42,7 +42,7 @@ def seconds_per_step(communicator: Communicator, label: str, megabytes: float, s
         communication_seconds=lambda: algorithm.stats.communication_seconds,
     )
     name, options = ALGORITHMS[label]
-    algorithm = algorithms.build(name, model, optimizer, communicator, settings_of(name, options))
+    algorithm = build_algorithm(name, model, optimizer, communicator, settings_of(name, options))
     ends = []
     for step in range(NUM_WARM_UP_STEPS + NUM_STEPS):
         optimizer.zero_grad()

@@ -47,11 +47,11 @@ def test_each_rank_of_a_trainer_gets_one_gpu(tmp_path):
 RESTORE = """
 import json, os, sys
 from mpi4py import MPI
-from pushreduce.communication.mpi.startup import visible_gpus
+from pushreduce.communication.mpi import connection
 
 if sys.argv[1] == "started":
-    visible_gpus._has_cuda_started = lambda: True
-said = visible_gpus.restore(MPI.COMM_WORLD.allgather)
+    connection._has_cuda_started = lambda: True
+said = connection.restore_visible_gpus(MPI.COMM_WORLD.allgather)
 values = MPI.COMM_WORLD.gather(os.environ.get("CUDA_VISIBLE_DEVICES"))
 if values:
     print(json.dumps([values, said]))

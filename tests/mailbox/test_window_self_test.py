@@ -12,7 +12,7 @@ pytest.importorskip("mpi4py.MPI", exc_type=ImportError)
 
 from pushreduce.communication.interface.mailbox import MailboxError
 from pushreduce.communication.mpi.rma import push_sum_window
-from pushreduce.communication.mpi.rma.mailbox_check import find_problem, num_end_bytes
+from pushreduce.communication.mpi.rma.checks import find_mailbox_problem, num_end_bytes
 from pushreduce.communication.mpi.rma.publisher import Publisher
 from pushreduce.communication.mpi.rma.push_sum_window import PushSumWindow
 
@@ -23,7 +23,7 @@ GRAPHS = ["exponential", "bipartite-exponential", "ring", "complete", "random"]
 def self_test(ranks, mailbox, limit_seconds):
     mailbox.limited.limit_seconds = limit_seconds
     mailbox.send_ends_only(num_end_bytes(mailbox))
-    return find_problem(mailbox, ranks.allgather)
+    return find_mailbox_problem(mailbox, ranks.allgather)
 
 
 @pytest.mark.parametrize("num_bytes", [1, 1000, 10_000_007])

@@ -7,15 +7,15 @@ import pytest
 import torch
 from variants import UNBOUNDED_STALENESS, trials
 
-from pushreduce import algorithms
 from pushreduce.algorithms.components.averaged_gradients import Contributions
+from pushreduce.engine.worker import build_algorithm
 
 
 def train(communicator, trial, rate_of_step, num_steps=100):
     model = least_squares.model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     spec, settings = trial
-    algorithm = algorithms.build(spec.name, model, optimizer, communicator, settings)
+    algorithm = build_algorithm(spec.name, model, optimizer, communicator, settings)
     for step in range(num_steps):
         optimizer.param_groups[0]["lr"] = rate_of_step(communicator.rank, step)
         optimizer.zero_grad()

@@ -17,6 +17,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "algorithms.allreduce": "ROOM=SPEC",
     },
     "algorithms.allreduce.votes": {"_compat.adapters.votes": "Poll Vote"},
+    "algorithms.auto.measurement": {
+        "communication.simulated.cluster.work": "num_products=newton_schulz_products"
+    },
     "algorithms.averaged_gradients": {"_compat.adapters.algorithms": "AveragedGradients average_gradients"},
     "algorithms.base": {
         "algorithms.base.algorithm": "Recorder",
@@ -57,10 +60,21 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.sgp": {"algorithms.sgp.algorithm": "SGP", "algorithms.sgp": "ROOM=SPEC"},
     "algorithms.tally": {"algorithms.components.control_counters": "Tally=ControlCounters"},
     "algorithms.waiting": {"algorithms.base.waiting": "Questions=PollSchedule"},
+    "cluster.emulated.fair_links": {"cluster.emulated.link_commands": "commands=fair_link_commands"},
+    "cluster.emulated.packet_loss": {"cluster.emulated.link_commands": "commands=packet_loss_commands"},
     "command_line": {"_compat.adapters.settings": "parse"},
     "communication.base": {"_compat.adapters.communicator": "Communicator"},
     "communication.contract.rounding": {"communication.torch_distributed.direct_average": "part_of"},
     "communication.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
+    "communication.mpi.rma.mailbox_check": {
+        "communication.mpi.rma.checks": "find_problem=find_mailbox_problem"
+    },
+    "communication.mpi.rma.vector_check": {
+        "communication.mpi.rma.checks": "find_problem=find_vector_problem"
+    },
+    "communication.mpi.startup.visible_gpus": {
+        "communication.mpi.connection": "restore=restore_visible_gpus"
+    },
     "communication.mpi_settings": {
         "communication.interface.averages": "RING_THRESHOLD_BYTES SEGMENT_BYTES",
         "communication.runtime.launch": "read_launch",
@@ -87,6 +101,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "communication.simulated.communicator": "Aborted SimulatedCluster SimulatedCommunicator SimulatedDevices "
         "SimulatedHost",
         "communication.simulated.scheduler": "Deadlock",
+    },
+    "communication.simulated.cluster.shorthands": {
+        "communication.simulated.cluster.model": "expanded=without_shorthands"
     },
     "communication.simulated_exchange": {"communication.simulated.exchange": "Meeting=CollectiveOperation"},
     "communication.startup": {
@@ -118,6 +135,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "engine.optimizer": "KEY=STATE_KEY",
     },
     "integrations.worker.worker": {"engine.guards.worker": "Worker=GuardedWorker"},
+    "compression.formats.hadamard": {"compression.formats.quantised": "SIZE=ROTATION_SIZE"},
     "main": {"training.device": "choose_device", "training.rank_setup": "run_rank"},
     "programs.calibrate": {"simulation.calibration_run": "Progress build_step"},
     "programs.check_cluster.main": {"cluster.check.report": "say"},
@@ -143,6 +161,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "settings.command_line": {"_compat.adapters.parse_options": "parse_options"},
     "settings_file": {"_compat.adapters.settings": "from_yaml load"},
     "simulate": {"simulation.simulated_run": "MAX_RECORDED_RANKS recorded_ranks"},
+    "simulation.accuracy": {"_compat.adapters.recommendation": "Caveat EPOCHS_PER_POINT find_caveat"},
     "simulation.global_view": {
         "algorithms.allreduce.oracle": "replay_allreduce",
         "algorithms.lasgd.oracle": "replay_lasgd",
@@ -203,6 +222,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "workloads.images": "ROOM=SPEC",
     },
     "workloads.images.dataset": {"workloads.images.dataset": "drawing_from=seeded_transforms"},
+    "workloads.images.matlab_file": {
+        "workloads.images.validation_labels": "read_columns=read_matlab_columns"
+    },
     "workloads.images.workload": {"workloads.images.workload": "deal_images=partition_images"},
     "workloads.language": {"workloads.language": "ROOM=SPEC"},
     "workloads.language.workload": {"workloads.language.workload": "deal_text=partition_text"},

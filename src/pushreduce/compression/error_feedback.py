@@ -11,6 +11,8 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
+from pushreduce import torch_private
+
 Tensors = Mapping[int, torch.Tensor]
 """One tensor per parameter, by the parameter's index among the trained ones."""
 
@@ -33,13 +35,13 @@ class ErrorFeedback:
     def add(self, values: Tensors, weight: float = 1.0) -> None:
         """Adds `weight` times the values, each in its parameter's shape, to their residuals."""
         if values:
-            torch._foreach_add_(
+            torch_private.foreach_add_(
                 [self._shaped[index] for index in values], list(values.values()), alpha=weight
             )
 
     def decay(self, factor: float) -> None:
         """Multiplies all residuals by `factor`, so that old values are forgotten instead of being conserved."""
-        torch._foreach_mul_(list(self.residuals.values()), factor)
+        torch_private.foreach_mul_(list(self.residuals.values()), factor)
 
     def flush_into(self, values: Tensors) -> None:
         """Moves the residuals into values that are about to be sent uncompressed."""

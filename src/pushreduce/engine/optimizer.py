@@ -17,7 +17,7 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from pushreduce import algorithms
+from pushreduce import algorithms, torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer, parameters_of, parts_of
 from pushreduce.communication.interface.agreement import agree, build_on_all
@@ -287,7 +287,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 loss = closure()
         # Without this, a scheduler warns about the order of calls if the first update is delayed.
         for each in parts_of(self.wrapped):
-            each._opt_called = True  # type: ignore[attr-defined]
+            torch_private.mark_as_stepped(each)
         if self.algorithm.updater.unscale(
             getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
         ):

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.base.finite import sum_of
-from pushreduce.algorithms.pipesgd.damping import Damping
+from pushreduce.algorithms.pipesgd.delay_compensation import Damping
 from pushreduce.communication.interface import flat
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.compression.wire import Wire

@@ -6,11 +6,11 @@ import pytest
 import torch
 from torch import nn
 
-from pushreduce import algorithms
 from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
 from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.worker import build_algorithm
 from pushreduce.workloads.language.model import GPT, SIZES
 
 ISOLOCO = {"outer": "isoloco", "compression": "2bit", "local_steps": 2, "staleness": 1}
@@ -19,7 +19,7 @@ SPARSELOCO = {"outer": "sparseloco", "compression": "topk:0.01", "local_steps": 
 
 def build(communicator, model, **options):
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
-    return algorithms.build("localsgd", model, optimizer, communicator, settings_of("localsgd", options))
+    return build_algorithm("localsgd", model, optimizer, communicator, settings_of("localsgd", options))
 
 
 @pytest.mark.parametrize("shape", [(20, 50), (50, 20)])

@@ -7,6 +7,7 @@ import torch
 
 from pushreduce import algorithms
 from pushreduce.communication.simulated.communicator import Deadlock, SimulatedCluster
+from pushreduce.engine.worker import build_algorithm
 
 NUM_RANKS = 4
 
@@ -18,7 +19,7 @@ def test_a_rank_that_ends_without_finish_is_named(name, worker):
     def body(communicator):
         model = torch.nn.Linear(3, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        algorithm = algorithms.build(name, model, optimizer, communicator, worker=worker)
+        algorithm = build_algorithm(name, model, optimizer, communicator, worker=worker)
 
         def train(num_steps):
             for _ in range(num_steps):

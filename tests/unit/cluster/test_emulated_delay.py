@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from test_emulated_cluster import words_after
 
-from pushreduce.cluster.emulated import delay, fair_links, namespaces, plan
+from pushreduce.cluster.emulated import delay, link_commands, namespaces, plan
 from pushreduce.cluster.emulated.plan import Cluster, UserError
 
 
@@ -100,7 +100,9 @@ def test_only_what_a_host_sends_passes_its_delay_line(delay_by, outwards):
 
 
 def test_a_fair_links_socket_holds_more_than_is_in_flight():
-    (script,) = {each[-1] for each in fair_links.commands(delayed(delay_ms=150)) if "tcp_wmem" in each[-1]}
+    (script,) = {
+        each[-1] for each in link_commands.fair_link_commands(delayed(delay_ms=150)) if "tcp_wmem" in each[-1]
+    }
     assert int(script.split()[3]) > 1.5 * 100e6 / 8 * 0.150
 
 

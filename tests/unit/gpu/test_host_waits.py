@@ -15,6 +15,7 @@ from torch.utils._pytree import tree_map_only
 from pushreduce import DistributedOptimizer, algorithms
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.worker import build_algorithm
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.settings.optimizer import OptimizerSettings
 
@@ -61,7 +62,7 @@ def run_algorithm(name, options, communicator, gpu, *, worker="process", scales=
         model, optimizer = new_model(gpu, fused=scales or None)
         scaler = torch.amp.GradScaler("cuda" if gpu else "cpu", init_scale=8.0) if scales else None
         settings = settings_of(name, options)
-        algorithm = algorithms.build(
+        algorithm = build_algorithm(
             name, model, optimizer, communicator, settings, worker=worker, max_grad_norm=0.5, scaler=scaler
         )
 

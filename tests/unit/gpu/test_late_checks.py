@@ -11,10 +11,11 @@ from fake_device import CUDA, run_on_fake_gpus
 from gpu_training import new_model, train, weights_of
 from small_loop import SETTINGS, build
 
-from pushreduce import DistributedOptimizer, algorithms
+from pushreduce import DistributedOptimizer
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster
 from pushreduce.compression.matrices import orthonormalise_stacks
+from pushreduce.engine.worker import build_algorithm
 
 
 def script(name, *, before_step=None, after_step=None, num_steps=9, end=weights_of, **options):
@@ -70,7 +71,7 @@ def test_a_non_finite_gradient_is_reported_with_its_step_and_rank(name, num_step
 def test_all_reduce_sgd_names_the_rank_even_after_the_last_step(num_steps) -> None:
     def body(communicator, gpu):
         model, optimizer = new_model(gpu)
-        algorithm, steps = algorithms.build("allreduce", model, optimizer, communicator), iter(range(1, 9))
+        algorithm, steps = build_algorithm("allreduce", model, optimizer, communicator), iter(range(1, 9))
 
         def update(loss) -> None:
             (loss * (math.nan if (communicator.rank, next(steps)) == (1, 3) else 1.0)).backward()

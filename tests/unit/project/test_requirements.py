@@ -16,7 +16,7 @@ import yaml
 from packaging.requirements import Requirement
 
 from pushreduce.cluster.horovod_build import target, wheel
-from pushreduce.settings.extras import EXTRA_OF_MODULE
+from pushreduce.settings.error_text import EXTRA_OF_MODULE
 
 ROOT = Path(__file__).parents[3]
 NEEDED_TO_BUILD = {"torch", "setuptools", "wheel", "packaging", "cffi", "psutil", "pyyaml", "cloudpickle"}

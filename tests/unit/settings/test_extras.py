@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from pushreduce.settings.extras import MissingExtraError, explain_missing_extras, install_command
+from pushreduce.settings.error_text import MissingExtraError, explain_missing_extras, install_command
 
 
 def test_a_missing_extra_is_both_an_import_error_and_bad_input(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,7 +31,7 @@ from greenlet import getcurrent
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from pushreduce.communication.simulated.exchange import Exchange
-from pushreduce.compression import staged_mailbox
+from pushreduce.compression import wire
 
 CUDA = torch.device("cuda", 0)
 
@@ -279,4 +279,4 @@ def _patch_cluster(patch, mode: _FakeGpus) -> None:
         return SimpleNamespace(submit=partial(Job, mode.gpu), shutdown=lambda: None)
 
     patch(Exchange, "meet", meet_when_computed)
-    patch(staged_mailbox, "thread_for", thread_for)
+    patch(wire, "thread_for", thread_for)

@@ -39,6 +39,7 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from pushreduce import torch_private
 from pushreduce.algorithms.allreduce.buckets import GradientBuckets, LeftoverResiduals
 from pushreduce.algorithms.allreduce.buffers import WatchedBuffers, versions_of
 from pushreduce.algorithms.allreduce.control_messages import (
@@ -385,11 +386,11 @@ class AllReduceSGD(Algorithm):
                     )
                 factor = self.communicator.size * divisors / (num_contributing * samples)
                 if factor != 1:
-                    torch._foreach_mul_(averages, factor)
+                    torch_private.foreach_mul_(averages, factor)
             elif num_contributing * agreed.squared_samples != samples**2:
                 self._correct_for_unequal_samples(averages, num_samples, samples)
             elif 0 < num_contributing < self.communicator.size:
-                torch._foreach_mul_(averages, self.communicator.size / num_contributing)
+                torch_private.foreach_mul_(averages, self.communicator.size / num_contributing)
             self._own = [parameter.grad for parameter in self._trainable]
             self._contributions.place(averages, contributions, num_samples)
             if self.parameters.device.type == "cuda":
@@ -429,7 +430,7 @@ class AllReduceSGD(Algorithm):
     ) -> None:
         """Adds the mean of (n b_i / sum_j b_j - 1) g_i, which is the sample-weighted mean minus the plain mean."""
         factor = self.communicator.size * num_samples / samples - 1.0
-        torch._foreach_add_(averages, self._buckets.mean_of_scaled(factor))
+        torch_private.foreach_add_(averages, self._buckets.mean_of_scaled(factor))
 
     # -- averaging at the end of backward(), as DDP does: see `EarlyAverage` ---------------------------------------
 

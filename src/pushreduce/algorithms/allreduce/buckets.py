@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.progress import Stats
@@ -72,14 +73,14 @@ class Bucket:
         gradients = [None if each.grad is None else dense_gradient(each) for each in self.parameters]
         with torch.inference_mode(False), torch.no_grad():
             self.handle, num_bytes = self._start(gradients)
-        self._sent = [(each, _version_of(each)) for each in gradients]
+        self._sent = [(each, torch_private.version_of(each)) for each in gradients]
         self._sent_sample = _sample_of(gradients[0])
         return num_bytes
 
     def changed(self) -> nn.Parameter | None:
         """Returns a parameter whose gradient is no longer the one that is in flight, or None."""
         for parameter, (gradient, version) in zip(self.parameters, self._sent, strict=False):
-            if parameter.grad is not gradient or _version_of(gradient) != version:
+            if parameter.grad is not gradient or torch_private.version_of(gradient) != version:
                 return parameter
         if self._sent and not torch.equal(_sample_of(self._sent[0][0]), self._sent_sample):
             return self.parameters[0]
@@ -110,9 +111,9 @@ class Bucket:
     def _pack(self, gradients: Sequence[torch.Tensor | None], flat: torch.Tensor) -> None:
         pairs = list(zip(self._views(flat), gradients, strict=True))
         if missing := [view for view, gradient in pairs if gradient is None]:
-            torch._foreach_zero_(missing)
+            torch_private.foreach_zero_(missing)
         if present := [(view, gradient) for view, gradient in pairs if gradient is not None]:
-            torch._foreach_copy_([view for view, _ in present], [gradient for _, gradient in present])
+            torch_private.foreach_copy_([view for view, _ in present], [gradient for _, gradient in present])
 
     def _views(self, flat: torch.Tensor) -> list[torch.Tensor]:
         """Returns a view per parameter, in its memory format. `.data` gives each a version counter of its own."""
@@ -125,8 +126,7 @@ class Bucket:
         After `zero_grad(set_to_none=False)`, this rank's next gradients accumulate in the last mean's buffer, so two
         buffers take turns. A mean that a script has kept for itself stays intact as well.
         """
-        # The two expected references are the buffer and the temporary storage object of this query.
-        is_used = [torch._C._storage_Use_Count(each.untyped_storage()._cdata) > 2 for each in self._buffers]
+        is_used = [torch_private.shares_memory(each) for each in self._buffers]
         if all(is_used):
             dtype = self._dtype if self.compressor is None else self.compressor.dtype
             buffer = torch.empty(self._num_elements, dtype=dtype, device=self._device)
@@ -303,10 +303,6 @@ def _sample_of(gradient: torch.Tensor | None) -> torch.Tensor:
         return torch.empty(0, dtype=torch.int64, device="cpu")
     first = gradient.detach().as_strided((min(gradient.numel(), _NUM_SAMPLED_ELEMENTS),), (1,))
     return first.to(torch.float64, copy=True).view(torch.int64)  # As bits, NaN equals itself.
-
-
-def _version_of(gradient: torch.Tensor | None) -> int:
-    return 0 if gradient is None or gradient.is_inference() else gradient._version
 
 
 class LeftoverResiduals:

@@ -7,6 +7,7 @@ import zlib
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.communication.interface.host_copy import HostCopy
 
 _NUM_SAMPLED_ELEMENTS = 1024
@@ -14,7 +15,7 @@ _NUM_SAMPLED_ELEMENTS = 1024
 
 def versions_of(tensors: list[torch.Tensor]) -> list[tuple[int, int]]:
     """Returns a value that changes when a tensor is replaced or written, except through `.data`."""
-    return [(id(each), 0 if each.is_inference() else each._version) for each in tensors]
+    return [(id(each), torch_private.version_of(each)) for each in tensors]
 
 
 class WatchedBuffers:
@@ -24,7 +25,7 @@ class WatchedBuffers:
         self._places = [
             (module, name)
             for module in model.modules()
-            if not isinstance(module, nn.modules.batchnorm._NormBase)
+            if not isinstance(module, torch_private.NormWithStatistics)
             for name, _ in module.named_buffers(recurse=False)
         ]
         self._differs: HostCopy | None = None
@@ -32,7 +33,7 @@ class WatchedBuffers:
 
     def tensors(self) -> list[torch.Tensor]:
         """Returns the buffers as they are now."""
-        buffers = (module._buffers.get(name) for module, name in self._places)
+        buffers = (torch_private.buffer_of(module, name) for module, name in self._places)
         return [each for each in buffers if each is not None and not each.is_complex()]
 
     def layout(self) -> int:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 import torch
 
+from pushreduce import torch_private
 from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.host_copy import HostCopy
 
@@ -51,4 +52,4 @@ def sum_of(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
         if only.dtype == dtype or only.dim() != 1 or only.is_sparse or only.device.type != "cpu":
             return only.sum(dtype=dtype)
         return torch.stack([piece.sum(dtype=dtype) for (piece,) in in_cpu_pieces(only)]).sum()
-    return torch.stack([norm.float() for norm in torch._foreach_norm(filled, math.inf)]).sum()
+    return torch.stack([norm.float() for norm in torch_private.foreach_norm(filled, math.inf)]).sum()

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import torch
 
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.combined_handle import CombinedHandle
+from pushreduce.compression.compressors import CombinedHandle
 from pushreduce.compression.differences import CompressedWeights
 
 _BASE = 4096

@@ -22,8 +22,7 @@ from pushreduce.communication.interface.flat import FlatParameters, in_cpu_piece
 from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.communication.interface.mailbox import Bytes, Mailbox, Message
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.compression.staged_mailbox import StagedMailbox
-from pushreduce.compression.wire import Wire
+from pushreduce.compression.wire import StagedMailbox, Wire
 
 _SMALLEST_WEIGHT = 1e-9
 
@@ -156,7 +155,7 @@ class PushSum:
         """Sends a share of x and w to each rank in `to`. Subtracting the rounded values from x conserves the sum."""
         mailbox, weight = self._mailbox, share * self.weight
         if isinstance(mailbox, StagedMailbox):
-            sent = self._wire.rounded(self.x, share)
+            sent = self._wire.compressed(self.x, share)
             mailbox.send_later(self.sending_round, to, weight, sent, memory)
             self.x.sub_(sent, alpha=len(to))
         else:

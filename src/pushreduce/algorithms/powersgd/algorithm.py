@@ -35,6 +35,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions, dense_gradient, own_gradients
@@ -139,7 +140,7 @@ class PowerSGD(GradientAveraging):
         *means, contributions, counters = yield from self._average("left", message, on_cpu)  # (4)
         totals = ControlCounters.sum_from(counters, self.communicator.size)
         if totals.samples > 0:
-            torch._foreach_div_(means, contributions[-1])
+            torch_private.foreach_div_(means, contributions[-1])
             uncompressed, lefts = means[: len(self._uncompressed)], means[len(self._uncompressed) :]
             yield from self._wait_for_residuals()
             if self._is_late:
@@ -293,4 +294,4 @@ class PowerSGD(GradientAveraging):
 
 def _norm(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Returns the L2 norm of all tensors together."""
-    return torch.linalg.vector_norm(torch.stack(torch._foreach_norm(list(tensors))))
+    return torch.linalg.vector_norm(torch.stack(torch_private.foreach_norm(list(tensors))))

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
-from torch.utils import _pytree
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.broadcast import broadcast_differing, broadcast_tensors
@@ -143,12 +143,12 @@ def broadcast_optimizer_state(
         }
         if states or always:
             options = [_plain_options(group) for group in optimizer.param_groups]
-            outline = _pytree.tree_map_only(torch.Tensor, take_out, (states, options))
+            outline = torch_private.tree_map_only(torch.Tensor, take_out, (states, options))
     outline = communicator.allgather(outline)[0]
     if outline is None:
         return
     if communicator.rank > 0:
-        states, options = _pytree.tree_map_only(_Placeholder, allocate, outline)
+        states, options = torch_private.tree_map_only(_Placeholder, allocate, outline)
         optimizer.state.clear()
         optimizer.state.update({parameters[index]: state for index, state in states.items()})
         for group, own in zip(optimizer.param_groups, options, strict=True):
@@ -162,5 +162,5 @@ def _plain_options(group: dict[str, Any]) -> dict[str, Any]:
     return {
         key: value
         for key, value in group.items()
-        if key != "params" and all(isinstance(leaf, plain) for leaf in _pytree.tree_leaves(value))
+        if key != "params" and all(isinstance(leaf, plain) for leaf in torch_private.tree_leaves(value))
     }

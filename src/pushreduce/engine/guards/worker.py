@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm, migrate_algorithm_state
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
@@ -395,7 +396,7 @@ class GuardedWorker(Worker):
         broadcast_tensors(algorithm.communicator, of_rank_0, "consensus.rank_0")
 
     def _versions(self) -> int:
-        return sum(parameter._version for parameter in self.parameters)
+        return sum(torch_private.version_of(parameter) for parameter in self.parameters)
 
     # -- the algorithm's part of the optimizer's state -------------------------------------------------------------
 
@@ -470,14 +471,14 @@ class DeferredChange:
         self._flat = flat
         self._before = [buffer.clone() for buffer in flat.buffers]
         self._after: list[torch.Tensor] = []
-        self._versions = tuple(parameter._version for parameter in flat.parameters)
+        self._versions = tuple(torch_private.version_of(parameter) for parameter in flat.parameters)
 
     def take_back(self) -> None:
         """Restores the parameters, and the version counters by which autograd would detect the change."""
         self._after = [buffer.clone() for buffer in self._flat.buffers]
         for buffer, before in zip(self._flat.buffers, self._before, strict=True):
             buffer.copy_(before)
-        torch._C._autograd._unsafe_set_version_counter(tuple(self._flat.parameters), self._versions)
+        torch_private.set_versions(tuple(self._flat.parameters), self._versions)
 
     def apply(self) -> None:
         """Makes the change, except in the elements that the script has written since."""

@@ -16,14 +16,13 @@ import numpy as np
 
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.format_version import with_format
-from pushreduce.training.reporting.metrics import Record
+from pushreduce.training.reporting.metrics import Record, RunMetadata
 from pushreduce.training.reporting.migrations import (
     FORMAT_1_DECLARED,
     migrate_records,
     migrate_summary,
     summary_with_old_keys,
 )
-from pushreduce.training.reporting.run_metadata import RunMetadata
 
 PHASES = ("loading", "compute", "local_update", "communication", "blocked")
 """The timed phases of an iteration. The remaining time is the loop's own overhead for recording metrics."""
