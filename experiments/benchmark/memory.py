@@ -24,6 +24,7 @@ from experiments.benchmark.piece import parse_arguments
 from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.runtime.health import shutdown
+from pushreduce.engine.worker import build_algorithm
 from pushreduce.training.evaluate import evaluate
 from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.command_line import parse
@@ -61,7 +62,7 @@ def main() -> None:
     optimizer = build_optimizer(workbench.OPTIMIZER, model)
     algorithm: Algorithm | None = None
     if arguments.algorithm in algorithms.specs():
-        algorithm = algorithms.build(arguments.algorithm, model, optimizer, communicator, settings)
+        algorithm = build_algorithm(arguments.algorithm, model, optimizer, communicator, settings)
     elif arguments.algorithm == "horovod":
         import horovod.torch as hvd
 

@@ -48,7 +48,7 @@ from pushreduce.training.reporting.migrations import (
     summary_with_old_keys,
 )
 from pushreduce.training.settings.run import load
-from pushreduce.workloads.metric import Metric
+from pushreduce.workloads.workload_spec import Metric
 
 COLUMNS_BEFORE = (
     "group",

@@ -16,7 +16,7 @@ import matplotlib.pyplot as plt
 
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 from pushreduce.training.reporting.intervals import half_width_95
-from pushreduce.workloads.metric import Metric
+from pushreduce.workloads.workload_spec import Metric
 
 _COLUMNS = 2
 

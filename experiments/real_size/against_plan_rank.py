@@ -16,15 +16,15 @@ from torch import nn
 from experiments.real_size.models import MODELS
 from experiments.real_size.rank_jobs import Rank
 from experiments.real_size.systems import algorithm_of
-from pushreduce import algorithms
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.connection import connect
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.worker import build_algorithm
 from pushreduce.simulation.calibration import StepTimes
 from pushreduce.simulation.calibration_run import measure_cluster
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
-from pushreduce.training.settings.emulation import EmulationSettings
+from pushreduce.training.settings.training import EmulationSettings
 
 _NUM_UNTIMED_STEPS = {"allreduce": 1, "sgp": 1}
 """The steps before a system repeats itself. The others need two, since their first step waits for no transfer."""
@@ -67,7 +67,7 @@ class SleepingSteps:
         # The ranks' models are equal already, and sending one would take longer than the timed steps.
         with mock.patch.object(communicator, "broadcast"):
             optimizer = self._kind.optimizer(model.parameters())
-            algorithm = algorithms.build(name, model, optimizer, communicator, settings_of(name, given))
+            algorithm = build_algorithm(name, model, optimizer, communicator, settings_of(name, given))
         num_untimed = _NUM_UNTIMED_STEPS.get(system.partition("+")[0], 2)
         times = self._time(model, compute, lambda: algorithm.step(1), num_untimed, job["rounds"])
         algorithm.finish()

@@ -16,7 +16,7 @@ from torch.nn import functional
 from experiments.speed.pieces import NUM_LAYERS, WIDTH
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
-from pushreduce.training.settings.emulation import EmulationSettings
+from pushreduce.training.settings.training import EmulationSettings
 
 BATCH_SIZE = 1
 

@@ -29,7 +29,7 @@ is_last = rank == communicator.size - 1
 def make(name, settings=None):
     model = torch.nn.Linear(10, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    return algorithms.build(name, model, optimizer, communicator, settings)
+    return build_algorithm(name, model, optimizer, communicator, settings)
 
 def train(algorithm, num_steps):
     for _ in range(num_steps):

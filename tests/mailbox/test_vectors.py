@@ -13,8 +13,7 @@ pytest.importorskip("mpi4py.MPI", exc_type=ImportError)
 
 from conftest import wait_until
 
-from pushreduce.communication.mpi.rma.mailbox_check import LimitedWait
-from pushreduce.communication.mpi.rma.vector_check import find_problem
+from pushreduce.communication.mpi.rma.checks import LimitedWait, find_vector_problem
 from pushreduce.communication.mpi.rma.vector_windows import VectorWindows
 
 NUM_CHANGES = 40
@@ -132,7 +131,7 @@ def test_the_self_test_finds_lost_and_stuck_changes(all_ranks, kind, limit_secon
     vectors = open_vectors(all_ranks, 1000, kind)
     wait = LimitedWait(wait_until)
     wait.limit_seconds = limit_seconds
-    problems = all_ranks.allgather(find_problem(vectors, wait, all_ranks.allgather))
+    problems = all_ranks.allgather(find_vector_problem(vectors, wait, all_ranks.allgather))
     vectors.is_released = True
     vectors.free()
     assert len(set(problems)) == 1

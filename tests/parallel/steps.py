@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from variants import Trial
 
-from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm, Recorder
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.engine.worker import build_algorithm
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 
@@ -28,7 +28,7 @@ def build(
     model = least_squares.model()
     optimizer = torch.optim.SGD(model.parameters(), **sgd)
     spec, settings = trial
-    return algorithms.build(
+    return build_algorithm(
         spec.name, model, optimizer, communicator, settings, worker=worker, recorder=recorder
     )
 

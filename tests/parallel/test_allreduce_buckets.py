@@ -11,12 +11,13 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import pushreduce
-from pushreduce import DistributedOptimizer, algorithms
+from pushreduce import DistributedOptimizer
 from pushreduce.algorithms.allreduce import oracle
 from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.oracles import global_view
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.worker import build_algorithm
 
 WIDTH, MEGABYTE = 64, 1 << 20
 FORMATS = ["bfloat16", "float16", "8bit", "4bit", "2bit:hadamard", "1bit", "topk:0.1", "lowrank:2"]
@@ -209,7 +210,7 @@ def build(communicator, model, compression, **more):
         torch.optim.SGD(model.parameters(), lr=0.1),
         AllReduceSettings(compression=compression),
     )
-    return algorithms.build("allreduce", model, optimizer, communicator, settings, seed=3, **more)
+    return build_algorithm("allreduce", model, optimizer, communicator, settings, seed=3, **more)
 
 
 @pytest.mark.parametrize("drop_in", [False, True])

@@ -15,6 +15,7 @@ from pushreduce.algorithms.auto.candidates import CANDIDATES
 from pushreduce.algorithms.oracles.global_view import SGD
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.worker import build_algorithm
 
 DILOCO = {"local_steps": 2, "outer": "nesterov", "outer_lr": 0.7, "outer_momentum": 0.9}
 CASES = [
@@ -67,9 +68,7 @@ def gradient(rank, step, x):
 def build(communicator, name, options, **shared):
     model = new_model()
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
-    return algorithms.build(
-        name, model, optimizer, communicator, settings_of(name, options), seed=3, **shared
-    )
+    return build_algorithm(name, model, optimizer, communicator, settings_of(name, options), seed=3, **shared)
 
 
 def train(algorithm, steps):

@@ -11,13 +11,14 @@ from variants import MOVES_THE_MEAN, trials
 from pushreduce import algorithms
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.worker import build_algorithm
 
 SGD_AR = (algorithms.spec("allreduce"), None)
 
 
 def build(communicator, trial, model, optimizer, **shared):
     spec, settings = trial
-    return algorithms.build(spec.name, model, optimizer, communicator, settings, **shared)
+    return build_algorithm(spec.name, model, optimizer, communicator, settings, **shared)
 
 
 def train(communicator, trial, bad_rank, bad_step, value=float("nan"), **shared):

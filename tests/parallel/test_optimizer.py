@@ -15,6 +15,7 @@ from variants import MOVES_THE_MEAN, keywords, trials
 import pushreduce
 from pushreduce import algorithms
 from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.engine.worker import build_algorithm
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 
@@ -58,7 +59,7 @@ def test_step_equals_the_algorithms_step(ranks, name, settings):
         plain = least_squares.model()
         inner = torch.optim.SGD(plain.parameters(), **SGD)
         settings_class = algorithms.spec(name).settings
-        algorithm = algorithms.build(
+        algorithm = build_algorithm(
             name, plain, inner, communicator, settings_class and settings_class(**settings)
         )
         for step in range(20):

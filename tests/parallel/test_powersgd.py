@@ -13,12 +13,12 @@ import torch
 from linear_map import NUM_INPUTS, NUM_OUTPUTS, SGD, gradient, linear, set_gradient, train, vector
 from torch import nn
 
-from pushreduce import algorithms
 from pushreduce.algorithms.oracles import global_view
 from pushreduce.algorithms.powersgd.algorithm import PowerSGD
 from pushreduce.algorithms.powersgd.oracle import replay
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.worker import build_algorithm
 
 LATE, FEEDBACK = (PowerSGDSettings(matrix_rank=4, gradient_rest=rest) for rest in ("late", "feedback"))
 both = pytest.mark.parametrize("settings", [LATE, FEEDBACK], ids=["late", "feedback"])
@@ -128,7 +128,7 @@ def test_equals_sgd_ar_if_the_mean_gradient_has_low_rank(ranks, settings, worker
             {"params": [layer.bias for layer in model], "lr": 0.05},
         ]
         optimizer, settings, worker = torch.optim.SGD(groups), *settings_and_worker
-        algorithm = algorithms.build(
+        algorithm = build_algorithm(
             name, model, optimizer, communicator, settings, worker=worker, skip_non_finite=True
         )
         path = []

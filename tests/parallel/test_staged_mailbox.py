@@ -10,9 +10,8 @@ import torch
 
 from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.communication.interface.topology import build_topology
-from pushreduce.compression import staged_mailbox
-from pushreduce.compression.staged_mailbox import StagedMailbox
-from pushreduce.compression.wire import Wire
+from pushreduce.compression import wire
+from pushreduce.compression.wire import StagedMailbox, Wire
 
 NUM_ROUNDS = 30
 
@@ -65,7 +64,7 @@ def test_a_shutdown_waits_for_the_message_that_is_being_copied(ranks, monkeypatc
 
     monkeypatch.setattr(torch.cuda, "Stream", lambda device: None)
     monkeypatch.setattr(
-        staged_mailbox, "thread_for", lambda *_: SlowThread(1, initializer=is_awaited.wait, initargs=(60,))
+        wire, "thread_for", lambda *_: SlowThread(1, initializer=is_awaited.wait, initargs=(60,))
     )
     topology = build_topology("ring", ranks.size)
 

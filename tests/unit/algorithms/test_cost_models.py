@@ -28,10 +28,9 @@ from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.dpsgd.algorithm import DPSGD, GRAPH_OF_NEIGHBOURS
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
-from pushreduce.algorithms.easgd.algorithm import AsynchronousEASGD
+from pushreduce.algorithms.easgd.algorithm import AsynchronousEASGD, SynchronousEASGD
 from pushreduce.algorithms.easgd.cost_model import easgd, synchronous_easgd
 from pushreduce.algorithms.easgd.settings import EASGDSettings
-from pushreduce.algorithms.easgd.synchronous import SynchronousEASGD
 from pushreduce.algorithms.lasgd import cost_model
 from pushreduce.algorithms.lasgd.algorithm import LASGD
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
@@ -54,7 +53,7 @@ from pushreduce.algorithms.sgp.algorithm import SGP
 from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.topology import build_topology
-from pushreduce.communication.simulated import averages
+from pushreduce.communication.simulated import exchange
 from pushreduce.communication.simulated.cluster.gossip import gossip
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import (
@@ -90,7 +89,7 @@ def polling_takes_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
     That cost keeps a polling loop from stopping the clock. SGP would pay it once per step for its control counters.
     """
-    monkeypatch.setattr(averages, "_SPIN_SECONDS", (1e-15, 1e-2))
+    monkeypatch.setattr(exchange, "_SPIN_SECONDS", (1e-15, 1e-2))
 
 
 def compute_seconds(num_ranks: int, seed: int) -> np.ndarray:

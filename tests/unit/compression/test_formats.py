@@ -8,7 +8,7 @@ import torch
 
 from pushreduce.communication.interface import wire_format
 from pushreduce.communication.interface.compressed_average import checksum
-from pushreduce.compression.formats import format_named, hadamard
+from pushreduce.compression.formats import format_named, quantised
 
 QUANTISED = [f"{bits}bit{rotation}" for bits in (8, 4, 2, 1) for rotation in ("", ":hadamard")]
 NAMES = ["bfloat16", "float16", *QUANTISED, "topk:0.03"]
@@ -36,7 +36,7 @@ def rotation():
     matrix = np.ones((1, 1))
     for _ in range(8):
         matrix = np.block([[matrix, matrix], [matrix, -matrix]])
-    signs = hadamard.rotate(torch.eye(256, dtype=torch.float64))[:, 0].numpy().copy()
+    signs = quantised.rotate(torch.eye(256, dtype=torch.float64))[:, 0].numpy().copy()
     assert 100 < (signs == 1).sum() == 256 - (signs == -1).sum() < 156
     return matrix * signs / 16
 

@@ -13,10 +13,10 @@ from torch.nn.utils import parameters_to_vector
 
 from experiments.screening.batched_rules import RULES, AveragedGradients
 from experiments.screening.batched_training import perceptron, take_gradients
-from pushreduce import algorithms
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
+from pushreduce.engine.worker import build_algorithm
 from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.command_line import parse
 from pushreduce.training.settings.run import Settings
@@ -66,7 +66,7 @@ def test_a_rule_matches_the_real_implementation(options: str, sending_steps: flo
     def body(communicator: Communicator) -> torch.Tensor:
         rank, model = communicator.rank, perceptron(NUM_INPUTS, WIDTH, seed=1).double()
         optimizer = build_optimizer(settings.optimizer, model)
-        algorithm = algorithms.build(
+        algorithm = build_algorithm(
             settings.algorithm, model, optimizer, communicator, settings.of_algorithm, seed=settings.seed
         )
         random = np.random.default_rng(rank)

@@ -2,7 +2,7 @@
 
 from pushreduce import algorithms, workloads
 from pushreduce.settings.format_version import FORMAT
-from pushreduce.training.reporting.run_metadata import RunMetadata
+from pushreduce.training.reporting.metrics import RunMetadata
 
 DECLARED = RunMetadata(
     metrics=workloads.spec("digits").metrics,

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from experiments.harness.checkout import ROOT
-from pushreduce.settings.extras import EXTRA_OF_MODULE
+from pushreduce.settings.error_text import EXTRA_OF_MODULE
 
 
 def succeed(*command: str | Path, cwd: Path) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.consensus_buffers import average_buffers
 from pushreduce.algorithms.base.finite import FiniteCheck
 from pushreduce.algorithms.base.group import group_of
@@ -317,7 +318,7 @@ class Algorithm(ABC):
         """Rescales the gradients so that they are the mean over this rank's samples."""
         if loss_divisor not in (None, num_samples):
             gradients = [each.grad for each in self.parameters.parameters if each.grad is not None]
-            torch._foreach_mul_(gradients, loss_divisor / num_samples)
+            torch_private.foreach_mul_(gradients, loss_divisor / num_samples)
 
     def _take_optimizer_step(self) -> None:
         self.updater.step()

@@ -11,6 +11,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.communication.interface.communicator import Communicator
 
 
@@ -42,5 +43,5 @@ def _running_mean_names(model: nn.Module) -> list[str]:
     return [
         f"{name}.running_mean".removeprefix(".")
         for name, module in model.named_modules()
-        if isinstance(module, nn.modules.batchnorm._BatchNorm) and module.running_mean is not None
+        if isinstance(module, torch_private.BatchNorm) and module.running_mean is not None
     ]

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch.profiler import record_function
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.spec import Quantity
 from pushreduce.communication.interface.communicator import Clock
 
@@ -121,7 +122,7 @@ class Timed:
 
 def phase(name: str) -> AbstractContextManager[object]:
     """Returns a context that appears as `name` in the trace of any torch profiler. Without one, it costs 0.1 us."""
-    return record_function(name) if torch.autograd._profiler_enabled() else _UNNAMED
+    return record_function(name) if torch_private.is_profiling() else _UNNAMED
 
 
 class DeviceTimer:

@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.averaged_gradients import AveragedGradients
@@ -186,4 +187,6 @@ class SGP(Gossip):
             moved = [(state["momentum_buffer"], each) for state, each in states if "momentum_buffer" in state]
             if moved and (gamma := float(group["lr"])) > 0:
                 buffers, differences = zip(*moved, strict=True)
-                torch._foreach_add_(buffers, differences, alpha=self.settings.momentum_correction / gamma)
+                torch_private.foreach_add_(
+                    buffers, differences, alpha=self.settings.momentum_correction / gamma
+                )

@@ -14,6 +14,8 @@ from itertools import accumulate
 import torch
 from torch import nn
 
+from pushreduce import torch_private
+
 _PIECE_ELEMENTS = 1 << 20
 
 
@@ -90,8 +92,7 @@ class FlatParameters:
                 view.dtype,
                 view.device,
             )
-            # The two expected references are the view and the temporary storage object of this query.
-            if fits and torch._C._storage_Use_Count(view.untyped_storage()._cdata) <= 2:
+            if fits and not torch_private.shares_memory(view):
                 parameter.data = view.copy_(parameter.data)
                 has_moved = True
         return has_moved

@@ -20,6 +20,8 @@ from typing import NoReturn, TypeVar
 import torch
 from greenlet import GreenletExit, getcurrent, greenlet
 
+from pushreduce import torch_private
+
 T = TypeVar("T")
 
 
@@ -158,7 +160,7 @@ class Scheduler:
         return "; ".join([self.describe_waiting(), *ended[:1]])
 
     def _pause(self) -> None:
-        if torch._C._current_graph_task_id() != -1 or torch.is_inference_mode_enabled():
+        if torch_private.current_backward_pass() != -1 or torch.is_inference_mode_enabled():
             # Neither state can be saved and restored when ranks switch.
             raise RuntimeError("a simulated rank must not wait inside backward() or torch.inference_mode()")
         self._scheduler.switch()

@@ -23,6 +23,7 @@ from pathlib import Path
 import psutil
 import torch.distributed as dist
 
+from pushreduce import torch_private
 from pushreduce.communication.runtime import launch
 from pushreduce.communication.runtime.launch import BRIDGE, Launch, StartupError, one_line
 from pushreduce.communication.torch_distributed.codec import decode, encode
@@ -167,7 +168,7 @@ def open_store(job: Launch, timeout_seconds: float) -> tuple[dist.Store, str | N
         StartupError: if the store's place is unknown, or the store cannot be reached in time.
     """
     if dist.is_initialized() and (dist.get_rank(), dist.get_world_size()) == (job.rank, job.num_ranks):
-        shared = inner = dist.distributed_c10d._get_default_store()
+        shared = inner = torch_private.default_store()
         while isinstance(inner, dist.PrefixStore):
             inner = inner.underlying_store
         return shared, inner.host if isinstance(inner, dist.TCPStore) else None

@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 import torch
 
+from pushreduce import torch_private
 from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_BYTES, SEGMENT_BYTES
 from pushreduce.communication.interface.communicator import dtype_of_sum
 from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
@@ -148,10 +149,10 @@ class Runner:
         parts = [
             part.view(each.source.shape) for part, each in zip(fused.split(sizes), operations, strict=True)
         ]
-        torch._foreach_copy_(parts, [operation.source for operation in operations])
+        torch_private.foreach_copy_(parts, [operation.source for operation in operations])
         # A tensor that is contiguous on another rank takes the direct path there, with the same segments.
         self._average_in_segments(group, fused, fused)
-        torch._foreach_copy_([operation.target for operation in operations], parts)
+        torch_private.foreach_copy_([operation.target for operation in operations], parts)
 
     def _broadcast(self, group: Any, tensor: torch.Tensor) -> Iterator[Any]:
         dense = tensor.contiguous()

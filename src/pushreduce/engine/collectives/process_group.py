@@ -20,9 +20,8 @@ from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import _create_work_from_future
 
-from pushreduce import patches
+from pushreduce import patches, torch_private
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import backend
 from pushreduce.engine.collectives import tensors
@@ -46,11 +45,11 @@ class ProcessGroupOverMPI(_Base):
 
     @property
     def group_name(self) -> Any:
-        return dist.distributed_c10d._world.pg_names[self]
+        return torch_private.name_of_group(self)
 
     def barrier(self, opts: Any = None) -> Any:
         self._coordinator.meet("dist.barrier()")
-        return _done([])
+        return torch_private.completed_work([])
 
     def allreduce(self, inputs: _Tensors, opts: Any = None) -> Any:
         return _fill(inputs, [self._reduce("dist.all_reduce()", each, opts) for each in inputs])
@@ -59,13 +58,13 @@ class ProcessGroupOverMPI(_Base):
 
     def reduce(self, inputs: _Tensors, opts: Any) -> Any:
         results = [self._reduce("dist.reduce()", each, opts) for each in inputs]
-        return _fill(inputs, results) if self._rank == opts.rootRank else _done(inputs)
+        return _fill(inputs, results) if self._rank == opts.rootRank else torch_private.completed_work(inputs)
 
     def broadcast(self, inputs: _Tensors, opts: Any) -> Any:
         results = [
             tensors.broadcast(self._coordinator, "dist.broadcast()", each, opts.rootRank) for each in inputs
         ]
-        return _done(inputs) if self._rank == opts.rootRank else _fill(inputs, results)
+        return torch_private.completed_work(inputs) if self._rank == opts.rootRank else _fill(inputs, results)
 
     def allgather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: Any = None) -> Any:
         return _fill(outputs[0], self._gather("dist.all_gather()", inputs[0]))
@@ -77,7 +76,7 @@ class ProcessGroupOverMPI(_Base):
 
     def gather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: Any) -> Any:
         parts = self._gather("dist.gather()", inputs[0])
-        return _fill(outputs[0], parts) if self._rank == opts.rootRank else _done([])
+        return _fill(outputs[0], parts) if self._rank == opts.rootRank else torch_private.completed_work([])
 
     def scatter(self, outputs: _Tensors, inputs: Sequence[_Tensors], opts: Any) -> Any:
         output, root = outputs[0], opts.rootRank
@@ -197,13 +196,7 @@ def _fill(outputs: _Tensors, results: _Tensors) -> Any:
             )
         # Writing through `.data` hides the change from autograd, as torch's own back ends do.
         output.data.copy_(result.to_sparse() if output.is_sparse else result.reshape(output.shape))
-    return _done(outputs)
-
-
-def _done(outputs: _Tensors) -> Any:
-    future: torch.futures.Future[list[torch.Tensor]] = torch.futures.Future()
-    future.set_result(list(outputs))
-    return _create_work_from_future(future)
+    return torch_private.completed_work(outputs)
 
 
 def coordinate_calls(coordinator: Coordinator, is_ours: Callable[[Any], bool]) -> None:

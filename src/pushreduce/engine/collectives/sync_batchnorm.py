@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from pushreduce import patches
+from pushreduce import patches, torch_private
 from pushreduce.engine.collectives import tensors
 from pushreduce.engine.collectives.coordinator import Coordinator
 
@@ -35,7 +35,7 @@ class SyncBatchNorm(nn.SyncBatchNorm):
         if not self.training:
             return super().forward(input)
         if coordinator is None:  # The layer is in a copy of the model, which only this rank uses.
-            return nn.modules.batchnorm._BatchNorm.forward(self, input)
+            return torch_private.BatchNorm.forward(self, input)
         self._check_input_dim(input)
         others = [0, *range(2, input.dim())]
         wide = input.double()  # The variance is a difference of nearly equal numbers.

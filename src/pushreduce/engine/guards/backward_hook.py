@@ -6,7 +6,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import torch
-from torch.autograd import Variable
+
+from pushreduce import torch_private
 
 _touched: dict[BackwardHook, None] = {}
 """The hooks whose parameters the present backward pass has reached."""
@@ -56,7 +57,7 @@ class BackwardHook:
         _touched.pop(self, None)
 
     def _touch(self) -> None:
-        number = torch._C._current_graph_task_id()
+        number = torch_private.current_backward_pass()
         if number != self._pass:
             self._pass = number
             _touched[self] = None
@@ -65,7 +66,7 @@ class BackwardHook:
     @staticmethod
     def _pass_has_ended() -> None:
         # Re-entrant activation checkpointing runs a pass of its own inside a node of the outer pass.
-        if (node := torch._C._current_autograd_node()) is not None:
+        if (node := torch_private.current_autograd_node()) is not None:
             node.register_hook(lambda *_: _at_end_of_this_pass())
             return
         hooks = sorted(_touched, key=lambda hook: hook._order)
@@ -75,4 +76,4 @@ class BackwardHook:
 
 
 def _at_end_of_this_pass() -> None:
-    Variable._execution_engine.queue_callback(BackwardHook._pass_has_ended)
+    torch_private.at_end_of_backward_pass(BackwardHook._pass_has_ended)

@@ -16,10 +16,9 @@ from weakref import WeakSet
 import torch
 from torch import nn
 from torch.distributed.algorithms.join import JoinHook
-from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel import DistributedDataParallel
 
-from pushreduce import patches
+from pushreduce import patches, torch_private
 from pushreduce.communication.interface.errors import UsageError
 
 
@@ -42,7 +41,7 @@ class PassiveDDP(DistributedDataParallel):
     def forward(self, *inputs: Any, **keywords: Any) -> Any:
         if self.device_ids:
             device = torch.device(self.device_type, self.device_ids[0])
-            (inputs,), (keywords,) = _to_kwargs(inputs, keywords, device, False)
+            (inputs,), (keywords,) = torch_private.inputs_to_device(inputs, keywords, device, False)
         return self.module(*inputs, **keywords)
 
     @contextmanager

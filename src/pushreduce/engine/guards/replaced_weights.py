@@ -16,7 +16,7 @@ from weakref import WeakSet
 import torch
 from torch import nn
 
-from pushreduce import patches
+from pushreduce import patches, torch_private
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.engine.guards.parameters import ParameterSample
@@ -131,7 +131,7 @@ class ReplacedDeviceWeights(ReplacedWeights):
         self._follows_step = self._has_skipped = self._is_replaced = False
 
     def _current_versions(self) -> list[int]:
-        return [parameter._version for parameter in self._parameters]
+        return [torch_private.version_of(parameter) for parameter in self._parameters]
 
     def _read_last_step(self) -> None:
         if self._last_step is None:

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
@@ -52,8 +53,7 @@ class Updates:
         self._hooks = [
             each.register_step_pre_hook(self._warn_if_direct)
             for each in self._parts
-            # Some wrappers around optimizers do not call torch's constructor, and so have no hooks.
-            if self._needs_the_algorithm and "_optimizer_step_pre_hooks" in vars(each)
+            if self._needs_the_algorithm and torch_private.has_step_hooks(each)
         ]
         algorithm.active_updater.step_optimizer = self._update
 

@@ -15,6 +15,8 @@ import torch
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from pushreduce import torch_private
+
 _PRODUCTS = (functional.linear, functional.conv2d, functional.scaled_dot_product_attention)
 
 
@@ -25,17 +27,9 @@ def autocast(device: torch.device, precision: str) -> Iterator[None]:
         yield
         return
     dtype = getattr(torch, precision)
-    is_native = device.type != "cpu" or _cpu_supports(dtype)
+    is_native = device.type != "cpu" or torch_private.cpu_supports(dtype)
     with torch.autocast(device.type, dtype), nullcontext() if is_native else RoundedProducts():
         yield
-
-
-def _cpu_supports(dtype: torch.dtype) -> bool:
-    if not torch.backends.mkldnn.is_available():
-        return False
-    if dtype == torch.bfloat16:
-        return torch.ops.mkldnn._is_mkldnn_bf16_supported()
-    return torch.ops.mkldnn._is_mkldnn_fp16_supported()
 
 
 class RoundedProducts(TorchFunctionMode):

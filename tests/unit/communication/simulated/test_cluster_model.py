@@ -146,7 +146,7 @@ def test_the_number_of_latencies_of_each_operation(backend, num_hosts, small, la
     model = replace(MODEL, link_bits_per_second=1e30, latency_seconds=1.0, backend=backend)
     assert model.average_seconds(8, num_hosts) == pytest.approx(small)
     assert model.average_seconds(40_000_000, num_hosts) == pytest.approx(large)
-    assert model.average_seconds(40_000_000, num_hosts, is_rounded=True) == pytest.approx(rounded)
+    assert model.average_seconds(40_000_000, num_hosts, in_16_bits=True) == pytest.approx(rounded)
     assert model.put_seconds(40_000_000) == pytest.approx(put)
     assert replace(model, ranks_per_host=4).average_seconds(8, num_hosts) == 0.0
 

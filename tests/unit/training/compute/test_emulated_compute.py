@@ -19,10 +19,9 @@ from pushreduce.training.loop import TrainingLoop
 from pushreduce.training.model import initial_model
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.emulation import EmulationSettings
 from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.training.settings.run import check, run_settings
-from pushreduce.training.settings.training import TrainingSettings
+from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings

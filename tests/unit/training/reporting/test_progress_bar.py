@@ -6,7 +6,7 @@ from collections.abc import Callable
 from declared import DECLARED
 
 from pushreduce.training.reporting.metrics import Record
-from pushreduce.training.reporting.progress_bar import ProgressBar
+from pushreduce.training.reporting.view import ProgressBar
 
 
 class Terminal(io.StringIO):

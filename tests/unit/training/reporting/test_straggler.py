@@ -10,8 +10,7 @@ from small_loop import SETTINGS, build
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.training.reporting.straggler import Pace, StragglerDetector, describe_straggler
-from pushreduce.training.settings.emulation import EmulationSettings
-from pushreduce.training.settings.training import TrainingSettings
+from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
 
 
 def pace(step_seconds: float, share_blocked: float = 0.0, num_steps: int = 100) -> Pace:

@@ -1,7 +1,7 @@
 """The PushSum mailbox over one-sided MPI. A message costs the receiver's main thread nothing until it is applied.
 
 This module has the main thread's part: the send buffers and the synchronisation between ranks. `interface/mailbox.py`
-assigns slots, `window_memory.py` lays them out, `publisher.py` flushes and publishes messages, and `mailbox_check.py`
+assigns slots, `window_memory.py` lays them out, `publisher.py` flushes and publishes messages, and `checks.py`
 tests the MPI library. If all ranks are on one host, a message is written directly into its slot and published at once,
 without a send buffer, put or flush.
 
@@ -16,17 +16,14 @@ from __future__ import annotations
 import math
 from collections import deque
 
-import mpi4py
 import numpy as np
 from numpy.typing import NDArray
 
 from pushreduce.communication.interface.mailbox import Bytes, Mailbox, MailboxError, WaitUntil
 from pushreduce.communication.interface.topology import Topology
+from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma.publisher import PendingCounter, Publisher, Put
 from pushreduce.communication.mpi.rma.window_memory import WindowMemory, aligned
-
-mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
-from mpi4py import MPI  # noqa: E402
 
 _Slots = list[tuple[int, tuple[int, int]]]
 
