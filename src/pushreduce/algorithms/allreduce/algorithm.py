@@ -134,8 +134,7 @@ class AllReduceSGD(Algorithm):
         self._round = 0
         self._own_sums: dict[int, torch.Tensor] = {}
         """`_sum_of_own()` of the last two steps, for accelerators, where a non-finite value is detected a step late."""
-        self.averages_early = self._acts_like_ddp and self._compression.is_none
-        self.is_on_trial = self._acts_like_ddp and overlaps and not self.averages_early
+        self.averages_early = self.is_on_trial = False
         self.is_averaged = self._mean_is_outdated = self._have_diverged = False
         self._num_trial_passes = 0
         self._placed: list[tuple[int, int]] = []
@@ -144,9 +143,8 @@ class AllReduceSGD(Algorithm):
         self._own_vote = Vote()
         self._previous_sample: HostCopy | None = None
         self._hooks: list[RemovableHandle] = []
-        if (
-            self._acts_like_ddp
-        ):  # The caller has the hooks, because it knows which backward passes only accumulate.
+        if self._acts_like_ddp:
+            # The caller has the hooks, because it knows which backward passes only accumulate.
             self._buffers = WatchedBuffers(self.model)
         elif communicator.size > 1:  # A single rank's gradients are already the mean.
             self._hooks = [
@@ -652,3 +650,8 @@ class DropInAllReduce(AllReduceSGD, EarlyAverage):
     accumulates. Compressed gradients are therefore sent during `backward()` only if the first step shows that the loop
     does neither. That takes one more model size, with which a discarded message's residual is restored.
     """
+
+    def __init__(self, *arguments: Any, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
+        self.averages_early = self._acts_like_ddp and self._compression.is_none
+        self.is_on_trial = not (self._compression.is_none or self._compression.rank)
