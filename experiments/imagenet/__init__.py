@@ -1,1 +1,0 @@
-"""The ImageNet recipe, and a test of it on a miniature data set."""

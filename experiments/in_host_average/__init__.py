@@ -1,1 +1,0 @@
-"""Whether averages within a host wait for averages between hosts."""

@@ -1,1 +1,0 @@
-"""The accuracy and costs of the algorithms with many workers."""

@@ -1,1 +1,0 @@
-"""What it costs to copy checkpoints between hosts without a shared file system."""

@@ -1,1 +1,0 @@
-"""A fast screening of update rules on a small perceptron."""

@@ -1,1 +1,0 @@
-"""Measurements that relate iteration times and accuracy."""

@@ -1,1 +1,0 @@
-"""The effect of jitter, and a check of the planner's advice."""

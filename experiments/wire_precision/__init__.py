@@ -1,1 +1,0 @@
-"""The effect of 16-bit messages on the consensus distance."""
