@@ -48,6 +48,6 @@ download() { # SPLIT PACKAGE...
 download train "${train[@]}"
 download validation "${validation[@]}"
 download test "${test[@]}"
-PYTHONPATH=$root/src:$root python -m experiments.corpora.gettext_corpus "$packages" "$target"
+PYTHONPATH=$root/src:$root python -m experiments.harness.corpora.gettext_corpus "$packages" "$target"
 complete || fail "the packages do not contain the whole corpus"
 echo "the text is in $target; next, run: pushreduce prepare-translation $target --vocabulary-size 4000"

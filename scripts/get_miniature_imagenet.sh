@@ -36,7 +36,7 @@ trap 'rm -rf "$work"' EXIT
     fail "apt-get cannot find all of ${packages[*]}: run 'apt-get update' (as root), or add Debian's section main"
 for package in "${packages[@]}"; do dpkg-deb -x "$work/$package"_*.deb "$work/$package"; done
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-PYTHONPATH=$root/src:$root python -m experiments.corpora.miniature_imagenet --form "$form" "$work" "$work/made"
+PYTHONPATH=$root/src:$root python -m experiments.harness.corpora.miniature_imagenet --form "$form" "$work" "$work/made"
 # The rename is atomic. It fails if a concurrent run of this script finished first.
 mv -T "$work/made" "$target" 2> /dev/null || [[ -s $target/README.md ]] ||
     fail "cannot write $target: name another directory"

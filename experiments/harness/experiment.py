@@ -66,6 +66,11 @@ COLUMNS_AFTER = (
     "commit",
 )
 """The workload's headline metric goes between COLUMNS_BEFORE and COLUMNS_AFTER."""
+_MOVED = {
+    ROOT / "experiments" / name: ROOT / "experiments" / "fashion_mnist" / name
+    for name in ("many_workers", "many_workers/lenet")
+}
+"""The directories that the commands of earlier releases name, and where they are now."""
 
 
 def main() -> None:
@@ -74,6 +79,7 @@ def main() -> None:
     )
     parser.add_argument("experiment", type=Path, help="directory with settings.yaml and runs.yaml")
     experiment = parser.parse_args().experiment
+    experiment = _MOVED.get(experiment.resolve(), experiment)
     try:
         plan = read_plan(experiment)
     except ValueError as error:

@@ -24,9 +24,8 @@ from typing import Any
 
 import numpy as np
 
-from experiments.harness import emulated_cluster
+from experiments.harness import emulated_cluster, rank_jobs
 from experiments.harness.table_files import markdown_table, read_rows, write_rows, write_table
-from experiments.real_size import rank_jobs
 from experiments.real_size.models import MODELS
 from experiments.real_size.steps import BACKENDS, KEEP_FREED_MEMORY
 from pushreduce.communication.runtime.environment import find_commit

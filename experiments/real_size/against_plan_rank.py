@@ -13,8 +13,8 @@ from unittest import mock
 import torch
 from torch import nn
 
+from experiments.harness.rank_jobs import Rank
 from experiments.real_size.models import MODELS
-from experiments.real_size.rank_jobs import Rank
 from experiments.real_size.systems import algorithm_of
 from pushreduce import algorithms
 from pushreduce.communication.interface.communicator import Communicator

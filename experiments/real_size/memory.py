@@ -17,9 +17,8 @@ from typing import Any
 
 import psutil
 
-from experiments.harness import emulated_cluster
+from experiments.harness import emulated_cluster, rank_jobs
 from experiments.harness.table_files import markdown_table, read_rows, write_table
-from experiments.real_size import rank_jobs
 from experiments.real_size.memory_rank import RESERVE_BYTES
 from experiments.real_size.systems import BACKENDS, FAST_LINK_MBIT, algorithm_of
 from pushreduce import algorithms

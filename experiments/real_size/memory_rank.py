@@ -27,9 +27,9 @@ import torch
 from torch import nn
 
 import pushreduce
-from experiments.benchmark.memory import reset_peak, resident_bytes
-from experiments.real_size.rank_jobs import Rank
+from experiments.harness.rank_jobs import Rank
 from experiments.real_size.systems import algorithm_of, period_of
+from experiments.speed.benchmark.memory import reset_peak, resident_bytes
 
 RESERVE_BYTES = 1 << 30
 """A rank ends the job if the machine has less memory than this left."""

@@ -17,9 +17,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from experiments.harness import emulated_cluster
+from experiments.harness import emulated_cluster, peers, rank_jobs
 from experiments.harness.table_files import markdown_table, read_rows, write_table
-from experiments.real_size import peers, rank_jobs
 from experiments.real_size.models import MODELS
 from experiments.real_size.systems import BACKENDS, PAYLOAD_SHARE, PEERS, algorithm_of
 from pushreduce.communication.runtime.environment import find_commit

@@ -23,10 +23,9 @@ import torch
 from torch import distributed, nn
 
 import pushreduce
-from experiments.harness import emulated_cluster
-from experiments.real_size import peers
+from experiments.harness import emulated_cluster, peers
+from experiments.harness.rank_jobs import Rank
 from experiments.real_size.models import MODELS, Model
-from experiments.real_size.rank_jobs import Rank
 from experiments.real_size.systems import FAST_LINK_MBIT, PEERS, algorithm_of, period_of
 
 _PARTS = ("forward", "backward", "optimizer")

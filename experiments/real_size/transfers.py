@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 from experiments.harness import emulated_cluster
 from experiments.harness.checkout import activated_environment, python_path
+from experiments.harness.rank_jobs import replace_rows
 from experiments.harness.table_files import markdown_table, read_rows, write_table
-from experiments.real_size.rank_jobs import replace_rows
 from experiments.real_size.systems import PAYLOAD_SHARE
 
 HERE = Path(__file__).parent

@@ -1,6 +1,6 @@
 """Kills and adds random hosts of an elastic torchrun job, and reports the training time that each event costs.
 
-    python -m experiments.backends.elastic --events 20
+    python -m experiments.reliability.elastic --events 20
 
 It needs root. Every host has a private disk and runs the same torchrun command whenever it is up. A killed host loses
 its link and all its processes at once, and in half of the cases also its disk. Nothing else intervenes.

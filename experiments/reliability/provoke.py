@@ -19,7 +19,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from experiments.benchmark.machine import describe_machine
+from experiments.harness.machine import describe_machine
 from experiments.harness.table_files import read_rows, write_table
 from experiments.reliability.faults import FAULTS
 from experiments.reliability.jobs import FOLDER, BrokenPromiseError

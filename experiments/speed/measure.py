@@ -124,7 +124,7 @@ def measure(pieces: Sequence[Piece], name: str, blocks: Path, limit_seconds: flo
 
 def measure_rounds(piece: Piece, first: int, name: str, blocks: Path) -> None:
     """Measures the rounds from `first` on in one job, and appends each block to `blocks` as it arrives."""
-    from experiments.benchmark.machine import describe_machine
+    from experiments.harness.machine import describe_machine
 
     facts = describe_machine()
     with cluster(name, piece) as hostfile, tempfile.TemporaryDirectory() as directory:

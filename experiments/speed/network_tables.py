@@ -15,8 +15,8 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.patches import Patch
 
-from experiments.benchmark.pairs import describe
 from experiments.harness.table_files import write_rows, write_table
+from experiments.harness.timing import describe
 from experiments.speed import pieces
 from experiments.speed.blocks import read
 from experiments.speed.tables import COLUMNS, send_ms, summarise

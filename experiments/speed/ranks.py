@@ -24,7 +24,7 @@ from typing import Any
 
 import torch
 
-from experiments.benchmark import workbench
+from experiments.speed.benchmark import workbench
 from experiments.speed.pieces import (
     ALL_REDUCE,
     NUM_LAYERS,

@@ -21,7 +21,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.optim import PostLocalSGDOptimizer
 
-from experiments.real_size.peers import torchft_diloco
+from experiments.harness.peers import torchft_diloco
 from experiments.speed import pieces
 from experiments.speed.worker import BATCH_SIZE, Worker
 from pushreduce import algorithms

@@ -16,9 +16,9 @@ from typing import Any
 import matplotlib.pyplot as plt
 import numpy as np
 
-from experiments.benchmark.pairs import STATISTICS, describe, judge
 from experiments.harness.checkout import EXPERIMENTS
 from experiments.harness.table_files import write_rows, write_table
+from experiments.harness.timing import STATISTICS, describe, judge
 from experiments.speed import pieces
 from experiments.speed.blocks import read
 from pushreduce.training.reporting.curves import COLOURS, STYLE

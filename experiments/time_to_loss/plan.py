@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from experiments.real_size.peers import DiLoCoSettings
+from experiments.harness.peers import DiLoCoSettings
 
 HERE = Path(__file__).parent
 NUM_HOSTS, ROUND_TRIP_MS = 2, 50

@@ -15,8 +15,8 @@ import torch
 from torch import distributed, nn
 
 import pushreduce
-from experiments.real_size import peers
-from experiments.real_size.rank_jobs import Rank
+from experiments.harness import peers
+from experiments.harness.rank_jobs import Rank
 from experiments.time_to_loss import plan
 from pushreduce.workloads.language.model import GPT, SIZES
 

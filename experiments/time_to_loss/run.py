@@ -14,9 +14,8 @@ import os
 from pathlib import Path
 from typing import Any
 
-from experiments.harness import emulated_cluster
+from experiments.harness import emulated_cluster, peers, rank_jobs
 from experiments.harness.checkout import ROOT
-from experiments.real_size import peers, rank_jobs
 from experiments.real_size.steps import KEEP_FREED_MEMORY
 from experiments.real_size.systems import FAST_LINK_MBIT, PAYLOAD_SHARE
 from experiments.task_suite import data

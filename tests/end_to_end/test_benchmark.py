@@ -10,9 +10,9 @@ import sys
 
 import pytest
 
-from experiments.benchmark import workbench
-from experiments.benchmark.main import PACKAGE
 from experiments.harness.checkout import ROOT, activated_environment
+from experiments.speed.benchmark import workbench
+from experiments.speed.benchmark.main import PACKAGE
 
 pytest.importorskip("horovod.torch")
 SCRIPTS = ROOT / "scripts"

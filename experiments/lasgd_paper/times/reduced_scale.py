@@ -13,9 +13,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from experiments.benchmark.pairs import STATISTICS, describe
 from experiments.harness.checkout import EXPERIMENTS
 from experiments.harness.table_files import read_rows, write_rows, write_table
+from experiments.harness.timing import STATISTICS, describe
 from experiments.lasgd_paper.times.paper import Row
 from experiments.lasgd_paper.times.paper import read_rows as read_paper_rows
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from experiments.tables.algorithm_table import choice_table, cost_table
-from experiments.tables.choice_plot import draw_choice, read_points
-from experiments.tables.measured_accuracies import measured_accuracies
+from experiments.harness.tables.algorithm_table import choice_table, cost_table
+from experiments.harness.tables.choice_plot import draw_choice, read_points
+from experiments.harness.tables.measured_accuracies import measured_accuracies
 from pushreduce import algorithms
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.communication.simulated.exchange import Exchange

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from experiments.corpora.gettext_corpus import SPLITS, messages, sentences, unseen
+from experiments.harness.corpora.gettext_corpus import SPLITS, messages, sentences, unseen
 
 
 @pytest.mark.parametrize(

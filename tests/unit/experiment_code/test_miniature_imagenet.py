@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from PIL import Image
 
-from experiments.corpora.miniature_imagenet import (
+from experiments.harness.corpora.miniature_imagenet import (
     ODD_FILES,
     draw_box,
     make_images,

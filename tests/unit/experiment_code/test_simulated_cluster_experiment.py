@@ -1,4 +1,4 @@
-"""Tests the comparison of experiments/simulated_cluster by passing it simulated times as measurements."""
+"""Tests the comparison of experiments/speed/simulator by passing it simulated times as measurements."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from experiments.simulated_cluster.against_emulated import (
+from experiments.speed import pieces
+from experiments.speed.simulator.against_emulated import (
     PARAMETER_BYTES,
     SYSTEMS,
     compare,
     table,
     with_links,
 )
-from experiments.speed import pieces
 from pushreduce import algorithms
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 

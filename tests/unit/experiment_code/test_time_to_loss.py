@@ -2,7 +2,7 @@
 
 import pytest
 
-from experiments.real_size.peers import fragments_of
+from experiments.harness.peers import fragments_of
 from experiments.time_to_loss import plan
 from experiments.time_to_loss.report import at_loss, table_of
 from pushreduce.workloads.language.model import GPT, SIZES

@@ -1,1 +1,0 @@
-"""The relation between the consensus distance and the final accuracy."""

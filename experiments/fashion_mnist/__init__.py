@@ -1,0 +1,1 @@
+"""The accuracy of all algorithms on Fashion-MNIST."""

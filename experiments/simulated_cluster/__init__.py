@@ -1,1 +1,0 @@
-"""A check of the simulated cluster against the emulated one."""

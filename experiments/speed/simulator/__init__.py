@@ -1,0 +1,1 @@
+"""Checks of the simulated cluster against the emulated one and against SimGrid."""
