@@ -1,4 +1,4 @@
-"""Runs one rank per emulated host, each on one core, and stores the rows that they measure as soon as they arrive."""
+"""Runs one rank per emulated host, and stores the rows that they measure as soon as they arrive."""
 
 from __future__ import annotations
 
@@ -22,12 +22,15 @@ from experiments.harness.table_files import read_rows, write_rows
 _MARK = "rows: "
 _SILENCE_SECONDS = 900.0
 """A job that prints nothing for this long is taken to hang."""
+_END_SECONDS = 30.0
 
 
-def measure(
-    hostfile: Path, module: str, job: Mapping[str, Any], variables: Mapping[str, str]
+def run(
+    hostfile: Path, program: Sequence[str], variables: Mapping[str, str]
 ) -> Iterator[list[dict[str, Any]]]:
-    """Runs `module` on all hosts with the environment `variables`, and yields what it passes to `Rank.report`.
+    """Runs Python with the arguments `program` on all hosts, and yields what the ranks pass to `report`.
+
+    The ranks get the environment `variables`. The job ends with this generator.
 
     Raises:
         ValueError: if the job fails. Its other output has then been printed.
@@ -35,26 +38,43 @@ def measure(
     cluster = hostfile.parent.name
     *launch, python = emulated_cluster.on_all_hosts(cluster, hostfile, [])
     variables = {**variables, **python_path(), "MASTER_ADDR": "node0", "GLOO_SOCKET_IFNAME": "eth0"}
+    command = [*launch, "env", *(f"{name}={value}" for name, value in variables.items()), python, *program]
+    with subprocess.Popen(
+        command, env=environment(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
+    ) as process:
+        try:
+            while line := _next_line(process, cluster):
+                if line.startswith(_MARK):
+                    yield json.loads(line.removeprefix(_MARK))
+                else:
+                    print(line, end="", flush=True)
+            if process.wait() != 0:
+                raise ValueError(f"the job ended with exit code {process.returncode}: see its output above")
+        finally:
+            process.terminate()  # The emulator then ends the processes that it started.
+            try:
+                process.wait(_END_SECONDS)
+            except subprocess.TimeoutExpired:
+                process.kill()
+
+
+def report(rows: Sequence[Mapping[str, Any]]) -> None:
+    """Passes rows from a rank to the caller of `run`."""
+    print(_MARK + json.dumps(rows), flush=True)
+
+
+def measure(
+    hostfile: Path, module: str, job: Mapping[str, Any], variables: Mapping[str, str]
+) -> Iterator[list[dict[str, Any]]]:
+    """Like `run`, but for a module that creates a `Rank`, which gives it `job` and a core."""
     with tempfile.TemporaryDirectory() as directory:
         place = {
-            "cluster": cluster,
+            "cluster": hostfile.parent.name,
             "directory": directory,
             "size": len(hostfile.read_text().splitlines()),
             "cores": sorted(os.sched_getaffinity(0)),
         }
-        words = [f"{name}={value}" for name, value in variables.items()]
-        command = [*launch, "env", *words, python, "-m", module, json.dumps([place, job])]
-        process = subprocess.Popen(
-            command, env=environment(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
-        )
-        assert process.stdout is not None
-        while line := _next_line(process, cluster):
-            if line.startswith(_MARK):
-                yield json.loads(line.removeprefix(_MARK))
-            else:
-                print(line, end="", flush=True)
-        if process.wait() != 0:
-            raise ValueError(f"{module} ended with exit code {process.returncode}: see its output above")
+        yield from run(hostfile, ["-m", module, json.dumps([place, job])], variables)
 
 
 def _next_line(process: subprocess.Popen[str], cluster: str) -> str:
@@ -110,4 +130,4 @@ class Rank:
     def report(self, rows: Sequence[Mapping[str, Any]]) -> None:
         """Passes rank 0's rows to the caller of `measure`."""
         if self.number == 0:
-            print(_MARK + json.dumps(rows), flush=True)
+            report(rows)

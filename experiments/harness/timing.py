@@ -1,21 +1,65 @@
-"""Paired timing of two equivalent tasks, A and B, that take turns in one process.
+"""The clock, the order of turns and the statistics of every timed experiment.
 
-The order is A B, B A, A B and so on, so that drift (CPU frequency, other load on the machine) affects both equally.
-Each result is the median over the pairs, with the range and a bootstrap interval.
+Systems that are compared take turns in the order A B, B A, A B and so on, so that drift (CPU frequency, other load on
+the machine) affects all equally. A step lasts until the last rank has ended it. A result is the median over the rounds,
+with the range or a bootstrap interval.
 """
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar
 
 import numpy as np
 
 NUM_RESAMPLES = 10_000
 STATISTICS = ("median", "ci_low", "ci_high", "min", "max", "n")
 """The keys that `describe` returns."""
+T = TypeVar("T")
+
+
+def now() -> float:
+    """Returns the seconds on a clock that all processes of this machine share, including those of emulated hosts."""
+    return time.monotonic()
+
+
+def background_seconds() -> float:
+    """Returns the CPU time of all threads of this process except the calling one."""
+    return time.process_time() - time.thread_time()
+
+
+def seconds_of(work: Callable[[], object]) -> float:
+    """Calls `work`, and returns the wall-clock seconds that it took."""
+    start = now()
+    work()
+    return now() - start
+
+
+def in_turn(systems: Sequence[T], round_number: int) -> Sequence[T]:
+    """Returns the order of the systems in a round, which is reversed in every second one."""
+    return systems[::-1] if round_number % 2 else systems
+
+
+def time_steps(step: Callable[[int], object], numbers: Iterable[int]) -> list[float]:
+    """Calls `step` with each number, and returns the start of the first call followed by the end of every call."""
+    times = [now()]
+    for number in numbers:
+        step(number)
+        times.append(now())
+    return times
+
+
+def step_seconds(times_by_rank: Sequence[Sequence[float]]) -> list[float]:
+    """Returns how long each step took the job, given every rank's result of `time_steps`."""
+    return np.diff(np.max(times_by_rank, axis=0)).tolist()
+
+
+def median_and_range(values: Sequence[float], num_decimals: int, note: str = "") -> str:
+    """Returns a table's cell, such as "1.10 (0.97 to 1.25)". The `note` follows the range inside the parentheses."""
+    median, least, most = (f"{of(values):.{num_decimals}f}" for of in (np.median, min, max))
+    return f"{median} ({least} to {most}{note})"
 
 
 def describe(values: Sequence[float]) -> dict[str, Any]:
@@ -51,10 +95,10 @@ class Stopwatch:
     """Counts the wall-clock seconds and this process's CPU seconds since its creation."""
 
     def __init__(self) -> None:
-        self._wall, self._cpu = time.perf_counter(), time.process_time()
+        self._wall, self._cpu = now(), time.process_time()
 
     def read(self) -> tuple[float, float]:
-        return time.perf_counter() - self._wall, time.process_time() - self._cpu
+        return now() - self._wall, time.process_time() - self._cpu
 
 
 class PausableClock:
@@ -64,7 +108,7 @@ class PausableClock:
         self._paused_seconds = 0.0
 
     def now(self) -> float:
-        return time.perf_counter() - self._paused_seconds
+        return now() - self._paused_seconds
 
     def sleep(self, seconds: float) -> None:
         time.sleep(seconds)

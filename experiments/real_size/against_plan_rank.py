@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import statistics
-import time
 from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
@@ -13,6 +12,7 @@ from unittest import mock
 import torch
 from torch import nn
 
+from experiments.harness import timing
 from experiments.harness.rank_jobs import Rank
 from experiments.real_size.models import MODELS
 from experiments.real_size.systems import algorithm_of
@@ -99,18 +99,18 @@ class SleepingSteps:
         num_timed: int,
     ) -> list[float]:
         """Returns the times of consecutive steps, each of which lasts until the last rank has ended it."""
-        self._rank.allgather()
-        ends = []
-        for number in range(num_untimed + num_timed):
+
+        def take_step(number: int) -> None:
             model.zero_grad()
             with compute.spending(number):
                 torch.stack(
                     list(map(_GivenGradient.apply, model.parameters(), self._gradients))
                 ).sum().backward()
             step()
-            ends.append(time.monotonic())  # The emulated hosts share this clock.
-        last = torch.tensor(self._rank.allgather(ends), dtype=torch.float64).amax(dim=0)
-        return last.diff()[-num_timed:].tolist()
+
+        self._rank.allgather()
+        times = timing.time_steps(take_step, range(num_untimed + num_timed))
+        return timing.step_seconds(self._rank.allgather(times))[-num_timed:]
 
 
 def main() -> None:

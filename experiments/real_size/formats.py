@@ -5,25 +5,17 @@ python -m experiments.real_size.formats
 
 from __future__ import annotations
 
-import statistics
-import time
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
 import torch
 
+from experiments.harness import timing
 from experiments.harness.table_files import markdown_table, write_table
 from pushreduce.compression.formats import format_named
 
 NAMES = ("bfloat16", "float16", "8bit", "4bit", "2bit", "2bit:hadamard", "1bit", "topk:0.03")
 NUM_ELEMENTS, NUM_ROUNDS = 25_000_000, 5
-
-
-def seconds_of(work: Callable[[], object]) -> float:
-    start = time.perf_counter()
-    work()
-    return time.perf_counter() - start
 
 
 def main() -> None:
@@ -38,12 +30,11 @@ def main() -> None:
             partial(wire_format.encode, values, payload),
             partial(wire_format.decode, payload, out),
         )
-        rounds = [[values.nbytes / 1e9 / seconds_of(work) for work in works] for _ in range(1 + NUM_ROUNDS)]
-        del rounds[0]  # It warms up.
-        rates = [
-            f"{statistics.median(each):.1f} ({min(each):.1f} to {max(each):.1f})"
-            for each in zip(*rounds, strict=True)
+        rounds = [
+            [values.nbytes / 1e9 / timing.seconds_of(work) for work in works] for _ in range(1 + NUM_ROUNDS)
         ]
+        del rounds[0]  # It warms up.
+        rates = [timing.median_and_range(each, 1) for each in zip(*rounds, strict=True)]
         error = float((out - values).norm() / values.norm())
         lines.append([f"`{wire_format.name}`", f"{error:.2g}", *rates[1:], rates[0]])
     table = markdown_table(

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from experiments.harness import emulated_cluster, peers, rank_jobs
+from experiments.harness import emulated_cluster, peers, rank_jobs, timing
 from experiments.harness.table_files import markdown_table, read_rows, write_table
 from experiments.real_size.models import MODELS
 from experiments.real_size.systems import BACKENDS, PAYLOAD_SHARE, PEERS, algorithm_of
@@ -135,7 +135,7 @@ def ratio_of(rows: Sequence[Row]) -> str:
     """Returns the median and the range of the step time over the single machine's."""
     ratios = [float(row["step_seconds"]) / float(row["alone_seconds"]) for row in rows]
     few = f", n = {len(ratios)}" if len(ratios) < 5 else ""
-    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}{few})" if rows else ""
+    return timing.median_and_range(ratios, 2, few) if rows else ""
 
 
 def _table_of(rows: Sequence[Row]) -> str:

@@ -23,7 +23,7 @@ import torch
 from torch import distributed, nn
 
 import pushreduce
-from experiments.harness import emulated_cluster, peers
+from experiments.harness import emulated_cluster, peers, timing
 from experiments.harness.rank_jobs import Rank
 from experiments.real_size.models import MODELS, Model
 from experiments.real_size.systems import FAST_LINK_MBIT, PEERS, algorithm_of, period_of
@@ -44,14 +44,14 @@ class Trainer:
 
     def step(self, inputs: torch.Tensor) -> Timing:
         """Takes a step, and returns its start, its end and the times of its parts."""
-        before, start = self._totals(), time.monotonic()  # The emulated hosts share this clock.
+        before, start = self._totals(), timing.now()
         self.optimizer.zero_grad()
         loss = self.kind.loss(self.net, inputs)
-        after_forward = time.monotonic()
+        after_forward = timing.now()
         loss.backward()
-        after_backward = time.monotonic()
+        after_backward = timing.now()
         self.optimizer.step()
-        end = time.monotonic()
+        end = timing.now()
         return {name: total - before[name] for name, total in self._totals().items()} | {
             "start": start,
             "end": end,
@@ -67,12 +67,7 @@ class Trainer:
             self.optimizer.step()
 
     def _totals(self) -> Timing:
-        return {"background_seconds": background_seconds(), **self.counters()}
-
-
-def background_seconds() -> float:
-    """Returns the CPU time of all threads of this process except the calling one."""
-    return time.process_time() - time.thread_time()
+        return {"background_seconds": timing.background_seconds(), **self.counters()}
 
 
 class Benchmark:
@@ -191,15 +186,14 @@ class Benchmark:
 
     def _combine(self, steps: list[Timing]) -> list[Timing]:
         """Returns the means over the ranks of consecutive steps. A step lasts until the last rank has ended it."""
-        by_step = list(zip(*self._rank.allgather(steps), strict=True))
-        start, combined = max(each["start"] for each in by_step[0]), []
-        for of_ranks in by_step:
-            end = max(each["end"] for each in of_ranks)
-            names = [name for name in of_ranks[0] if name not in ("start", "end")]
-            means = {name: statistics.mean(each[name] for each in of_ranks) for name in names}
-            combined.append({"step_seconds": end - start, **means})
-            start = end
-        return combined
+        by_rank = self._rank.allgather(steps)
+        seconds = timing.step_seconds([[own[0]["start"], *(each["end"] for each in own)] for own in by_rank])
+        names = [name for name in steps[0] if name not in ("start", "end")]
+        return [
+            {"step_seconds": each}
+            | {name: statistics.mean(own[i][name] for own in by_rank) for name in names}
+            for i, each in enumerate(seconds)
+        ]
 
     def _time_alone(self) -> Timing:
         """Returns the step of the slowest host, while all hosts compute without communicating."""

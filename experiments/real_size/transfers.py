@@ -9,22 +9,17 @@ and backend replace the old ones in transfers.csv, and the tables are written ag
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import statistics
-import subprocess
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from experiments.harness import emulated_cluster
-from experiments.harness.checkout import activated_environment, python_path
-from experiments.harness.rank_jobs import replace_rows
+from experiments.harness import emulated_cluster, rank_jobs, timing
 from experiments.harness.table_files import markdown_table, read_rows, write_table
 from experiments.real_size.systems import PAYLOAD_SHARE
 
 HERE = Path(__file__).parent
 BACKENDS = {"mpi": "MPI", "torch": "torch"}
-TIMEOUT_SECONDS = 1800
 
 
 class Case(NamedTuple):
@@ -57,18 +52,12 @@ def measure(name: str, backend: str, num_rounds: int) -> list[dict[str, Any]]:
         str(case.round_trip_ms / 1e3),
         *case.congestion_control.split(),
     ]
-    variables = {"PUSHREDUCE_BACKEND": backend, "MASTER_ADDR": "node0", "GLOO_SOCKET_IFNAME": "eth0"}
+    program = ["-m", "experiments.real_size.transfers_on_ranks", *words]
     with emulated_cluster.hosts(
         cluster, case.num_hosts, case.link_mbit, 1, delay_ms=case.round_trip_ms
     ) as hostfile:
-        output = subprocess.check_output(
-            emulated_cluster.on_all_hosts(cluster, hostfile, [str(HERE / "transfers_on_ranks.py"), *words]),
-            env=activated_environment(variables | python_path()),
-            text=True,
-            timeout=TIMEOUT_SECONDS,
-        )
-    timings = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
-    return [{"case": name, "backend": backend} | each for each in timings]
+        reports = rank_jobs.run(hostfile, program, {"PUSHREDUCE_BACKEND": backend})
+        return [{"case": name, "backend": backend} | row for (row,) in reports]
 
 
 def baseline_of(way: str) -> str:
@@ -84,8 +73,7 @@ def cells(rows: list[dict[str, Any]], way: str) -> list[str]:
     if not own:
         return ["not run", ""]
     ratios = [first / second for first, second in zip(own, baseline, strict=True)]
-    spread = f"{statistics.median(ratios):.3f} ({min(ratios):.3f} to {max(ratios):.3f})"
-    return [f"{statistics.median(own):.2f}", spread]
+    return [f"{statistics.median(own):.2f}", timing.median_and_range(ratios, 3)]
 
 
 def table_of(rows: list[dict[str, Any]]) -> str:
@@ -122,7 +110,7 @@ def main() -> None:
         parser.error(f"there is no case {unknown[0]}: choose from {', '.join(CASES)}")
     for name in arguments.cases or CASES:
         for backend in arguments.backends:
-            replace_rows(
+            rank_jobs.replace_rows(
                 HERE / "transfers.csv", measure(name, backend, arguments.rounds), ("case", "backend")
             )
             write_table(HERE / "transfers.md", table_of(read_rows(HERE / "transfers.csv")))

@@ -1,11 +1,10 @@
-"""The ranks' side of `transfers.py`: times each way of sending a vector, and prints one JSON line per timing.
+"""The ranks' side of `transfers.py`: times each way of sending a vector, and reports one row per timing.
 
 transfers_on_ranks.py ROUNDS MEGABYTES,... WAY,... ROUND_TRIP_SECONDS [CONGESTION_CONTROL]
 """
 
 from __future__ import annotations
 
-import json
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -16,6 +15,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from experiments.harness import rank_jobs, timing
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.communication.runtime.connection import connect
@@ -76,20 +76,20 @@ def main() -> None:
                     sender(communicator, way, values[:WARM_UP_ELEMENTS], out[:WARM_UP_ELEMENTS])()
                     senders[way] = sender(communicator, way, values, out)
             for number in range(num_rounds):
-                for way in ways[::-1] if number % 2 else ways:
+                for way in timing.in_turn(ways, number):
                     for piece in values.split(len(noise)):
                         piece.copy_(noise[: len(piece)])
                     communicator.barrier()
                     # The hosts share a clock, so that all can start at the same moment, however far apart they are.
-                    start = max(communicator.allgather(time.monotonic())) + 0.02 + 2 * float(sys.argv[4])
-                    time.sleep(max(0.0, start - time.monotonic()))
-                    cpu_before = time.process_time()
+                    start = max(communicator.allgather(timing.now())) + 0.02 + 2 * float(sys.argv[4])
+                    time.sleep(max(0.0, start - timing.now()))
+                    watch = timing.Stopwatch()
                     senders[way]()
-                    own = time.monotonic() - start, time.process_time() - cpu_before
+                    own = timing.now() - start, watch.read()[1]
                     seconds, cpu_seconds = map(max, zip(*communicator.allgather(own), strict=True))
                     if rank == 0:
-                        timing = {"megabytes": megabytes, "way": way, "round": number, "seconds": seconds}
-                        print(json.dumps(timing | {"cpu_seconds": cpu_seconds}), flush=True)
+                        row = {"megabytes": megabytes, "way": way, "round": number, "seconds": seconds}
+                        rank_jobs.report([row | {"cpu_seconds": cpu_seconds}])
     dist.destroy_process_group()
 
 

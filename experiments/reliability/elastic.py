@@ -12,7 +12,6 @@ import argparse
 import json
 import random
 import re
-import statistics
 import subprocess
 import tempfile
 import threading
@@ -20,6 +19,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from experiments.harness import timing
 from experiments.harness.emulated_cluster import Emulated
 from experiments.harness.table_files import markdown_table, write_rows, write_table
 
@@ -51,7 +51,7 @@ class ElasticJob:
 
         def read(stream) -> None:
             for line in stream:
-                self.lines.append((time.monotonic(), host, line.rstrip()))
+                self.lines.append((timing.now(), host, line.rstrip()))
 
         for stream in (process.stdout, process.stderr):
             threading.Thread(target=read, args=(stream,), daemon=True).start()
@@ -69,11 +69,11 @@ class ElasticJob:
         return self.found(r"\bepoch ([\d.]+): top-1", since)
 
     def wait_until(self, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = timing.now() + PATIENCE_SECONDS
         while not condition():
             has_failed = any(process.poll() for process in self.processes.values())
             assert not has_failed, f"torchrun has failed:\n{self.output()}"
-            assert time.monotonic() < deadline, f"the job has stalled:\n{self.output()}"
+            assert timing.now() < deadline, f"the job has stalled:\n{self.output()}"
             time.sleep(0.1)
 
     def wait_for_training(self, since: float, num_evaluations: int = 2) -> float:
@@ -96,7 +96,7 @@ def provoke(job: ElasticJob, generator: random.Random, began: float) -> tuple[di
     """Causes one event. It returns the event's record, and the time at which training began again."""
     time.sleep(generator.uniform(0, 3))  # The event may come at any point between two checkpoints.
     absent = [host for host in range(NUM_HOSTS) if host not in job.processes]
-    before, now = job.evaluations(began), time.monotonic()
+    before, now = job.evaluations(began), timing.now()
     if absent and (len(job.processes) == MIN_HOSTS or generator.random() < 0.5):
         event, host = "joins", generator.choice(absent)
         job.cluster.revive(host)
@@ -121,9 +121,7 @@ def table_of(rows: list[dict]) -> str:
     lines = []
     for event in sorted({row["event"] for row in rows}):
         lost = [row["lost_seconds"] for row in rows if row["event"] == event]
-        lines.append(
-            [event, len(lost), f"{statistics.median(lost):.0f} ({min(lost):.0f} to {max(lost):.0f})"]
-        )
+        lines.append([event, len(lost), timing.median_and_range(lost, 0)])
     return markdown_table(["A host", "Events", "Seconds lost, median (range)"], lines)
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import psutil
 
+from experiments.harness import timing
 from experiments.harness.checkout import TRAIN
 from experiments.harness.jobs import Job, launched, python
 from experiments.reliability.jobs import (
@@ -53,10 +54,10 @@ def check_end(
     ranks = ranks_of(folder)
     maps = "".join(Path(f"/proc/{rank.pid}/maps").read_text() for rank in ranks.values())
     shared_memory = {Path(path) for path in re.findall(r"\s(/dev/shm/\S+)$", maps, re.MULTILINE)}
-    start = time.monotonic()
+    start = timing.now()
     fault()
     _, left = psutil.wait_procs([*ranks.values()], timeout=3 * limit_seconds)
-    seconds = time.monotonic() - start
+    seconds = timing.now() - start
     promise(not left, f"ranks are still running after {3 * limit_seconds:g} s")
     promise(seconds <= limit_seconds, f"the last rank exited only after {seconds:.1f} s")
     finished = job.finish(limit_seconds)
@@ -69,7 +70,7 @@ def check_end(
     )
     check_checkpoint(folder)
     while processes := [each for each in psutil.process_iter() if is_of_job(each, folder)]:
-        promise(time.monotonic() - start < limit_seconds + 10, f"processes are left behind: {processes}")
+        promise(timing.now() - start < limit_seconds + 10, f"processes are left behind: {processes}")
         time.sleep(0.1)
     leftovers = [path.name for path in shared_memory if path.exists()]
     promise(not leftovers, f"files are left in /dev/shm: {leftovers}")
@@ -154,8 +155,8 @@ def signalled(algorithm: str, folder: Path) -> float:
     number = random.choice([signal.SIGTERM, signal.SIGINT, signal.SIGUSR1])
     with running(algorithm, folder) as job:
         random.choice(list(ranks_of(folder).values())).send_signal(number)
-        start, finished = time.monotonic(), job.finish()
-        seconds = time.monotonic() - start
+        start, finished = timing.now(), job.finish()
+        seconds = timing.now() - start
     promise(finished.exit_code == 128 + number, f"exit code {finished.exit_code} after {number.name}")
     promise(seconds <= GRACE_SECONDS, f"the job ended only after {seconds:.1f} s")
     *_, last = read_records(folder / "run" / "metrics.rank0.jsonl")

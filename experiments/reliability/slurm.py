@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from experiments.harness import timing
 from experiments.harness.checkout import ROOT
 from experiments.reliability.soak import newest_step, say, steps, top1
 from pushreduce.cli.entry import clean_exit
@@ -66,9 +67,9 @@ def slurm(*words: str, check: bool = True) -> str:
 
 
 def wait_until(what: str, condition: Callable[[], object]) -> None:
-    start = time.monotonic()
+    start = timing.now()
     while not condition():
-        if time.monotonic() > start + GIVEN_UP_AFTER_SECONDS:
+        if timing.now() > start + GIVEN_UP_AFTER_SECONDS:
             sys.exit(f"error: timed out while waiting until {what}")
         time.sleep(0.2)
 

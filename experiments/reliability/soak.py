@@ -27,6 +27,7 @@ from pathlib import Path
 
 import psutil
 
+from experiments.harness import timing
 from experiments.harness.checkout import ROOT, TRAIN
 from experiments.harness.jobs import environment
 from experiments.harness.warm_start import warm_path
@@ -62,10 +63,10 @@ class SupervisedRun:
         return next(iter(psutil.Process(self.process.pid).children()), None)
 
     def wait_until(self, condition: Callable[[], object]) -> None:
-        start = time.monotonic()
+        start = timing.now()
         while not condition():
             self.print_new_messages()
-            if self.process.poll() is not None or time.monotonic() > start + GIVEN_UP_AFTER_SECONDS:
+            if self.process.poll() is not None or timing.now() > start + GIVEN_UP_AFTER_SECONDS:
                 sys.exit(f"error: the run ended or stalled: see {self._log}")
             time.sleep(0.1)
 
@@ -137,13 +138,13 @@ def steps(run_dir: Path, rank: int) -> list[int]:
 
 
 def cause_faults(run: SupervisedRun, minutes: float) -> None:
-    end = time.monotonic() + 60 * minutes
+    end = timing.now() + 60 * minutes
     for number, cause in enumerate(in_turn()):
-        known, start = checkpoints(run.run_dir), time.monotonic()
+        known, start = checkpoints(run.run_dir), timing.now()
         run.wait_until(lambda known=known: checkpoints(run.run_dir)[-1:] != known[-1:])
-        say(f"new checkpoint of step {newest_step(run.run_dir)} after {time.monotonic() - start:.0f} s")
+        say(f"new checkpoint of step {newest_step(run.run_dir)} after {timing.now() - start:.0f} s")
         time.sleep(random.uniform(0, LONGEST_PAUSE_SECONDS))
-        if number and time.monotonic() > end:
+        if number and timing.now() > end:
             return
         launcher = run.launcher()
         what = cause(run)

@@ -19,28 +19,24 @@ import json
 import math
 import os
 import signal
-import subprocess
 import sys
 import tempfile
-import threading
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import asdict
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from experiments.harness.checkout import activated_environment, python_path
-from experiments.harness.emulated_cluster import hosts, on_all_hosts
+from experiments.harness import rank_jobs, timing
+from experiments.harness.emulated_cluster import hosts
 from experiments.speed.blocks import keep_complete_rounds
 from experiments.speed.pieces import NETWORK_TRIALS, NETWORKS, PIECES, RATE_MBIT, TRIAL, Piece
 
 FOLDER = Path(__file__).resolve().parent
 
-START_SECONDS, MOST_START_SECONDS = 70.0, 180.0
-"""The typical and the longest time until the ranks of 8 hosts have started and built all systems."""
-END_SECONDS = 30.0
+START_SECONDS = 70.0
+"""The typical time until the ranks of 8 hosts have started and built all systems."""
 
 SIZES = [size for size, piece in PIECES.items() if piece is not TRIAL]
 
@@ -105,14 +101,14 @@ def main() -> None:
 
 def measure(pieces: Sequence[Piece], name: str, blocks: Path, limit_seconds: float) -> None:
     """Measures the rounds that `blocks` lacks: those of the first cluster, and more if they fit the time limit."""
-    end = time.monotonic() + limit_seconds
+    end = timing.now() + limit_seconds
     left = [
         (piece, first) for piece in pieces if (first := keep_complete_rounds(piece, blocks)) < piece.rounds
     ]
     for index, (piece, first) in enumerate(left):
         seconds = [START_SECONDS + each.seconds(each.rounds - done) for each, done in left[index:]]
         what = f"{piece.num_hosts} hosts" + (f", network scaled to {piece.network}" if piece.network else "")
-        if index and time.monotonic() + seconds[0] > end:
+        if index and timing.now() + seconds[0] > end:
             print(f"{what}: not started; rerun this command to measure it", file=sys.stderr)
             break
         progress = f"rounds {first + 1} to {piece.rounds}; about {sum(seconds) / 60:.0f} minutes left"
@@ -130,12 +126,12 @@ def measure_rounds(piece: Piece, first: int, name: str, blocks: Path) -> None:
     with cluster(name, piece) as hostfile, tempfile.TemporaryDirectory() as directory:
         plan = Path(directory) / "piece.json"
         plan.write_text(json.dumps(asdict(piece)))
-        command = on_all_hosts(name, hostfile, ["-m", "experiments.speed.ranks", str(plan), str(first)])
+        program = ["-m", "experiments.speed.ranks", str(plan), str(first)]
         shared: dict[str, Any] = {"num_hosts": piece.num_hosts, "stretch": piece.stretch}
         shared |= {"rate_mbit": rate_mbit(piece)} | ({"network": piece.network} if piece.network else {})
         with blocks.open("a") as file:
             file.write(json.dumps({"machine": facts}) + "\n")
-            for block in run(command, MOST_START_SECONDS + 3 * piece.seconds(piece.rounds - first)):
+            for (block,) in rank_jobs.run(hostfile, program, {}):
                 load = {"load_average": os.getloadavg()[0]}
                 file.write(json.dumps({**shared, **block, "commit": facts["commit"], **load}) + "\n")
                 file.flush()
@@ -150,46 +146,6 @@ def rate_mbit(piece: Piece) -> float:
 def cluster(name: str, piece: Piece) -> AbstractContextManager[Path]:
     """Returns a context manager for the cluster that a piece is measured on."""
     return hosts(name, piece.num_hosts, rate_mbit(piece), piece.stretch, has_fair_links=piece.has_fair_links)
-
-
-def run(command: list[str], limit_seconds: float) -> Iterator[dict[str, Any]]:
-    """Yields the blocks that a job prints, as they arrive. The job ends with this generator."""
-    with subprocess.Popen(
-        command,
-        env=activated_environment(python_path()),
-        stdout=subprocess.PIPE,
-        text=True,
-        start_new_session=True,
-    ) as process:
-        assert process.stdout is not None
-        # Terminating the emulator also ends the processes that it started.
-        timer = threading.Timer(limit_seconds, process.terminate)
-        timer.start()
-        try:
-            for line in process.stdout:
-                if line.startswith("{"):
-                    yield json.loads(line)
-                else:
-                    sys.stderr.write(line)
-            code = process.wait()
-        finally:
-            is_late = timer.finished.is_set()
-            timer.cancel()
-            end(process)
-    if code:
-        reason = f"took more than {limit_seconds:.0f} s" if is_late else f"ended with code {code}"
-        raise ValueError(f"the job {reason}: see its output above")
-
-
-def end(process: subprocess.Popen[str]) -> None:
-    """Ends the process that `run` started, if it is still running. Removing the cluster ends any others."""
-    if process.poll() is not None:
-        return
-    process.terminate()
-    try:
-        process.wait(END_SECONDS)
-    except subprocess.TimeoutExpired:
-        process.kill()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """One rank of the measurement. In each round, every system runs a block of steps in the same processes.
 
 measure.py starts this module on the hosts of an emulated cluster, which share one machine and therefore one clock.
-Rank 0 prints one line of JSON per block. systems.py defines the systems, and tables.py analyses the blocks.
+Rank 0 reports one row per block. systems.py defines the systems, and tables.py analyses the blocks.
 
 A block starts at a barrier. Its lead-in steps fill the algorithm's pipeline before the timed steps. Afterwards the
 algorithm drains, so that none of its messages are in flight when the next system starts. All systems of a round draw
@@ -14,7 +14,6 @@ import argparse
 import gc
 import json
 import os
-import time
 import warnings
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -24,6 +23,7 @@ from typing import Any
 
 import torch
 
+from experiments.harness import rank_jobs, timing
 from experiments.speed.benchmark import workbench
 from experiments.speed.pieces import (
     ALL_REDUCE,
@@ -42,7 +42,7 @@ from pushreduce.training.settings.emulation import EmulationSettings
 
 
 def main() -> None:
-    """Measures the rounds and prints their blocks."""
+    """Measures the rounds and reports their blocks."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument(
         "piece", type=Path, help="JSON file of the piece, in a temporary directory of all hosts"
@@ -78,7 +78,7 @@ def take_rounds(
         if system != ALL_REDUCE
     }
     for number in rounds:
-        for system in systems if number % 2 == 0 else systems[::-1]:
+        for system in timing.in_turn(systems, number):
             gc.collect()
             if system == ALL_REDUCE:
                 measured = time_all_reduces(communicator, piece.steps)
@@ -88,7 +88,7 @@ def take_rounds(
             if communicator.rank == 0:
                 block = {"system": system, "round": number, "lead_in": piece.lead_in_of(system)}
                 block["jitter"] = piece.computation_of(system, number)[1]
-                print(json.dumps({**block, **measured}), flush=True)
+                rank_jobs.report([block | measured])
         if number == rounds[0]:  # Check early, before rounding errors have grown.
             check_models(workers, communicator, piece, number)
     for worker in workers.values():
@@ -114,15 +114,16 @@ def time_block(worker: Worker, communicator: Communicator, steps: range, num_cou
         steps: the step numbers.
         num_counted: how many steps at the end are timed.
     """
-    compute_seconds, ends = [], []
+    compute_seconds = []
+
+    def take_step(number: int) -> None:
+        compute_seconds.append(worker.take_step(number))
+
     communicator.barrier()
-    start = communicator.clock.now()
-    for step in steps:
-        if step == steps[-num_counted]:
-            counted, cpu = worker.steps_per_allreduce(), time.process_time()
-        compute_seconds.append(worker.take_step(step))
-        ends.append(communicator.clock.now())
-    cpu_seconds = time.process_time() - cpu
+    start, *ends = timing.time_steps(take_step, steps[:-num_counted])
+    counted, watch = worker.steps_per_allreduce(), timing.Stopwatch()
+    ends += timing.time_steps(take_step, steps[-num_counted:])[1:]
+    _, cpu_seconds = watch.read()
     counted = worker.steps_per_allreduce() - counted
     worker.drain()
     communicator.barrier()
@@ -140,17 +141,12 @@ def time_all_reduces(communicator: Communicator, num_repeats: int) -> dict[str, 
     """Times all-reduces in ms, each from when the last rank starts until the last rank has the mean."""
     buffer, mean = torch.ones(NUM_PARAMETERS), torch.empty(NUM_PARAMETERS)
     communicator.average(buffer, "alone", out=mean)
-    starts, ends = [], []
+    times = []
     for _ in range(num_repeats):
         communicator.barrier()
-        starts.append(communicator.clock.now())
-        communicator.average(buffer, "alone", out=mean)
-        ends.append(communicator.clock.now())
-    ranks = communicator.allgather((starts, ends))
-    seconds = [
-        max(rank[1][index] for rank in ranks) - max(rank[0][index] for rank in ranks)
-        for index in range(num_repeats)
-    ]
+        times.append(timing.time_steps(lambda _: communicator.average(buffer, "alone", out=mean), [0]))
+    by_repeat = zip(*communicator.allgather(times), strict=True)
+    seconds = [timing.step_seconds(of_ranks)[0] for of_ranks in by_repeat]
     return {"all_reduce_ms": _milliseconds(seconds)}
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import itertools
 import statistics
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,7 @@ import torch
 from torch import distributed, nn
 
 import pushreduce
-from experiments.harness import peers
+from experiments.harness import peers, timing
 from experiments.harness.rank_jobs import Rank
 from experiments.time_to_loss import plan
 from pushreduce.workloads.language.model import GPT, SIZES
@@ -57,11 +57,8 @@ class Training:
     def time_alone(self) -> None:
         """Reports the median step of the slowest host, while all hosts compute without communicating."""
         self._rank.allgather()
-        seconds = []
-        for _ in range(_NUM_TIMED_STEPS):
-            start = time.monotonic()
-            self._step(self._model, self._optimizer)
-            seconds.append(time.monotonic() - start)
+        step = partial(self._step, self._model, self._optimizer)
+        seconds = [timing.seconds_of(step) for _ in range(_NUM_TIMED_STEPS)]
         slowest = max(self._rank.allgather(statistics.median(seconds)))
         num_parameters = sum(each.numel() for each in self._model.parameters())
         self._rank.report([{"alone_seconds": slowest, "parameters": num_parameters}])
@@ -70,17 +67,17 @@ class Training:
         """Trains until one of the job's limits is reached. The time includes the set-up and all evaluations."""
         rank, job, rows = self._rank, self._job, []
         rank.allgather()
-        start, sent = time.monotonic(), rank.link_bytes()
+        start, sent = timing.now(), rank.link_bytes()
         with self._wrapped() as (net, optimizer):
             for step in itertools.count(1):
                 self._step(net, optimizer)
                 if step % plan.EVALUATION_PERIOD:
                     continue
-                evaluation_start = time.monotonic()
+                evaluation_start = timing.now()
                 with torch.no_grad():
                     parts = self._validation.split(plan.BATCH_SIZE)
                     loss = statistics.mean(_loss(self._model, each).item() for each in parts)
-                now = time.monotonic()
+                now = timing.now()
                 own = loss, now - start, now - evaluation_start, rank.link_bytes() - sent
                 losses, seconds, evaluations, num_bytes = zip(*rank.allgather(own), strict=True)
                 row: dict[str, Any] = {"step": step, "seconds": max(seconds), "loss": statistics.mean(losses)}

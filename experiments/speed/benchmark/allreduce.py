@@ -80,8 +80,7 @@ def main() -> None:
     check_same_model(loops)  # Check early, because rounding errors grow over hundreds of steps.
     seconds: list[list[tuple[float, float]]] = [[] for _ in loops]
     for pair in range(arguments.pairs):
-        order = range(len(loops)) if pair % 2 == 0 else reversed(range(len(loops)))
-        for index in order:
+        for index in timing.in_turn(range(len(loops)), pair):
             seconds[index].append(timed_block(communicator, loops[index].run, arguments.steps))
     if communicator.rank == 0:
         ours, *others = np.array(seconds)  # [blocks, 2]

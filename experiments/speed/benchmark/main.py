@@ -18,10 +18,10 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 from typing import Any, TextIO
 
+from experiments.harness import timing
 from experiments.harness.checkout import python_path
 from experiments.harness.table_files import write_rows
 
@@ -69,7 +69,6 @@ def main() -> None:
     if arguments.pairs is not None and (arguments.pairs < 2 or arguments.pairs % 2):
         parser.error("--pairs must be even and at least 2, so that both orders are timed equally often")
     from experiments.harness.machine import describe_machine
-    from experiments.harness.timing import judge
     from experiments.speed.benchmark import workbench  # imports torch
 
     arguments.output.mkdir(parents=True, exist_ok=True)
@@ -86,7 +85,7 @@ def main() -> None:
         log.write(json.dumps({"load_average_at_the_end": os.getloadavg()}) + "\n")
     for result in results:
         result["commit"] = facts["commit"]
-        result["bound"], result["verdict"] = judge(result["median"], BOUNDS.get(result["figure"]))
+        result["bound"], result["verdict"] = timing.judge(result["median"], BOUNDS.get(result["figure"]))
     write_rows(arguments.output / "results.csv", results, COLUMNS, num_digits=5)
     print_table(results, facts)
     print(f"\n{arguments.output / 'results.csv'}")
@@ -113,14 +112,14 @@ class Bench:
         words = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
         launcher = ["mpirun", "-np", str(num_ranks)] if num_ranks > 1 else []
         command = [*launcher, sys.executable, "-m", f"{PACKAGE}.{piece}", *words]
-        start, load = time.monotonic(), os.getloadavg()
+        start, load = timing.now(), os.getloadavg()
         output = run_in_group(command, {**os.environ, **python_path(), **environment})
         figures = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
         if not figures:
             raise SystemExit(f"benchmark: {' '.join(command)} printed no results. Its output was:\n{output}")
         shown = [*launcher, "python", "-m", f"{PACKAGE}.{piece}", *words[:-1], "--directory=DIR"]
         run = {"command": shown, "environment": environment, "load_average": load}
-        self.log.write(json.dumps({**run, "seconds": time.monotonic() - start, "figures": figures}) + "\n")
+        self.log.write(json.dumps({**run, "seconds": timing.now() - start, "figures": figures}) + "\n")
         self.log.flush()
         return [{key: value for key, value in figure.items() if key != "values"} for figure in figures]
 
@@ -161,7 +160,6 @@ def measure_allreduce(bench: Bench) -> list[dict[str, Any]]:
 
 def measure_memory(bench: Bench) -> list[dict[str, Any]]:
     """Measures the peak memory of each variant minus that of the bare loop, in model sizes, on the largest rank."""
-    from experiments.harness.timing import describe
 
     peaks: dict[tuple[str, int], list[dict[str, float]]] = {}
     variants = [(name, 5) for name in ("bare", "lasgd", "allreduce", "horovod", "sgp")]
@@ -189,7 +187,7 @@ def measure_memory(bench: Bench) -> list[dict[str, Any]]:
             for sizes, bare in zip(peaks[name, layers], peaks["bare", layers], strict=True)
         ]
         facts = {"algorithm": name, "model": f"{20 * layers} MB linear", "batch_size": 8, "num_ranks": 2}
-        results.append({"figure": figure, **facts, **describe(extra)})
+        results.append({"figure": figure, **facts, **timing.describe(extra)})
     return results
 
 

@@ -10,8 +10,6 @@ messages: communication other than waiting (copying, posting, applying), for com
 
 from __future__ import annotations
 
-import time
-
 from experiments.harness import timing
 from experiments.speed.benchmark import workbench
 from experiments.speed.benchmark.piece import parse_arguments
@@ -27,7 +25,7 @@ def main() -> None:
     ends: list[float] = []
 
     def after_step() -> int | None:
-        ends.append(time.perf_counter())
+        ends.append(timing.now())
         return 1 if len(ends) >= num_steps else None
 
     loop = workbench.build_loop(
@@ -39,9 +37,7 @@ def main() -> None:
     def timed_step(num_samples: int, *, loss_divisor: int | None = None) -> None:
         stats = loop.algorithm.stats
         accounted = stats.local_update_seconds + stats.communication_seconds + stats.blocked_seconds
-        start = time.perf_counter()
-        step(num_samples, loss_divisor=loss_divisor)
-        seconds = time.perf_counter() - start
+        seconds = timing.seconds_of(lambda: step(num_samples, loss_divisor=loss_divisor))
         accounted = (
             stats.local_update_seconds + stats.communication_seconds + stats.blocked_seconds - accounted
         )

@@ -11,7 +11,6 @@ payload. An idle receiver waits for the message or a barrier, and a busy one mul
 from __future__ import annotations
 
 import itertools
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -62,7 +61,7 @@ class Messages:
 
         def publish_and_note(put: object) -> None:
             publish(put)
-            self._published_at = time.perf_counter()
+            self._published_at = timing.now()
 
         publisher._publish = publish_and_note
 
@@ -75,13 +74,13 @@ class Messages:
             memory = mailbox.outgoing(self._round, [1])
             self._published_at = 0.0
         self._communicator.barrier()
-        start = time.perf_counter()
+        start = timing.now()
         if self._communicator.rank == 0:
             if with_writing:
                 memory[:] = self._content
             mailbox.send(self._round, [1], 1.0)
             if self._is_in_place:
-                self._published_at = time.perf_counter()
+                self._published_at = timing.now()
             self._communicator.wait_until(lambda: self._published_at > 0)
         else:
             receiver_does()
@@ -111,13 +110,13 @@ class RawPuts:
         self._number += 1
         source = self._sources[slot]
         self._communicator.barrier()
-        start = time.perf_counter()
+        start = timing.now()
         if self._communicator.rank == 0:
             if with_writing:
                 source[:] = self._content
             self._window.Put([source, self._byte], 1, (slot * source.size, source.size, self._byte))
             self._window.Flush(1)
-        seconds = time.perf_counter() - start
+        seconds = timing.now() - start
         self._communicator.barrier()
         return seconds
 
@@ -139,7 +138,7 @@ def main() -> None:
         # [with writing][kind]
         seconds: list[tuple[list[float], list[float]]] = [([], []), ([], [])]
         for pair, writing in itertools.product(range(arguments.pairs), (False, True)):
-            for kind in (0, 1) if pair % 2 == 0 else (1, 0):
+            for kind in timing.in_turn((0, 1), pair):
                 block = sum(kinds[kind].one(with_writing=writing) for _ in range(num_puts))
                 seconds[writing][kind].append(block)
         # The receiver starts computing when the send starts, and finishes well after it.
@@ -178,8 +177,8 @@ def main() -> None:
 def multiply_for(seconds: float) -> None:
     """Computes for `seconds` without calling MPI."""
     matrix = torch.ones(128, 128)
-    end = time.perf_counter() + seconds
-    while time.perf_counter() < end:
+    end = timing.now() + seconds
+    while timing.now() < end:
         matrix @ matrix
 
 
