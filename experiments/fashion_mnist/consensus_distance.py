@@ -3,7 +3,7 @@
     OMP_NUM_THREADS=1 python -m experiments.fashion_mnist.consensus_distance
 
 It trains the first epoch of runs from other experiments, whose results.csv has their final accuracies. Finished runs
-are not repeated. It writes results.csv, results.md (also into README.md) and figure.png.
+are not repeated. It writes consensus_distance.csv, and a table and a plot of the same name.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def main() -> None:
 
 
 def report() -> None:
-    """Writes the table and the plot from results.csv."""
+    """Writes the table and the plot from the stored distances."""
     types = (str, str, float, float, float, int)
     rows = [
         Row(*(convert(text) for convert, text in zip(types, row.values(), strict=True)))

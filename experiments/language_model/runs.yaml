@@ -8,6 +8,5 @@ variants:
   LASGD(1): --algorithm lasgd
   LASGD(1), gradient point 0.65: --algorithm lasgd --gradient-point 0.65
   SGP: --algorithm sgp
-  DiLoCo(20): --algorithm localsgd --local-steps 20 --outer nesterov --outer-lr 0.7 --outer-momentum 0.9
   PowerSGD(4): --algorithm powersgd
   PowerSGD(4), feedback: --algorithm powersgd --residual feedback

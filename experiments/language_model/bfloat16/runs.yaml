@@ -7,4 +7,3 @@ variants:
   SGD-AR: --algorithm allreduce
   LASGD(1): --algorithm lasgd
   SGP: --algorithm sgp
-  DiLoCo(10): --algorithm localsgd --local-steps 10 --outer nesterov --outer-lr 0.7 --outer-momentum 0.5

@@ -4,7 +4,7 @@
     scripts/benchmark loop|allreduce|memory|overhead|checks|put    one part
 
 Run it in the activated environment (scripts/setup.sh) on an idle machine. Each part is a module of
-experiments/speed/benchmark and is launched with the environment's mpirun. The results go to results.csv in --output, and
+this package and is launched with the environment's mpirun. The results go to results.csv in --output, and
 every pair, the commands, the versions and the hardware go to log.jsonl. The exit code is 0 if everything was measured,
 even if a target was missed.
 """
