@@ -15,6 +15,7 @@ from experiments.speed.benchmark import workbench
 from experiments.speed.benchmark.main import PACKAGE
 
 pytest.importorskip("horovod.torch")
+pytestmark = pytest.mark.slow
 SCRIPTS = ROOT / "scripts"
 STATISTICS = ("median", "ci_low", "ci_high", "min", "max")
 

@@ -68,7 +68,7 @@ LAUNCHES = launches()
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
     """Returns a directory that looks like the checkout, but has its own runs/ and its own `pushreduce`."""
-    for name in ("src", "scripts", "hostfiles", "experiments"):
+    for name in ("src", "scripts", "hostfiles", "experiments", "examples"):
         (tmp_path / name).symlink_to(ROOT / name)
     (tmp_path / ".venv").symlink_to(sys.prefix)  # whichever environment this test runs in
     # The installed command names its interpreter by path, so it would bypass the warm start.
@@ -116,6 +116,7 @@ def test_a_command_runs_once():
     assert len(commands) == len(set(commands)) >= 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commands", [block for _, block in LAUNCHES], ids=[name for name, _ in LAUNCHES])
 @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
 def test_commands_work_as_written(commands: str, checkout: Path):
@@ -142,6 +143,7 @@ def test_training_options_are_valid(document: Path, monkeypatch: pytest.MonkeyPa
             command_line.parse(options.split())
 
 
+@pytest.mark.slow
 def test_the_plan_prints_the_documented_recommendation(checkout: Path):
     texts = "\n".join(document.read_text() for document in DOCUMENTS)
     (shown,) = re.findall(r"```text\n(- .*?)```", texts, flags=re.DOTALL)
@@ -151,6 +153,31 @@ def test_the_plan_prints_the_documented_recommendation(checkout: Path):
         assert (checkout / name).stat().st_size > 0
 
 
+def test_the_example_of_the_readme_trains(checkout: Path):
+    (example,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), flags=re.DOTALL)
+    (checkout / "mine.py").write_text(f"""
+import torch
+
+torch.manual_seed(0)
+model, inputs = torch.nn.Linear(4, 1), torch.randn(8, 4)
+
+def evaluate(model):
+    return -model(inputs).square().mean()
+
+def train(model, optimizer):
+    for _ in range(20):
+        optimizer.zero_grad()
+        (-evaluate(model)).backward()
+        optimizer.step()
+
+before = evaluate(model)
+{example}
+assert accuracy > before
+""")
+    run("mpirun -np 2 python mine.py", checkout)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("num_ranks", [1, 2])
 def test_the_example_trains(num_ranks: int, checkout: Path):
     example = the_only("script")
@@ -183,6 +210,14 @@ def test_named_files_commands_and_options_exist(document: Path):
                 assert options <= visible_options(parser_of(name)), line
 
 
+def test_the_documented_experiments_exist():
+    """Covers the commands of the experiments, which take too long to run."""
+    text = "\n".join(page.read_text() for page in [*DOCUMENTS, *ROOT.glob("experiments/**/*.md")])
+    files = [f"{name.replace('.', '/')}.py" for name in re.findall(r"-m (experiments[\w.]+\w)", text)]
+    files += re.findall(r"[ `](experiments/[\w./]+\w)", text)
+    assert [name for name in files if not (ROOT / name).exists()] == []
+
+
 def visible_options(parser: argparse.ArgumentParser) -> set[str]:
     """Returns the options that the help of a command and of its subcommands lists."""
     options = set()
@@ -210,6 +245,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.slow
 def test_the_site_lists_every_option_of_every_command(site: Path):
     sections = re.split(r'<h2 id="([\w-]+)"', (site / "docs" / "commands" / "index.html").read_text())
     section_of = dict(zip(sections[1::2], sections[2::2], strict=True))
@@ -219,11 +255,13 @@ def test_the_site_lists_every_option_of_every_command(site: Path):
         assert f"| `pushreduce {name}` |" in (ROOT / "docs" / "commands.md").read_text()
 
 
+@pytest.mark.slow
 def test_the_site_documents_the_public_api(site: Path):
     page = (site / "docs" / "api" / "index.html").read_text()
     assert [name for name in pushreduce.__all__ if f"pushreduce.{name}" not in page] == []
 
 
+@pytest.mark.slow
 def test_the_site_loads_nothing_from_the_network(site: Path):
     remote = re.compile(r'<(?:script|img|link)\b[^>]*\b(?:src|href)="((?:https?:)?//[^"]*)')
     pages = list(site.rglob("*.html"))

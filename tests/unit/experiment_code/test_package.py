@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from experiments.harness.checkout import EXPERIMENTS, ROOT
 
 FILES = sorted(EXPERIMENTS.rglob("*.py"))
@@ -24,6 +26,7 @@ def imported_names(path: Path) -> set[str]:
     return names
 
 
+@pytest.mark.slow
 def test_every_module_can_be_imported() -> None:
     """Experiments are run rarely, so a name that was removed from pushreduce would otherwise go unnoticed."""
     modules = [

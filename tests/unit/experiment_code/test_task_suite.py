@@ -20,6 +20,7 @@ def settings_of(task, rule):
     return parse(["--settings", str(HERE / "tasks" / TASKS[task].settings), *words])
 
 
+@pytest.mark.slow
 def test_every_run_has_valid_settings_and_the_learning_rate_of_its_task():
     for task, rule, seed in planned_runs():
         if seed == 0 and (settings := settings_of(task, rule)) and rule != UNTRAINED:

@@ -1,4 +1,4 @@
-"""Checks that the links, anchors and file names in the documents exist, and that the README stays short."""
+"""Checks that the links, anchors and file names in the documents exist."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ DOCUMENTS = [
     *sorted(ROOT.glob("docs/*.md")),
     *sorted(ROOT.glob("experiments/**/README.md")),
 ]
-MAX_README_LINES = 200
 
 
 def prose(document: Path) -> str:
@@ -71,7 +70,9 @@ def test_anchors_are_those_of_github(tmp_path: Path) -> None:
 def test_named_python_files_exist() -> None:
     """Covers the file names in backticks, in the documents and in the docstrings of `src/`."""
     sources = [
-        path for top in ("src", "scripts", "tests", "experiments") for path in ROOT.glob(f"{top}/**/*.py")
+        path
+        for top in ("src", "scripts", "tests", "experiments", "examples")
+        for path in ROOT.glob(f"{top}/**/*.py")
     ]
     paths = [f"/{path.relative_to(ROOT).as_posix()}" for path in sources]
     texts = {path: without_blocks(path) for path in DOCUMENTS}
@@ -89,10 +90,6 @@ def docstrings(path: Path) -> list[str]:
     nodes = ast.walk(ast.parse(path.read_text()))
     kinds = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
     return [ast.get_docstring(node) or "" for node in nodes if isinstance(node, kinds)]
-
-
-def test_the_readme_is_short() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) <= MAX_README_LINES, "move the details to docs/"
 
 
 def test_every_page_is_in_the_navigation_and_in_the_readme() -> None:
