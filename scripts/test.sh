@@ -5,7 +5,7 @@
 #   scripts/test.sh --fast      runs the checks that fail most often, in about three minutes: formatting, types, import rules,
 #                               the unit and simulated tests that are not slow, and tests on two real ranks
 #   scripts/test.sh --mpi all   builds and tests mpich, openmpi and the system's MPI if there is one, each in its own
-#                               environment, and writes the log to experiments/mpi_matrix/
+#                               environment, and writes the log to runs/mpi_matrix/
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=scripts/environment.sh
@@ -19,8 +19,8 @@ case "${*:-}" in
   "") ;;
   --fast) fast=yes ;;
   "--mpi all" | --mpi=all)
-    mkdir -p experiments/mpi_matrix
-    log=experiments/mpi_matrix/$(date +%Y-%m-%d).log
+    mkdir -p runs/mpi_matrix
+    log=runs/mpi_matrix/$(date +%Y-%m-%d).log
     first_mpi=$(cat .venv/mpi 2>/dev/null || true)
     mpis=(mpich openmpi)
     (PATH=$(path_without_environments) && command -v mpicxx && command -v mpirun) >/dev/null && mpis+=(system)

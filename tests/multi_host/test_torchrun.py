@@ -12,7 +12,7 @@ from emulated import IMPATIENT_TRAIN, ROOT, python, warm_launcher
 from linked_environment import build_wheel, copy_sources, install
 from tiny_pretrained import save_model
 
-from experiments.backends.elastic import ElasticJob
+from experiments.reliability.elastic import ElasticJob
 
 
 def documented(document: str, kind: str) -> list[str]:

@@ -61,7 +61,7 @@ def test_an_algorithm_is_named_only_in_its_package_and_the_registry(name: str) -
     elsewhere = [
         path
         for path in MODULES
-        if not relative(path).startswith((f"algorithms/{folder}/", "experiments/benchmark", "_compat/"))
+        if not relative(path).startswith((f"algorithms/{folder}/", "experiments/speed/benchmark", "_compat/"))
     ]
     naming = {relative(path) for path in elsewhere if {name, folder} & words_in_code(path)}
     if name in pushreduce.__all__:  # Horovod's function has the name of an algorithm

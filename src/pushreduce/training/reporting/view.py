@@ -29,7 +29,7 @@ from pushreduce.workloads.interface import Samples
 logger = logging.getLogger(__name__)
 
 CONSENSUS_DISTANCE_LIMIT = 4.0
-"""The consensus distance, in updates, above which a run warns. See experiments/consensus_distance for the evidence."""
+"""The consensus distance, in updates, above which a run warns. See experiments/fashion_mnist for the evidence."""
 # Steps are displayed in batches, because code that runs once per step finds the CPU caches cold.
 _INTERVAL_SECONDS = 0.1
 _NUM_RECENT_STEPS = 10
