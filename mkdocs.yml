@@ -26,6 +26,7 @@ nav:
   - Reference:
       - Commands: docs/commands.md
       - Python API: docs/api.md
+      - Patches: docs/patches.md
       - Compatibility: docs/compatibility.md
       - Changelog: CHANGELOG.md
   - Development:

@@ -53,8 +53,9 @@ def main() -> None:
 
     def count(owner: Any, method: str, **signs: int) -> None:
         """Adds the time inside a method to some accounts, and subtracts it from others."""
-        if (original := getattr(owner, method, None)) is None:
+        if owner is None:  # The algorithm has no such check.
             return
+        original = getattr(owner, method)
 
         def timed(*given: Any) -> Any:
             start = time.thread_time()
@@ -67,9 +68,9 @@ def main() -> None:
     count(optimizer, "step", checks=1)
     count(worker.algorithm, "step", checks=-1)
     count(worker, "average_gradients", checks=1, compute=-1)
-    count(worker.algorithm, "average_gradients", checks=-1)
+    count(worker.early_average, "average_gradients", checks=-1)
     count(worker.drift, "before_update", checks=1)
-    for method in ("_post_vote", "_sample", "_scale", "_gradients", "_missing"):
+    for method in ("_post_control", "_sample", "_scale", "_gradients"):
         count(worker.early_average, method, checks=1)
     for method in ("have_changed", "layout"):
         count(getattr(worker.early_average, "_buffers", None), method, checks=1)
