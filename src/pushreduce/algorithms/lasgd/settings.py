@@ -10,7 +10,8 @@ from pushreduce.settings.section import Alias, SettingsError, SharedName
 
 MANY_WORKERS, POINT_OF_MANY, MAX_MOMENTUM = 16, 0.65, 0.9
 """With at least MANY_WORKERS workers and Nesterov momentum up to MAX_MOMENTUM, the gradient point POINT_OF_MANY was
-more accurate than the paper's (experiments/screening). Plain momentum and Adam do not look ahead, and do worse with it.
+more accurate than the paper's (experiments/fashion_mnist has 32 workers). Plain momentum and Adam do not look ahead,
+and do worse with it.
 """
 
 

@@ -57,8 +57,8 @@ class SGPSettings(WireSettings):
         """The number of rounds that the mailbox holds, which is just enough for workers in the same round.
 
         A worker that is ahead has to wait before it sends. With more slots, its message would compete for the links
-        with messages that other workers are waiting for, and the workers would drift apart. SGP then takes 1.25 to 1.5
-        times as long if the links are the bottleneck (experiments/simulated_cluster).
+        with messages that other workers are waiting for, and the workers would drift apart. SGP is then slower
+        if the links are the bottleneck.
         """
         return 2 if self.tau > 0 else 1
 

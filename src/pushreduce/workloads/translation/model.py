@@ -223,7 +223,7 @@ class Transformer(nn.Module):
 
         Otherwise the model learns where to attend only once the values are meaningful, and vice versa. Every sublayer
         is therefore scaled down to add little to its input, except for the cross-attention, whose output projection
-        reverses its value projection. The factors were found by experiment (experiments/translation/algorithms).
+        reverses its value projection. The factors were found by experiment.
         """
         self.embedding.weight.mul_(0.5)
         for layer in cast(list[EncoderLayer | DecoderLayer], [*self.encoder, *self.decoder]):

@@ -9,8 +9,8 @@ when they are complete. A flush also waits for everything that is in flight to i
 after the previous message to the same receiver is published, and other counters are normally set between puts.
 
 All traffic between two hosts goes through one connection in order, so a rank's reply to a flush waits behind the data
-that this rank is sending. Messages are therefore sent in parts, a few at a time, which makes D-PSGD 15 % faster on a
-slow network (see experiments/speed/networks). `SendWindow` keeps enough parts in flight to fill a long round trip.
+that this rank is sending. Messages are therefore sent in parts, a few at a time, which makes D-PSGD faster on a
+slow network. `SendWindow` keeps enough parts in flight to fill a long round trip.
 """
 
 from __future__ import annotations
