@@ -4,7 +4,7 @@
 #   pip install --no-deps --no-build-isolation -e .
 #   pushreduce install-horovod
 #
-# The last command builds Horovod for this PyTorch and MPI, which takes 3 to 6 minutes.
+# The last command builds Horovod for this PyTorch and MPI, which takes several minutes.
 # All Python packages and their versions come from requirements.txt.
 name: pushreduce
 channels:

@@ -79,10 +79,20 @@ def test_every_optional_module_is_in_its_extra() -> None:
 
 def test_the_horovod_build_uses_the_projects_versions() -> None:
     major, minor = target.OLDEST_TORCH
-    torch = f"torch>={major}.{minor},<{target.FIRST_UNSUPPORTED_TORCH}"
-    for requirement in map(Requirement, [torch, *target.SHARED_REQUIREMENTS]):
+    torch = bounds()["torch"].specifier
+    assert torch.contains(f"{major}.{minor}")  # The torch backend also accepts older versions.
+    assert f"<{target.FIRST_UNSUPPORTED_TORCH}" in map(str, torch)
+    for requirement in map(Requirement, target.SHARED_REQUIREMENTS):
         assert requirement == bounds()[requirement.name]
     assert set(wheel.PYTHON_BUILD_TOOLS) <= {f"{name}=={version}" for name, version in pinned().items()}
+
+
+def test_the_manual_states_the_oldest_and_the_pinned_versions() -> None:
+    page = (ROOT / "docs" / "install.md").read_text()
+    declared = {"torch": bounds()["torch"]} | bounds("vision") | bounds("lightning") | bounds("transformers")
+    for name, requirement in declared.items():
+        (oldest,) = (part.version for part in requirement.specifier if part.operator == ">=")
+        assert f"| {name} | {oldest} | {pinned()[name]} |" in page
 
 
 def test_wheel_and_source_hold_the_package_only(tmp_path: Path) -> None:

@@ -1,0 +1,77 @@
+#!/usr/bin/env bash
+# Tests the oldest versions of PyTorch and the trainers that pyproject.toml allows.
+#
+#   scripts/test_lower_bounds.sh [--install-only] [NAME==VERSION ...]
+#
+# NAME==VERSION   tries this version instead of the lower bound, for example torch==2.11.0 torchvision==0.26.0
+# --install-only  creates or updates the environment, and runs no tests
+#
+# The tests use the torch.distributed backend, so they need neither Horovod nor MPI. The environment is .venv-lower-bounds.
+# It needs Python 3.11 or newer (set PYTHON to choose one) and about 8 GB of disk space, and it is kept for the next run.
+set -euo pipefail
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+# shellcheck source=scripts/environment.sh
+source "$root/scripts/environment.sh"
+cd "$root"
+
+venv=$root/.venv-lower-bounds python=${PYTHON:-python3} install_only='' chosen=()
+for argument in "$@"; do
+  case $argument in
+    --install-only) install_only=yes ;;
+    -h | --help) print_help scripts/test_lower_bounds.sh; exit ;;
+    [a-z]*==[0-9]*) chosen+=("$argument") ;;
+    *) refuse "unknown argument $argument; see scripts/test_lower_bounds.sh --help" ;;
+  esac
+done
+PATH=$(path_without_environments)
+"$python" -c 'import tomllib' 2>/dev/null || refuse "$python is not Python 3.11 or newer; set PYTHON to one that is"
+[ -x "$venv/bin/pip" ] || "$python" -m venv "$venv"
+enter_environment "$venv"
+export PYTHONPATH=$root/src OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1
+
+python - "${chosen[@]}" >"$venv/requirements.txt" <<'PYTHON'
+import re, sys, tomllib
+from pathlib import Path
+
+project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
+declared = sum(project["optional-dependencies"].values(), project["dependencies"])
+lower_bounds = dict(re.match(r"(.+?)>=([^,]+)", each).groups() for each in declared)
+pins = dict(re.findall(r"^([\w-]+)==(\S+)", Path("requirements.txt").read_text(), re.MULTILINE))
+
+# The other dependencies keep their usual pins, so that a failure points to one of the old packages.
+others = [each.partition(">=")[0] for each in project["dependencies"]]
+versions = {name: pins[name] for name in [*others, "pytest", "pytest-timeout", "hypothesis"]}
+for name in ("torch", "torchvision", "lightning", "transformers", "accelerate", "peft"):
+    versions[name] = lower_bounds[name]
+versions["trl"] = "1.0.0"  # pushreduce does not depend on TRL. This release accepts the old trainers.
+versions.update(each.split("==") for each in sys.argv[1:])
+print(*(f"{name}=={version}" for name, version in versions.items()), sep="\n")
+PYTHON
+echo "Installing into $venv"
+python -m pip install --quiet --no-compile -r "$venv/requirements.txt"
+[ -z "$install_only" ] || exit 0
+
+# pip has compiled nothing, so Python should keep what it compiles.
+unset PYTHONDONTWRITEBYTECODE
+# Without this, Transformers 5.6 cannot resume on several CPU ranks, not even under DDP.
+export ACCELERATE_TORCH_DEVICE=cpu CUDA_VISIBLE_DEVICES=''
+
+failed=()
+#   part NAME COMMAND...
+part() {
+  echo "== $1"
+  timeout --foreground --kill-after 30 1200 "${@:2}" || failed+=("$1")
+}
+pytest=(python -m pytest -q --tb=short)
+on_two_ranks=(torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2)
+
+part "the algorithms against their oracles" "${on_two_ranks[@]}" -m pushreduce self-test
+part "fine-tuning, Muon and compression" "${pytest[@]}" \
+  tests/unit/training/test_muon.py tests/unit/workloads/fine_tuning tests/unit/compression/test_compressors.py
+part "the comparisons with DDP" "${pytest[@]}" tests/conformance -k torch-2
+# The conftest.py of that folder skips all tests if there is no mpirun.
+part "the examples" "${pytest[@]}" --noconftest tests/end_to_end/test_examples.py -k torchrun
+
+python -m pip list --format freeze | grep -E '^(torch|torchvision|lightning|transformers|accelerate|peft|trl)=='
+[ ${#failed[@]} = 0 ] || fail "these parts failed:$(printf '\n  %s' "${failed[@]}")"
+echo "All parts passed."
