@@ -60,6 +60,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.sgp": {"algorithms.sgp.algorithm": "SGP", "algorithms.sgp": "ROOM=SPEC"},
     "algorithms.tally": {"algorithms.components.control_counters": "Tally=ControlCounters"},
     "algorithms.waiting": {"algorithms.base.waiting": "Questions=PollSchedule"},
+    "cli.emulate": {"cluster.emulated.operations": "describe"},
     "cluster.emulated.fair_links": {"cluster.emulated.link_commands": "commands=fair_link_commands"},
     "cluster.emulated.packet_loss": {"cluster.emulated.link_commands": "commands=packet_loss_commands"},
     "command_line": {"_compat.adapters.settings": "parse"},
