@@ -80,6 +80,8 @@ _importer.install()
 
 
 def __getattr__(name: str) -> Any:
+    if name == "integrations":  # Scripts reach its modules as attributes, without importing them.
+        return import_module(f"pushreduce.{name}")
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     paths = "engine.process", "engine.optimizer", "integrations.horovod_style"

@@ -43,9 +43,8 @@ def install(target: str, replacement: Callable[..., Any]) -> None:
 
     @functools.wraps(original)
     def patched(*arguments: Any, **keywords: Any) -> Any:
-        if (
-            _installed.get(target) is not patched
-        ):  # It was undone, but another library has kept or wrapped it.
+        # Another library may have kept or wrapped a patch that has since been undone.
+        if _installed.get(target) is not patched:
             return original(*arguments, **keywords)
         return replacement(original, *arguments, **keywords)
 

@@ -117,3 +117,13 @@ def test_nothing_else_in_the_package_uses_a_removed_module() -> None:
 @every_release
 def test_the_stored_files_are_small(release: str) -> None:
     assert sum(path.stat().st_size for path in (RELEASES / release).rglob("*.*")) < 1_000_000
+
+
+def test_moved_modules_remain_attributes_of_their_packages(tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(
+        "import pushreduce\n"
+        "assert pushreduce.DistributedOptimizer is pushreduce.integrations.optimizer.DistributedOptimizer\n"
+        "assert pushreduce.integrations.worker.state.KEY == 'pushreduce'\n"
+    )
+    finished = run_command(python("program.py"), cwd=tmp_path)
+    assert finished.exit_code == 0, finished.output

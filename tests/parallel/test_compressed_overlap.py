@@ -13,7 +13,7 @@ pytestmark = pytest.mark.real
 
 def train(communicator, event, *, may_overlap):
     """Returns the weights and residuals, and for each step whether a bucket left before its backward pass ended."""
-    rank, model, messages, overlaps = communicator.rank, network(), [], []
+    rank, model, messages, overlaps, saved = communicator.rank, network(), [], [], []
     optimizer = wrap(communicator, model, compression="2bit")
     stats, scaler = optimizer.algorithm.stats, torch.amp.GradScaler("cpu", enabled=event == "loss scaling")
     model[0].weight.register_hook(lambda _: messages.append(stats.messages))
@@ -29,28 +29,38 @@ def train(communicator, event, *, may_overlap):
         optimizer.zero_grad()
         if event == "accumulation" or now == "second pass" or (now == "second pass on one" and rank == 0):
             backward(8)
-        backward(step)
+        backward(step, float("nan") if now in ("cleaned", "cleared") and rank == 0 else 1.0)
         overlaps.append(messages[-1] > before)
         if event == "clipping":
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
+        if event == "cleaned":
+            for parameter in model.parameters():
+                parameter.grad.data.nan_to_num_()
+        if now == "cleared" and rank == 0:
+            optimizer.zero_grad(set_to_none=False)
+        if now == "one element" and rank == 0:
+            model[3].weight.grad.data[-1, -1] *= -1
+        if now == "saved":
+            saved = [each.clone() for each in optimizer.state_dict()["pushreduce"]["own"]["rests"].values()]
         if now == "drain":
             optimizer.finish()
         scaler.step(optimizer, num_samples=1 + rank * (now == "unequal batches"))
         scaler.update()
-    if event == "dropped batch":
+    if event == "last pass on one" and rank == 0:
         backward(9)
     optimizer.finish()
     residuals = optimizer.state_dict()["pushreduce"]["own"]["rests"].values()
     optimizer.close()
-    return [each.detach().clone() for each in (*model.parameters(), *residuals)], overlaps
+    return [each.detach().clone() for each in (*model.parameters(), *residuals, *saved)], overlaps
 
 
 @pytest.mark.parametrize(
     ("event", "overlapping_steps"),
     [
-        *((each, [1, 2, 3]) for each in ("none", "clipping", "dropped batch", "second pass", "drain")),
-        *((each, [1, 2]) for each in ("second pass on one", "unequal batches", "fewer steps")),
-        *((each, []) for each in ("accumulation", "loss scaling")),
+        *((each, [1, 2, 3]) for each in ("none", "clipping", "fewer steps", "saved", "last pass on one")),
+        *((each, [1, 2]) for each in ("second pass", "second pass on one", "unequal batches", "drain")),
+        *((each, [1, 2]) for each in ("dropped batch", "cleaned", "cleared", "one element")),
+        *((each, [1]) for each in ("accumulation", "loss scaling")),
     ],
 )
 def test_overlapping_gives_the_result_of_sending_in_step(ranks, event, overlapping_steps):

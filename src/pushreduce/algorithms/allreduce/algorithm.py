@@ -46,8 +46,10 @@ from pushreduce.algorithms.allreduce.control_messages import (
     ControlMessages,
     Round,
     Vote,
+    batch_sizes,
     irregularity,
     is_regular,
+    needs_own_gradients,
     samples_differ,
     with_sample,
 )
@@ -134,9 +136,8 @@ class AllReduceSGD(Algorithm):
         self._round = 0
         self._own_sums: dict[int, torch.Tensor] = {}
         """`_sum_of_own()` of the last two steps, for accelerators, where a non-finite value is detected a step late."""
-        self.averages_early = self.is_on_trial = False
+        self.averages_early = self.sends_tentatively = False
         self.is_averaged = self._mean_is_outdated = self._have_diverged = False
-        self._num_trial_passes = 0
         self._placed: list[tuple[int, int]] = []
         self._placed_sample = torch.empty(0, device="cpu")
         self._votes_late = self.parameters.device.type == "cuda"
@@ -158,11 +159,11 @@ class AllReduceSGD(Algorithm):
 
     @contextmanager
     def accumulating(self) -> Iterator[None]:
-        self._accumulating = True
+        before, self._accumulating = self._accumulating, True
         try:
             yield
         finally:
-            self._accumulating = False
+            self._accumulating = before
 
     def _step(self, num_samples: int) -> None:
         if self.communicator.size == 1:  # The rank's gradients are already the mean.
@@ -176,10 +177,9 @@ class AllReduceSGD(Algorithm):
         if num_samples > 0 and not own.holds_mean and not self._weights_before_sending:
             self._post_gradients()
         agreed = self._read(messages)
-        self._copy_changed_buffers(
-            agreed.votes
-        )  # After the update, a broadcast would wait for a GPU to compute it.
-        if own.holds_mean and self._needs_own_gradients(agreed.votes):
+        # After the update, a broadcast would wait for a GPU to compute it.
+        self._copy_changed_buffers(agreed.votes)
+        if own.holds_mean and needs_own_gradients(agreed.votes):
             self._take_back_mean(agreed.votes)
         if any(each.averages for each in agreed.votes):  # Those ranks will send again in their own step().
             self._discard_round()
@@ -250,7 +250,7 @@ class AllReduceSGD(Algorithm):
         # `_timed` is too slow for code that runs once per parameter and step.
         clock = self.communicator.clock
         start = clock.now()
-        self._buckets.add(index)
+        self._buckets.add(index, is_tentative=self.sends_tentatively)
         if self.device_timer is None:  # A GPU keeps computing meanwhile.
             self.stats.communication_seconds += clock.now() - start
 
@@ -263,10 +263,10 @@ class AllReduceSGD(Algorithm):
         self._own_counters = [*counts, *self._contributions.own(num_samples)]
         if not self._acts_like_ddp:
             return self._post_control(None)
-        is_unweighted = self._weights_before_sending and not own.averages and self._buckets.is_in_flight
         self._own_vote = own._replace(
             learning_rates=sum(float(group["lr"]) for group in self.optimizer.param_groups),
-            sent_too_early=self._buckets.changed() is not None or is_unweighted,
+            sent_too_early=self._buckets.changed() is not None,
+            sent_tentatively=self.sends_tentatively and self._buckets.is_in_flight,
         )
         return self._post_control(self._own_vote)
 
@@ -292,25 +292,17 @@ class AllReduceSGD(Algorithm):
             )
         if cause := irregularity(agreed.votes) or cause:
             self._stop_averaging_early(cause)
-        if (
-            any(each.holds_mean for each in votes)
-            and not is_regular(agreed.votes)
-            and self._buckets.compressors
-        ):
-            self.averages_early = (
-                False  # Sending every gradient twice would cost more than the overlap saves.
-            )
-            if not self._needs_own_gradients(agreed.votes):
-                self._buckets.keep_residuals()  # The step continues from the early mean.
-        if any(each.sent_too_early for each in votes):
+        # A compressed gradient that has left during `backward()` lacks the weight of its batch.
+        lacks_weight = len(batch_sizes(votes)) > 1 and any(each.sent_tentatively for each in votes)
+        if lacks_weight or any(each.sent_too_early for each in votes):
+            self.sends_tentatively = False  # Sending gradients twice would cost more than the overlap saves.
             self._discard_round()
         return agreed
 
     def _discard_round(self) -> None:
         """Completes the all-reduces that any rank may have started, and ignores their means."""
-        self._post_gradients()
         with self._timed("blocked_seconds"):
-            self._buckets.receive(self._wait)
+            self._buckets.discard(self._wait)
 
     def _post_gradients(self) -> None:
         with self._timed("communication_seconds"):
@@ -335,13 +327,6 @@ class AllReduceSGD(Algorithm):
         if self._acts_like_ddp:
             for group, learning_rate in zip(groups, own_learning_rates, strict=True):
                 group["lr"] = learning_rate
-        if agreed.samples > 0:
-            if self.is_on_trial:
-                self.is_on_trial = False
-                are_equal = len({round(each.num_samples) for each in votes}) == 1
-                self.averages_early = are_equal and all(each.passes_trial for each in votes)
-            self._buckets.keep_residuals()
-            self._buckets.may_send_again = self.averages_early
         rates_differ = agreed.samples > 0 and len({each.learning_rates for each in votes}) > 1
         with self._contributions.at_mean_rates(agreed.contributions) if rates_differ else nullcontext():
             self._end_round(num_samples, agreed.samples, stop_wanted=agreed.num_stopping > 0)
@@ -352,7 +337,7 @@ class AllReduceSGD(Algorithm):
 
     def _weight_by_samples(self, agreed: Round, num_samples: int) -> Round:
         """Weights unequal batches before they are compressed, because a later correction would be uncompressed."""
-        sizes = {round(each.num_samples) for each in agreed.votes} - {0}
+        sizes = batch_sizes(agreed.votes)
         if not self._weights_before_sending or len(sizes) < 2 or agreed.loss_divisors > 0:
             return agreed
         self._loss_divisor = max(sizes)
@@ -433,11 +418,19 @@ class AllReduceSGD(Algorithm):
     # -- averaging at the end of backward(), as DDP does: see `EarlyAverage` ---------------------------------------
 
     def after_accumulating(self, index: int) -> None:
-        if self.averages_early and not self.is_averaged:
+        gradient = self._trainable[index].grad
+        # Before and after training, a rank may compute gradients that no step follows.
+        is_tentative = (
+            self.sends_tentatively
+            and self._unfinished.has_steps
+            and gradient is not None
+            and not gradient.is_sparse
+        )
+        if is_tentative or (self.averages_early and not self.is_averaged):
             try:
                 self._send_early(index)
             except RankEndedError:  # See `average_gradients`.
-                self.averages_early = False
+                self.averages_early = self.sends_tentatively = False
 
     def average_gradients(self) -> None:
         if not self.averages_early:
@@ -447,7 +440,6 @@ class AllReduceSGD(Algorithm):
             self.refuse_moved_parameters()
         self._algorithm_group.begin_step(self)
         try:
-            self._loss_divisor = 0
             messages = self._begin_round(Vote(averages=1), 1)
             self._post_gradients()
             agreed = self._read(messages)
@@ -460,18 +452,14 @@ class AllReduceSGD(Algorithm):
             return
         self._place_means(agreed, 1)
         self.is_averaged = True
-        self._remember_gradients()
-
-    def after_trial_pass(self) -> None:
-        self._num_trial_passes += 1
-        if not any(each.is_sparse for each in self._gradients()):  # The sample would miss their edits.
-            self._remember_gradients()
+        self._placed, self._placed_sample = versions_of(self._gradients()), self._sample()
 
     def before_accumulating(self) -> bool:
         if not self.is_averaged:
             return False
         self.is_averaged = False
-        if not self._gradients_are_as_remembered():
+        is_same = versions_of(self._gradients()) == self._placed
+        if not is_same or not torch.equal(self._sample(), self._placed_sample):
             self._own = []
             return False  # The loop has cleared or changed the mean, and continues from that value.
         # Continuing from this rank's own gradient keeps it available in case this step needs a different weighting.
@@ -491,27 +479,17 @@ class AllReduceSGD(Algorithm):
             holds_mean=holds_mean,
             changed_buffers=self._buffers.have_changed(),
             buffer_layout=self._buffers.layout(),
-            passes_trial=self.is_on_trial
-            and self._num_trial_passes == 1
-            and self._gradients_are_as_remembered(),
         )
         previous, self._previous_sample = self._previous_sample, None
         if holds_mean and not self._votes_late:
             return self._with_current_sample(own)
         return with_sample(own, previous.wait()) if holds_mean and previous is not None else own
 
-    def _needs_own_gradients(self, votes: list[Vote]) -> bool:
-        """Returns whether the ranks give up the early mean. If all hold it, keeping it keeps the loop's edits."""
-        if is_regular(votes) or not (irregularity(votes) or self._buckets.compressors):
-            return False
-        some_lack_it = any(each.averages or (each.num_samples and not each.holds_mean) for each in votes)
-        return some_lack_it or not any(each.is_edited for each in votes)
-
     def _take_back_mean(self, votes: list[Vote]) -> None:
         if (scale := self._scale()) is None:
             raise UsageError(
-                f"{irregularity(votes) or 'only some ranks averaged in backward()'}, and the mean gradient was edited "
-                "before that was known: put backward() inside `with optimizer.no_sync():`"
+                f"{irregularity(votes)}, and the mean gradient was edited before that was known: put "
+                "backward() inside `with optimizer.no_sync():`"
             )
         self._restore_own(scale=scale)
 
@@ -523,7 +501,7 @@ class AllReduceSGD(Algorithm):
         self._own = []
 
     def _stop_averaging_early(self, cause: str) -> None:
-        if self.averages_early and self._compression.is_none and self.communicator.rank == 0:
+        if self.averages_early and self.communicator.rank == 0:
             logger.warning(
                 "%s, so gradients are averaged in step() from now on: code before step(), such as clipping, sees "
                 "each rank's own gradients; put an extra backward pass inside optimizer.no_sync(), or give "
@@ -551,14 +529,6 @@ class AllReduceSGD(Algorithm):
 
     def _gradients(self) -> list[torch.Tensor]:
         return [parameter.grad for parameter in self._trainable if parameter.grad is not None]
-
-    def _remember_gradients(self) -> None:
-        self._placed, self._placed_sample = versions_of(self._gradients()), self._sample()
-
-    def _gradients_are_as_remembered(self) -> bool:
-        return versions_of(self._gradients()) == self._placed and torch.equal(
-            self._sample(), self._placed_sample
-        )
 
     def _sample(self) -> torch.Tensor:
         """Returns a few thousand elements of the gradients, which reveal edits by `GradScaler.unscale_` or `.data`."""
@@ -610,8 +580,8 @@ class AllReduceSGD(Algorithm):
 
     @property
     def is_in_flight(self) -> bool:
-        """Whether gradients have been sent for which `step()` has not been called yet."""
-        return bool(self._buckets.ready) or self._buckets.is_in_flight
+        """Whether gradients have been sent for which `step()` has not been called yet. Tentative ones do not count."""
+        return not self.sends_tentatively and (bool(self._buckets.ready) or self._buckets.is_in_flight)
 
     def refuse_in_flight(self) -> None:
         if self.is_in_flight:
@@ -629,7 +599,6 @@ class AllReduceSGD(Algorithm):
         """Restores the residuals, whichever format has left them. An empty state resets them."""
         compressors, others = self._buckets.compressors, dict(state.get("rests", {}))
         own = {i: others.pop(i) for each in compressors for i in each.feedback.residuals if i in others}
-        self._buckets.keep_residuals()
         load_states(compressors, {**state, "rests": own})
         self._leftovers.restore(others)
 
@@ -646,12 +615,12 @@ class AllReduceSGD(Algorithm):
 class DropInAllReduce(AllReduceSGD, EarlyAverage):
     """`AllReduceSGD` for a caller that reports the backward passes, so that they return the mean as under DDP.
 
-    A residual must not come from a scaled gradient, and compression must not multiply the messages of a loop that
-    accumulates. Compressed gradients are therefore sent during `backward()` only if the first step shows that the loop
-    does neither. That takes one more model size, with which a discarded message's residual is restored.
+    With compression, `.grad` keeps this rank's own gradient until `step()`, because the residual must come from the
+    gradient as the loop has left it. The buckets are sent tentatively during `backward()`. If the loop then changes a
+    gradient, all ranks restore their residuals from a copy and send again, and from then on send in `step()` only.
     """
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
         self.averages_early = self._acts_like_ddp and self._compression.is_none
-        self.is_on_trial = not (self._compression.is_none or self._compression.rank)
+        self.sends_tentatively = not (self._compression.is_none or self._compression.rank)

@@ -18,13 +18,16 @@ from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.algorithms.components.averaged_gradients import dense_gradient
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Communicator, Handle, dtype_of_sum
+from pushreduce.communication.interface.compressed_average import checksum
 from pushreduce.compression.compressors import Compressor, compressor_for, states_of
 from pushreduce.compression.error_feedback import ErrorFeedback, Tensors
 from pushreduce.compression.setting import Compression
 
 Wait = Callable[[Handle], torch.Tensor]
 _MAX_CHANGED_ROUNDS, _NUM_SAMPLED_ELEMENTS = 2, 1024
+_CPU_PIECE, _GPU_PIECE = 1 << 17, 1 << 23
+"""The elements per checksum. Small pieces stay in a CPU's cache, and large ones save a GPU's kernel launches."""
 _LARGE = 0.1
 """The fraction of the mean parameter size from which a gradient is compressed. The smaller ones,
 such as biases, are less than a tenth of the model together, and their scales may differ widely within one block.
@@ -56,6 +59,9 @@ class Bucket:
         self._buffers: list[torch.Tensor] = []
         self._sent: list[tuple[torch.Tensor | None, int]] = []
         self._sent_sample = _sample_of(None)
+        self._sent_checksums: torch.Tensor | None = None
+        self.earlier_state: dict[str, Any] = {}
+        """The compressor's state before the tentative message that is in flight."""
         self.handle: Handle | None = None
         self.num_ready = 0
         self.num_changed_rounds = 0
@@ -68,10 +74,20 @@ class Bucket:
             for each, (size, _, _) in zip(self.parameters, self._layouts, strict=True)
         )
 
-    def send(self) -> int:
-        """Starts averaging the gradients, with zeros for the missing ones. Returns the number of bytes."""
+    def send(self, *, is_tentative: bool = False) -> int:
+        """Starts averaging the gradients, with zeros for the missing ones. Returns the number of bytes.
+
+        Args:
+            is_tentative: whether the loop may yet change the gradients. The message can then be taken back.
+        """
         gradients = [None if each.grad is None else dense_gradient(each) for each in self.parameters]
         with torch.inference_mode(False), torch.no_grad():
+            self._sent_checksums = _checksums_of(gradients) if is_tentative else None
+            if is_tentative and self.compressor is not None:
+                state = self.compressor.state_dict()
+                self.earlier_state = state | {
+                    "rests": {i: each.clone() for i, each in state["rests"].items()}
+                }
             self.handle, num_bytes = self._start(gradients)
         self._sent = [(each, torch_private.version_of(each)) for each in gradients]
         self._sent_sample = _sample_of(gradients[0])
@@ -84,13 +100,18 @@ class Bucket:
                 return parameter
         if self._sent and not torch.equal(_sample_of(self._sent[0][0]), self._sent_sample):
             return self.parameters[0]
+        if self._sent_checksums is not None:
+            # This waits for a GPU, but the step is about to wait for the same gradients to cross the network.
+            checksums = _checksums_of([gradient for gradient, _ in self._sent])
+            if not torch.equal(checksums, self._sent_checksums):
+                return self.parameters[0]
         return None
 
     def receive(self, wait: Wait) -> list[torch.Tensor]:
         """Waits for the all-reduce, and returns one mean per parameter."""
         assert self.handle is not None
         mean = wait(self.handle)
-        self.handle, self._sent = None, []
+        self.handle, self._sent, self._sent_checksums, self.earlier_state = None, [], None, {}
         return self._views(mean.to(self._dtype))  # A compressor widens 16-bit types.
 
     def average_scaled(self, factor: float) -> Callable[[], list[torch.Tensor]]:
@@ -188,9 +209,6 @@ class GradientBuckets:
         self._bucket_of = {index: bucket for bucket in self._buckets for index in bucket.indices}
         self.ready: set[int] = set()
         """The indices of the parameters whose gradients have been added in this round."""
-        self.may_send_again = False
-        """Whether a compressed message may be discarded. Each then starts from the state at `keep_residuals`."""
-        self._kept: dict[Compressor, dict[str, Any]] = {}
 
     @property
     def is_in_flight(self) -> bool:
@@ -200,7 +218,7 @@ class GradientBuckets:
         """Returns whether all parameters still have the shapes, dtypes and device of the buckets."""
         return all(bucket.fits() for bucket in self._buckets)
 
-    def add(self, index: int) -> None:
+    def add(self, index: int, *, is_tentative: bool = False) -> None:
         """Notes that a parameter's gradient is ready, and sends its bucket if that is now full."""
         if index in self.ready:
             return
@@ -215,13 +233,13 @@ class GradientBuckets:
             and bucket.handle is None
             and bucket.fits()
         ):
-            self._send(bucket)
+            self._send(bucket, is_tentative)
 
-    def send_remaining(self) -> None:
+    def send_remaining(self, *, is_tentative: bool = False) -> None:
         """Sends the buckets that are not in flight yet."""
         for bucket in self._buckets:
             if bucket.handle is None:
-                self._send(bucket)
+                self._send(bucket, is_tentative)
 
     def changed(self) -> nn.Parameter | None:
         """Returns a parameter whose gradient has changed since it was sent, or None. Call it once per round."""
@@ -263,27 +281,24 @@ class GradientBuckets:
         waits = [bucket.average_scaled(factor) for bucket in self._buckets]
         return self._in_order([wait() for wait in waits])
 
-    def keep_residuals(self) -> None:
-        """Makes the compressors' current state final, because an update uses the last messages."""
-        self._kept.clear()
+    def discard(self, wait: Wait) -> None:
+        """Ends the round without using its means, and restores the residuals."""
+        self.send_remaining(is_tentative=bool(self.compressors))
+        kept = [(bucket.compressor, bucket.earlier_state) for bucket in self._buckets]
+        self.receive(wait)
+        for compressor, state in kept:
+            if compressor is not None:
+                compressor.load_state_dict(state)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the compressors' state, without the effect of messages that no update has used."""
+        """Returns the compressors' state, without the effect of tentative messages."""
         state = states_of(self.compressors)
-        for kept in self._kept.values():
-            state["rests"] |= kept["rests"]
+        for bucket in self._buckets:
+            state["rests"] |= bucket.earlier_state.get("rests", {})
         return state
 
-    def _send(self, bucket: Bucket) -> None:
-        if (compressor := bucket.compressor) is not None and self.may_send_again:
-            if compressor in self._kept:
-                compressor.load_state_dict(self._kept[compressor])
-            else:
-                state = compressor.state_dict()
-                self._kept[compressor] = state | {
-                    "rests": {i: each.clone() for i, each in state["rests"].items()}
-                }
-        self._stats.bytes_sent += bucket.send()
+    def _send(self, bucket: Bucket, is_tentative: bool) -> None:
+        self._stats.bytes_sent += bucket.send(is_tentative=is_tentative)
         self._stats.messages += 1
 
     def _in_order(self, by_bucket: Sequence[Sequence[torch.Tensor]]) -> list[torch.Tensor]:
@@ -291,6 +306,20 @@ class GradientBuckets:
         for bucket, tensors in zip(self._buckets, by_bucket, strict=True):
             by_index.update(zip(bucket.indices, tensors, strict=True))
         return [by_index[index] for index in range(len(by_index))]
+
+
+def _checksums_of(gradients: Sequence[torch.Tensor | None]) -> torch.Tensor:
+    """Returns checksums of all elements, which also reveal a write to a single one through `.data`."""
+    sums = [
+        checksum(piece.to(dtype_of_sum(piece.dtype)).view(torch.uint8))
+        for gradient in gradients
+        if gradient is not None and gradient.numel() > 0
+        for piece in gradient.detach()
+        .contiguous()
+        .view(-1)
+        .split(_CPU_PIECE if gradient.is_cpu else _GPU_PIECE)
+    ]
+    return torch.stack(sums) if sums else torch.empty(0, device="cpu")
 
 
 def _sample_of(gradient: torch.Tensor | None) -> torch.Tensor:

@@ -40,8 +40,8 @@ class Vote(NamedTuple):
     """The sum over the optimizer's groups."""
     sent_too_early: float = 0.0
     """Whether a gradient has changed since its bucket was sent."""
-    passes_trial: float = 0.0
-    """Whether the step had one backward pass outside `no_sync()`, whose gradients the loop has left as they were."""
+    sent_tentatively: float = 0.0
+    """Whether a compressed gradient has left during the backward pass."""
 
 
 class Round(NamedTuple):
@@ -114,7 +114,7 @@ def irregularity(votes: list[Vote]) -> str:
     """Returns why the early mean is wrong for this step. The result is empty if the mean is right or there is none."""
     if any(each.averages for each in votes) and any(each.steps for each in votes):
         return "ranks ran different numbers of backward passes before step()"
-    if any(each.holds_mean for each in votes) and len({round(each.num_samples) for each in votes} - {0}) > 1:
+    if any(each.holds_mean for each in votes) and len(batch_sizes(votes)) > 1:
         return "ranks gave step() different numbers of samples"
     if samples_differ(votes):
         return "ranks scaled or changed their gradients in different ways before step()"
@@ -124,6 +124,17 @@ def irregularity(votes: list[Vote]) -> str:
 def is_regular(votes: list[Vote]) -> bool:
     """Returns whether all ranks hold the right mean already, so that the step sends no gradients."""
     return bool(votes) and all(each.holds_mean for each in votes) and not irregularity(votes)
+
+
+def batch_sizes(votes: list[Vote]) -> set[int]:
+    """Returns the different numbers of samples with which ranks take this step."""
+    return {round(each.num_samples) for each in votes} - {0}
+
+
+def needs_own_gradients(votes: list[Vote]) -> bool:
+    """Returns whether the ranks give up the early mean. If all hold it, keeping it keeps the loop's edits."""
+    some_lack_it = any(each.averages or (each.num_samples and not each.holds_mean) for each in votes)
+    return bool(irregularity(votes)) and (some_lack_it or not any(each.is_edited for each in votes))
 
 
 def samples_differ(votes: list[Vote]) -> bool:

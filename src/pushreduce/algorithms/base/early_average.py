@@ -21,9 +21,9 @@ class EarlyAverage(ABC):
     """Lets code between `backward()` and `step()`, such as clipping, see the mean gradient of all ranks."""
 
     averages_early: bool
-    """False with a single rank, during a trial, and once ranks have differed in backward passes or samples."""
-    is_on_trial: bool = False
-    """Whether the algorithm watches the loop's next step, to decide whether it can average early."""
+    """False with a single rank or compressed gradients, and once ranks have differed in backward passes or samples."""
+    sends_tentatively: bool = False
+    """Whether `after_accumulating` may send gradients although their mean is taken only in `step()`."""
     is_averaged: bool
     """Whether `.grad` holds the mean over ranks."""
     gather_async: Callable[[str, bytes], Gathered] | None = None
@@ -31,9 +31,6 @@ class EarlyAverage(ABC):
 
     def after_accumulating(self, index: int) -> None:
         """Call it when a backward pass that `average_gradients` will follow has added to a parameter's `.grad`."""
-
-    def after_trial_pass(self) -> None:
-        """Call it in place of `average_gradients` at the end of a backward pass, while `is_on_trial` is set."""
 
     @abstractmethod
     def average_gradients(self) -> None:

@@ -130,7 +130,7 @@ class GuardedWorker(Worker):
             can_wait = communicator.can_wait_in_backward
             if early is None or not (early.averages_early and can_wait):
                 self._clipping = DeferredClipping(algorithm)
-            if early is not None and (early.averages_early or early.is_on_trial) and can_wait:
+            if early is not None and (early.averages_early or early.sends_tentatively) and can_wait:
                 calls = early.before_accumulating, self._after_gradient, self._after_backward
                 self._hook = BackwardHook(flat.parameters, algorithm.number, *calls)
             if early is not None and self.coordinator.direct is not None:
@@ -197,11 +197,7 @@ class GuardedWorker(Worker):
             self.early_average.after_accumulating(index)
 
     def _after_backward(self) -> None:
-        if not self.syncs_after_backward or self.early_average is None:
-            return
-        if self.early_average.is_on_trial:
-            self.early_average.after_trial_pass()
-        else:
+        if self.syncs_after_backward:
             self.average_gradients()
 
     def _check_first_step(self) -> None:
