@@ -195,25 +195,17 @@ def _is_simulated(run_dir: Path) -> bool:
 
 def _read_curves(run_dir: Path) -> _Curves:
     steps: list[tuple[float, float, float]] = []
-    evaluations: list[tuple[float, ...]] = []
+    evaluations: list[list[float]] = []
     path = run_dir / "metrics.rank0.jsonl"
     run_metadata = read_metadata(path)
+    names = ("epoch", "wall_seconds", "validation_loss", run_metadata.headline.name)
     for record in read_records(path):
         if record["kind"] == "step":
-            steps.append((record["epoch"], record["wall_seconds"], _number(record["loss"])))
+            steps.append((record["epoch"], record["wall_seconds"], record["loss"]))
         elif record["kind"] == "evaluation":
-            by_rank = [_number(value) for value in record["headline_by_rank"]]
-            evaluations.append(
-                (
-                    record["epoch"],
-                    record["wall_seconds"],
-                    _number(record["validation_loss"]),
-                    _number(record[run_metadata.headline.name]),
-                    float(np.nanmin(by_rank)),
-                    float(np.nanmax(by_rank)),
-                )
-            )
-    step_columns = np.array(steps).reshape(-1, 3)
+            by_rank = np.array(record["headline_by_rank"], dtype=float)  # None becomes NaN.
+            evaluations.append([*(record[name] for name in names), np.nanmin(by_rank), np.nanmax(by_rank)])
+    step_columns = np.array(steps, dtype=float).reshape(-1, 3)
     num_points = min(_MAX_LOSS_POINTS, -(-len(steps) // _MIN_STEPS_PER_POINT))
     groups = np.array_split(step_columns, num_points) if num_points else []
     points = np.array(
@@ -222,11 +214,7 @@ def _read_curves(run_dir: Path) -> _Curves:
             for group in groups
         ]
     ).reshape(-1, 5)
-    at = np.array(evaluations).reshape(-1, 6)
+    at = np.array(evaluations, dtype=float).reshape(-1, 6)
     return _Curves(
         points[:, :2].T, points[:, 2:].T, at[:, :2].T, at[:, 2], at[:, 3], at[:, 4:].T, run_metadata
     )
-
-
-def _number(value: float | None) -> float:
-    return float("nan") if value is None else value

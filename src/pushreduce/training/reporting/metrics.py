@@ -250,18 +250,15 @@ def read_metadata(path: Path) -> RunMetadata:
 
 
 def _whole_lines(file: BinaryIO, path: Path) -> Iterator[Record]:
-    unreadable: int | None = None
     for number, line in enumerate(file, start=1):
-        if unreadable is not None:
-            raise ValueError(
-                f"line {unreadable} of {path} is not a JSON record: remove the line, or restore the file"
-            )
         try:
-            record = _decode(line)
+            yield _decode(line)
         except ValueError:
-            unreadable = number
-        else:
-            yield record
+            if file.readline():
+                raise ValueError(
+                    f"line {number} of {path} is not a JSON record: remove the line, or restore the file"
+                ) from None
+            return
 
 
 def _decode(line: bytes) -> Record:

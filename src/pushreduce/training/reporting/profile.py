@@ -27,7 +27,6 @@ class StepProfile:
     """
 
     def __init__(self, num_steps: int, directory: Path, device: torch.device) -> None:
-        self._num_left = num_steps + NUM_WARM_UP_STEPS if num_steps else 0
         self._path = directory / "rank0.pt.trace.json.gz"  # TensorBoard's plugin looks for this suffix.
         self._profile: profile | None = None
         self._is_written = False
@@ -47,8 +46,7 @@ class StepProfile:
         if self._profile is None:
             return
         self._profile.step()
-        self._num_left -= 1
-        if self._num_left == 0:
+        if self._is_written:
             self.close()
 
     def close(self) -> None:

@@ -146,9 +146,7 @@ class _RankTimings:
                 self.num_steps += 1
             self.last = record
         self.num_warm_up_steps = min(MAX_WARM_UP_STEPS, int(_WARM_UP_SHARE * self.num_steps))
-        iterations: np.ndarray = (
-            np.frombuffer(rows).reshape(-1, 4 + len(PHASES)) if rows else np.empty((0, 4 + len(PHASES)))
-        )
+        iterations: np.ndarray = np.asarray(rows).reshape(-1, 4 + len(PHASES))
         iterations = iterations[iterations[:, 0] >= self.num_warm_up_steps]
         self._epochs, self._num_samples = iterations[:, 1], iterations[:, 2]
         self.seconds = iterations[:, 3:]
@@ -223,12 +221,7 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
     rows.append(("throughput", _format(form, summary.get("samples_per_second"))))
     by_epoch = [summary.get(f"samples_per_second_{when}") for when in ("first_epoch", "later")]
     if None not in by_epoch:
-        rows.append(
-            (
-                "  first epoch, later epochs",
-                " {}, {}".format(*(_format(form, value) for value in by_epoch)).strip(),
-            )
-        )
+        rows.append(("  first epoch, later epochs", ", ".join(map(form.format, by_epoch))))
     rows.append(("waiting for data", _format("{:.1f} %", summary.get("loading_percent"))))
     rows += [(label, _format("{:.4g}", value)) for label, value in shown_rows(summary, run_metadata)]
     if summary.get("time") == "virtual":

@@ -63,44 +63,38 @@ class _Tags:
     def layout(self, run_metadata: RunMetadata) -> dict[str, Any]:
         """Returns the layout of the Custom Scalars page. Its tags are regular expressions that match a prefix."""
         noun, headline = run_metadata.sample_noun, run_metadata.headline
-        overview = {
-            f"{metric.axis} of the consensus model, by {noun}": [
-                "Multiline",
-                [self.metrics[metric.name]],
-            ]
+        metrics = {
+            f"{metric.axis} of the consensus model, by {noun}": self.metrics[metric.name]
             for metric in run_metadata.metrics
         }
-        overview[f"{headline.axis} of the consensus model, by wall-clock ms"] = [
-            "Multiline",
-            [self.headline_by_time],
-        ]
-        overview[f"Training and validation loss, by {noun}"] = ["Multiline", [f"loss/.*, by {noun}"]]
-        overview["Training loss, by wall-clock ms"] = ["Multiline", [_TRAINING_LOSS_BY_TIME]]
-        overview["Consensus distance, in updates of the consensus model"] = [
-            "Multiline",
-            [_DISTANCE_IN_UPDATES],
-        ]
         shown = {
-            f"{quantity.title.capitalize()}, {quantity.axis}": ["Multiline", [self.shown[quantity.name]]]
+            f"{quantity.title.capitalize()}, {quantity.axis}": self.shown[quantity.name]
             for quantity in run_metadata.shows
             if quantity.kind != "distribution"
         }
-        return {
-            "Overview": overview,
+        sections = {
+            "Overview": {
+                **metrics,
+                f"{headline.axis} of the consensus model, by wall-clock ms": self.headline_by_time,
+                f"Training and validation loss, by {noun}": f"loss/.*, by {noun}",
+                "Training loss, by wall-clock ms": _TRAINING_LOSS_BY_TIME,
+                "Consensus distance, in updates of the consensus model": _DISTANCE_IN_UPDATES,
+            },
             "Speed": {
-                "Time per iteration and per phase, ms": ["Multiline", ["speed/iteration.*"]],
-                f"{noun.capitalize()} per second, all ranks": ["Multiline", [self.throughput]],
-                "Training pause per checkpoint, ms": ["Multiline", [_CHECKPOINT]],
+                "Time per iteration and per phase, ms": "speed/iteration.*",
+                f"{noun.capitalize()} per second, all ranks": self.throughput,
+                "Training pause per checkpoint, ms": _CHECKPOINT,
             },
             "Agreement between workers": {
-                f"{headline.axis} of each rank's own model": [
-                    "Multiline",
-                    [f"workers/{headline.label} of rank .*"],
-                ],
-                "Consensus distance (L2 distance of the workers to their mean)": ["Multiline", [_DISTANCE]],
+                f"{headline.axis} of each rank's own model": f"workers/{headline.label} of rank .*",
+                "Consensus distance (L2 distance of the workers to their mean)": _DISTANCE,
                 **shown,
             },
-            "Optimizer": {"Learning rate": ["Multiline", [_LEARNING_RATE]]},
+            "Optimizer": {"Learning rate": _LEARNING_RATE},
+        }
+        return {
+            section: {title: ["Multiline", [tag]] for title, tag in charts.items()}
+            for section, charts in sections.items()
         }
 
 
@@ -343,27 +337,21 @@ def open_events(directory: Path, on_failure: OnFailure | None) -> SummaryWriter:
     return writer
 
 
-class _EventWriter:
+class _EventWriter(AppendOnlyFile):
     """A replacement for TensorBoard's `EventFileWriter` with the methods that `FileWriter` calls."""
 
     def __init__(self, path: Path, on_failure: OnFailure | None) -> None:
         from tensorboard.summary.writer.record_writer import RecordWriter  # type: ignore[import-untyped]
 
-        self._file = AppendOnlyFile(path, on_failure=on_failure)
-        self._records = RecordWriter(self._file)
+        super().__init__(path, on_failure=on_failure)
+        self._records = RecordWriter(self)
         self._last_flush = time.monotonic()
 
     def add_event(self, event: Any) -> None:
         self._records.write(event.SerializeToString())
         if time.monotonic() - self._last_flush >= _FLUSH_SECONDS:
+            self._last_flush = time.monotonic()
             self.flush()
-
-    def flush(self) -> None:
-        self._last_flush = time.monotonic()
-        self._file.flush()
-
-    def close(self) -> None:
-        self._file.close()
 
 
 def cut_events(directory: Path, samples: int) -> None:

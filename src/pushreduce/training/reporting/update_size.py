@@ -43,12 +43,8 @@ class UpdateSize:
             parameters.add_to(payload, alpha=-1.0)
             self._update = payload
 
-        hooks = [optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after)]
-        try:
+        with optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after):
             yield
-        finally:
-            for hook in hooks:
-                hook.remove()
 
     def mean_norm(self) -> float | None:
         """Returns the L2 norm of the workers' mean update, or None if no rank has measured one since the last call.
