@@ -98,7 +98,8 @@ class TrainingLoop(Run):
                         self._step()
                         if self.stop_signal() is not None or self.is_stopped_by_disk():
                             self.algorithm.request_stop()
-                    self._fetch_losses(wait_for_all=True)
+                    with self._aborting_if_non_finite():
+                        self._losses.fetch_all()
                 own = self._own_parameters() if "evaluate" in self.milestones.next_actions else None
                 with self._counting_wall_time(), self._aborting_if_non_finite():
                     self.worker.finish()
@@ -170,7 +171,8 @@ class TrainingLoop(Run):
         self._times.end_step(partial(self._add_times, facts))
         self._losses.add(loss, facts)
         if self._losses.are_due:
-            self._fetch_losses()
+            with self._aborting_if_non_finite():
+                self._losses.fetch()
 
     def _add_times(self, facts: StepFacts, times: Times) -> None:
         facts.update(cast(StepFacts, times))
@@ -182,16 +184,6 @@ class TrainingLoop(Run):
         if is_last and "evaluate" in self.milestones.next_actions:
             return self._update_size.measuring()
         return nullcontext()
-
-    def _fetch_losses(self, *, wait_for_all: bool = False) -> None:
-        """Records the steps whose losses have arrived from the device, and aborts the run if a loss is not finite."""
-        try:
-            if wait_for_all:
-                self._losses.fetch_all()
-            else:
-                self._losses.fetch()
-        except FloatingPointError as error:
-            self._abort_diverged(str(error))
 
     def _show_step(self, loss: float, facts: StepFacts) -> None:
         self._times.read()  # The loss has arrived, so the device has finished this step.
@@ -251,7 +243,7 @@ class TrainingLoop(Run):
 
     @contextmanager
     def _aborting_if_non_finite(self) -> Iterator[None]:
-        """Aborts the run if the algorithm reports that it received, or was about to send, non-finite weights."""
+        """Aborts the run if a loss, or the weights that the algorithm received or was about to send, are not finite."""
         try:
             yield
         except FloatingPointError as error:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Sequence
+from contextlib import nullcontext
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -184,7 +184,8 @@ class Run:
         """
         clock, progress = self.communicator.clock, self.algorithm.progress
         start = clock.now()
-        is_last = self.milestones.ended or progress.stop_requested
+        is_stopping = progress.stop_requested
+        is_last = self.milestones.ended or is_stopping
         record.flush()  # A run that resumes from this checkpoint must find all earlier metrics.
         is_retry = False
         try:
@@ -196,13 +197,18 @@ class Run:
                 prefix = "retrying the checkpoint, because" if is_retry else "training continues, but"
                 logger.warning("%s %s", prefix, error)
         in_background = self.settings.training.background_checkpoints and not (is_last or is_retry)
-        # After a stop request the user is told that the checkpoint is complete, so a failure must be an error.
-        with nullcontext() if progress.stop_requested else self._tolerating_disk_failure():
+        try:
             self.save(in_background=in_background)
             if is_last or is_retry:
                 is_hurried = progress.stop_requested and not is_retry
                 seconds = _SHARE_OF_GRACE * self.settings.training.grace_seconds if is_hurried else math.inf
                 self.checkpoints.await_copies(seconds)
+        except CheckpointError as error:
+            # After a stop request the user is told that the checkpoint is complete, so a failure must be an error.
+            if is_stopping or self.settings.training.disk_failure == "stop":
+                raise
+            if self.communicator.rank == 0:
+                logger.warning("training continues, but %s", error)
         pause = record.checkpoint(
             step=self.num_steps,
             samples=progress.samples,
@@ -217,17 +223,6 @@ class Run:
     def is_stopped_by_disk(self) -> bool:
         """Returns whether the run must stop because this rank failed to write its part of the pending checkpoint."""
         return self.checkpoints.has_failed and self.settings.training.disk_failure == "stop"
-
-    @contextmanager
-    def _tolerating_disk_failure(self) -> Iterator[None]:
-        """Turns a failed checkpoint into a warning, unless the run has `--disk-failure stop`."""
-        try:
-            yield
-        except CheckpointError as error:
-            if self.settings.training.disk_failure == "stop":
-                raise
-            if self.communicator.rank == 0:
-                logger.warning("training continues, but %s", error)
 
     def save(self, *, in_background: bool = False) -> Path:
         """Saves a checkpoint and returns its directory. Call it on all ranks, after `worker.finish()`.

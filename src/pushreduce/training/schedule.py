@@ -73,17 +73,11 @@ def build_optimizer(
             step that overflowed on the device. The others would synchronise with the device in every step.
     """
     fused = True if takes_scaler else None
+    common: dict[str, Any] = {"lr": settings.base_lr, "weight_decay": settings.weight_decay, "fused": fused}
     groups = _parameter_groups(settings, model)
     match settings.optimizer:
         case "sgd":
-            sgd = torch.optim.SGD(
-                groups,
-                lr=settings.base_lr,
-                momentum=settings.momentum,
-                nesterov=settings.nesterov,
-                weight_decay=settings.weight_decay,
-                fused=fused,
-            )
+            sgd = torch.optim.SGD(groups, momentum=settings.momentum, nesterov=settings.nesterov, **common)
             if takes_scaler and settings.momentum > 0:
                 # The fused SGD of torch 2.14 allocates momentum buffers in its first step and leaves them uninitialised
                 # if that step is skipped, as the first steps with loss scaling usually are. Zero is their correct
@@ -94,13 +88,7 @@ def build_optimizer(
             return sgd
         case "adam" | "adamw" as name:
             kind = torch.optim.Adam if name == "adam" else torch.optim.AdamW
-            return kind(
-                groups,
-                lr=settings.base_lr,
-                betas=settings.adam_betas,
-                weight_decay=settings.weight_decay,
-                fused=fused,
-            )
+            return kind(groups, betas=settings.adam_betas, **common)
         case "muon":
             return build_muon(settings, model, groups)
 

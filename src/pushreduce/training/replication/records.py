@@ -7,7 +7,7 @@ metrics and traces of the other ranks are kept where `Disks.keeps` says. Other p
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
 
@@ -55,17 +55,10 @@ class Records:
         """Copies what the other disks have written since the last call. It is not collective, and raises OSError."""
         if self._exchange is None:
             return
-        rank, leader_of_rank = self._communicator.rank, self._disks.leader_of_rank
+        rank, leader_of_rank = self._communicator.rank, dict(enumerate(self._disks.leader_of_rank))
         for source in self._disks.leaders[1:] if rank == 0 else [0]:
             listing = self._exchange.listing(source, _FOLDERS)
-            writers = {name: self._writer(name) for name in listing}
-            wanted = {
-                name: listing[name]
-                for name, writer in writers.items()
-                if writer is not None and writer < len(leader_of_rank)
-                if self._keeps(writer) and leader_of_rank[writer] == source
-            }
-            self._copy_all(source, wanted)
+            self._copy_all(source, listing, lambda _, writer: leader_of_rank.get(writer))
 
     def recover(self, recency: tuple[int, ...] | None) -> None:
         """Gives every disk the most recent copies of the records that it keeps, and removes the others.
@@ -107,16 +100,17 @@ class Records:
         # The common records come from a single disk, because TensorBoard's files are renamed at every start.
         common = best("metrics.rank0.jsonl")
         for source, (_, listing) in offers.items():
-            writers = {name: self._writer(name) for name in listing}
-            wanted = {
-                name: listing[name]
-                for name, writer in writers.items()
-                if writer is not None and self._keeps(writer) and source == (best(name) if writer else common)
-            }
             if source != self._communicator.rank:
-                self._copy_all(source, wanted)
+                self._copy_all(source, listing, lambda name, writer: best(name) if writer else common)
 
-    def _copy_all(self, source: int, wanted: Listing) -> None:
+    def _copy_all(self, source: int, listing: Listing, source_of: Callable[[str, int], int | None]) -> None:
+        """Copies those records of `source` that this disk keeps, and for which `source_of(name, writer)` names it."""
+        wanted = {
+            name: state
+            for name, state in listing.items()
+            if (writer := self._writer(name)) is not None
+            if self._keeps(writer) and source_of(name, writer) == source
+        }
         # The settings come first, because they mark the directory as holding a run.
         for name in sorted(wanted, key=lambda name: name != SETTINGS):
             if self._copied.get(name) != wanted[name]:

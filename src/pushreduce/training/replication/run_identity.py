@@ -83,7 +83,5 @@ def identity_of_held_run(directory: Path) -> RunIdentity | None:
         return None
     if (stored := read_identity(directory)) is not None:
         return stored
-    digest = hashlib.sha256()
-    for path in files:
-        digest.update(path.read_bytes())
+    digest = hashlib.sha256(b"".join(path.read_bytes() for path in files))
     return RunIdentity(digest.hexdigest()[:16])

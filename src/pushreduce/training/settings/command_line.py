@@ -72,7 +72,7 @@ def build_parser() -> Parser:
     for shared, users in _shared_names().items():
         lines = [shared.help]
         for name, alias in users.items():
-            settings = _settings_class_of(name)
+            settings: Any = algorithms.spec(name).settings
             text = f"It sets {option(alias.setting)}. {alias.note}".strip()
             if is_hidden(settings, alias.setting):
                 text = help_of(settings(), alias.setting)
@@ -226,10 +226,6 @@ def with_algorithm(settings: Settings, options: str) -> Settings:
     return replace(_override(base, given, None), resume=settings.resume)
 
 
-def _settings_class_of(algorithm: str) -> Any:
-    return algorithms.spec(algorithm).settings
-
-
 def _shared_names() -> dict[SharedName, dict[str, Alias]]:
     """Returns the algorithms that use each shared name, with the alias that each one declares."""
     found: dict[SharedName, dict[str, Alias]] = {}
@@ -251,7 +247,8 @@ def _values_of_shared_names(given: Mapping[str, Any], algorithm: str) -> dict[st
                 f"{flag} has an effect only with --algorithm {listed(users, 'or')}, not with {algorithm}: "
                 "remove it"
             )
-        settings, name = _settings_class_of(algorithm), users[algorithm].setting
+        settings: Any = algorithms.spec(algorithm).settings
+        name = users[algorithm].setting
         try:
             values[name] = from_word(get_type_hints(settings)[name], given[shared.name])
         except argparse.ArgumentTypeError as error:
