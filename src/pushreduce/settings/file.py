@@ -224,10 +224,7 @@ def _suggestion(name: str, root: type) -> str:
         inner: f"{own_name}.{inner}"
         for own_name, annotation in types_by_name.items()
         if isinstance(annotation, type) and is_dataclass(annotation)
-        for inner in (
-            *(each.name for each in fields(annotation)),
-            *(alias.shared.name for alias in _aliases(annotation).values()),
-        )
+        for inner in (*_types_by_name(annotation), *_aliases(annotation))
     } | {own_name: own_name for own_name in types_by_name}
     users = [own_name for own_name, annotation in types_by_name.items() if name in _aliases(annotation)]
     if users:

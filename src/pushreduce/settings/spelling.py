@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from configparser import ConfigParser
 from contextlib import suppress
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin
@@ -18,16 +19,6 @@ _TO_ASCII = dict.fromkeys(map(ord, "\u2010\u2011\u2013\u2212"), "-") | {
     code + 0xFEE0: chr(code) for code in range(ord("!"), ord("~") + 1)
 }
 """Typographic hyphens and minus signs, and the full-width characters of East Asian keyboards."""
-_TRUTH = {
-    "true": True,
-    "yes": True,
-    "on": True,
-    "1": True,
-    "false": False,
-    "no": False,
-    "off": False,
-    "0": False,
-}
 _EXACT_INTEGERS = 2**53
 """From here on, a float may differ from the whole number that was written."""
 DOTTED_THOUSANDS = r"[-+]?[1-9][0-9]{0,2}\.000"
@@ -70,7 +61,7 @@ def meant_value(value: Any, annotation: Any) -> Any:
         if type(elements) is list:
             return [meant_value(element, get_args(inner)[0]) for element in elements]
     if inner is bool and type(value) in (str, int):
-        return _TRUTH.get(word or str(value), value)
+        return ConfigParser.BOOLEAN_STATES.get(word or str(value), value)
     if inner is int and re.fullmatch(DOTTED_THOUSANDS, word or ""):
         return value
     if inner in (int, float):

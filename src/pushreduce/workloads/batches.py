@@ -16,6 +16,7 @@ import os
 import threading
 import warnings
 from collections.abc import Iterator
+from itertools import count
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -199,7 +200,7 @@ class TrainBatches:
         if self._batches is None:
             # The generator must not refer to this object. Without a reference cycle, the loader processes stop as soon
             # as this iterator is dropped. In the garbage collector, torch would wait 5 s for each of them.
-            requests = _requests(self._order, self._position)
+            requests = map(self._order.request, count(self._position, self._order.stride))
             self._batches = load_batches(
                 self._source, requests, self._num_loader_workers, self._skipped_files
             )
@@ -227,12 +228,6 @@ class TrainBatches:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._position = self._order.resume(state)
         self._batches = None  # This stops the loader processes, which have prefetched from the old position.
-
-
-def _requests(order: Order, position: int) -> Iterator[Request]:
-    while True:
-        yield order.request(position)
-        position += order.stride
 
 
 class _Flag:

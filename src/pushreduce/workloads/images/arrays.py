@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import fcntl
 import math
 import tarfile
@@ -60,13 +61,9 @@ class ImageArrays(ImageSplit):
         self._crop_padding = crop_padding
 
     def select(self, rows: np.ndarray) -> ImageArrays:
-        return ImageArrays(
-            self._images.numpy()[rows],
-            self.labels[rows],
-            self._normalisation,
-            white=self._white,
-            crop_padding=self._crop_padding,
-        )
+        selected = copy.copy(self)
+        selected._images, selected.labels = torch.from_numpy(self._images.numpy()[rows]), self.labels[rows]
+        return selected
 
     def fingerprint(self) -> str:
         return fingerprint(self.labels, self._images.numpy()[spread_rows(len(self))])

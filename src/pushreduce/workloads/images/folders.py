@@ -31,7 +31,7 @@ class FolderFiles:
     """
 
     def __init__(self, folder: Path, names: np.ndarray) -> None:
-        self._folder = os.fsencode(folder)
+        self._folder = folder
         self._names = names
 
     @staticmethod
@@ -41,17 +41,14 @@ class FolderFiles:
         return FolderFiles(folder, np.array([os.fsencode(path)[prefix_length:] for path in paths]))
 
     def read(self, row: int) -> bytes:
-        with open(self._path(row), "rb") as file:
+        with open(self.name(row), "rb") as file:
             return file.read()
 
     def name(self, row: int) -> str:
-        return os.fsdecode(self._path(row))
+        return os.path.join(self._folder, os.fsdecode(self._names[row].item()))
 
     def select(self, rows: np.ndarray) -> FolderFiles:
-        return FolderFiles(Path(os.fsdecode(self._folder)), self._names[rows])
-
-    def _path(self, row: int) -> bytes:
-        return os.path.join(self._folder, self._names[row].item())
+        return FolderFiles(self._folder, self._names[rows])
 
 
 def open_image_folder(settings: DataSettings, own: ImageSettings, _seed: int) -> ImageDataset:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import unicodedata
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pkgutil import resolve_name
 
 import numpy as np
 import torch
@@ -25,33 +26,21 @@ from pushreduce.workloads.batches import (
 )
 from pushreduce.workloads.components.fingerprint import fingerprint
 from pushreduce.workloads.components.loss import cross_entropy
-from pushreduce.workloads.images import SPEC, arrays, models, synthetic
+from pushreduce.workloads.images import SPEC, models
 from pushreduce.workloads.images.dataset import ImageDataset
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.interface import ImageSamples, Workload
 from pushreduce.workloads.settings import DataSettings
 
-
-def _open_image_folder(settings: DataSettings, own: ImageSettings, seed: int) -> ImageDataset:
-    from pushreduce.workloads.images.folders import open_image_folder  # Importing torchvision takes seconds.
-
-    return open_image_folder(settings, own, seed)
-
-
-def _open_shards(settings: DataSettings, own: ImageSettings, seed: int) -> ImageDataset:
-    from pushreduce.workloads.images.shards import open_shards  # This imports torchvision too.
-
-    return open_shards(settings, own, seed)
-
-
-_DATASETS: dict[str, Callable[[DataSettings, ImageSettings, int], ImageDataset]] = {
-    "digits": arrays.open_digits,
-    "fashion-mnist": arrays.open_fashion_mnist,
-    "cifar10": arrays.open_cifar10,
-    "imagefolder": _open_image_folder,
-    "webdataset": _open_shards,
-    "synthetic": synthetic.open_synthetic,
+_DATASETS = {
+    "digits": "arrays:open_digits",
+    "fashion-mnist": "arrays:open_fashion_mnist",
+    "cifar10": "arrays:open_cifar10",
+    "imagefolder": "folders:open_image_folder",
+    "webdataset": "shards:open_shards",
+    "synthetic": "synthetic:open_synthetic",
 }
+"""The function that opens each data set. It is imported on first use, because importing torchvision takes seconds."""
 
 
 def partition_images(
@@ -64,7 +53,8 @@ def partition_images(
     """
     assert settings.model is not None  # The default model has already been filled in.
     models.check_model_name(settings.model)
-    dataset = _DATASETS[settings.dataset](settings, own, seed)
+    open_dataset = resolve_name(f"pushreduce.workloads.images.{_DATASETS[settings.dataset]}")
+    dataset: ImageDataset = open_dataset(settings, own, seed)
     labels = dataset.train.labels
     shard_sizes = partition.compute_shard_sizes(len(labels), size, settings.shard_proportions)
     batch_size = partition.resolve_batch_size(settings.batch_size_per_rank, shard_sizes)
