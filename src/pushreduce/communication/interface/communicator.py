@@ -20,7 +20,7 @@ from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat
+from pushreduce.communication.interface.wire_format import WireFormat
 
 
 class Clock(Protocol):
@@ -44,37 +44,6 @@ class Handle(Protocol):
 
         Further calls return the same tensor at no cost.
         """
-
-
-class _CopyingHandle:
-    """A handle that copies the result of another one to `out`."""
-
-    def __init__(self, handle: Handle, out: torch.Tensor) -> None:
-        self.done, self._out = handle.done, out
-        self._handle: Handle | None = handle
-
-    def wait(self) -> torch.Tensor:
-        if self._handle is not None:
-            self._out.copy_(self._handle.wait())
-            self._handle = None
-        return self._out
-
-
-class _AlreadyRounding(HalfPrecision):
-    """Marks a call that comes from `average_rounded_async`, and so must not be passed to that method again."""
-
-
-def _through_rounded(inherited: Callable[..., Handle]) -> Callable[..., Handle]:
-    """Returns an `average_compressed_async` that leaves the 16-bit formats to `average_rounded_async`."""
-
-    def average_compressed_async(
-        self: Communicator, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
-    ) -> Handle:
-        if type(wire_format) is HalfPrecision:
-            return _CopyingHandle(self.average_rounded_async(buffer, name, wire_format.dtype), out)
-        return inherited(self, buffer, name, wire_format, out=out)
-
-    return average_compressed_async
 
 
 class DeviceGroup(ABC):
@@ -192,14 +161,6 @@ class Communicator(ABC):
     overloaded.
     """
 
-    def __init_subclass__(cls, **keywords: Any) -> None:
-        """Passes 16-bit averages to `average_rounded_async` if a subclass overrides only that method."""
-        super().__init_subclass__(**keywords)
-        both = {"average_rounded_async", "average_compressed_async"}
-        nearest = next(vars(each) for each in cls.__mro__ if both & vars(each).keys())
-        if "average_compressed_async" not in nearest:
-            cls.average_compressed_async = _through_rounded(cls.average_compressed_async)  # type: ignore[method-assign]
-
     @abstractmethod
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
         """Starts averaging `buffer` over all ranks and returns immediately.
@@ -222,8 +183,6 @@ class Communicator(ABC):
         of the values that it sent. For each element, one rank keeps `size` times the error of encoding the mean
         instead. The handle's `wait` raises CorruptMessageError if a message was damaged.
 
-        A communicator that implements only `average_rounded_async` supports the 16-bit formats.
-
         Args:
             buffer: a float32 or float64 tensor [num_elements]. Do not read or change it until the handle is done.
             out: the memory for the mean [num_elements], which must not overlap with `buffer`. It has the dtype of
@@ -233,11 +192,6 @@ class Communicator(ABC):
             f"{type(self).__name__} cannot average in {wire_format.name}: implement average_compressed_async, "
             "or do not use compression"
         )
-
-    def average_rounded_async(self, buffer: torch.Tensor, name: str, dtype: torch.dtype) -> Handle:
-        """Calls `average_compressed_async` for bfloat16 or float16. The mean is a new tensor of that `dtype`."""
-        out = torch.empty_like(buffer, dtype=dtype)
-        return self.average_compressed_async(buffer, name, _AlreadyRounding(dtype), out=out)
 
     @abstractmethod
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:

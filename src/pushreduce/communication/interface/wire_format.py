@@ -1,6 +1,6 @@
 """The interface between a communicator and the formats in which it can send values.
 
-The two 16-bit formats are here because `Communicator.average_rounded_async` needs them. All others are in
+The two 16-bit formats are here because `compressed_average.py` can leave a mean in their dtype. All others are in
 `compression/formats`.
 """
 
