@@ -1,31 +1,44 @@
-"""Starts MPI and then Horovod, in the same order on all ranks, and checks that they work together.
+"""Starts and ends a job on Horovod and MPI. This module implements `runtime.backend.Backend`.
 
-`runtime/connection.py` calls this module if the job uses this backend. `startup/mpi_start.py` initialises MPI,
-`horovod_mpi.py` does the communication during a run, and `runtime/health/shutdown.py` ends the process. mpi4py and
-Horovod are only imported inside functions, so importing this module starts nothing.
+It starts MPI and then Horovod, in the same order on all ranks, and checks that they work together.
+`startup/mpi_start.py` initialises MPI, `horovod_mpi.py` does the communication during a run, and
+`runtime/health/shutdown.py` ends the process. mpi4py and Horovod are only imported inside functions, so importing this
+module starts nothing.
 """
 
 from __future__ import annotations
 
 import ctypes
 import os
+import socket
+import sys
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from importlib.metadata import version
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import psutil
 
+from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES
 from pushreduce.communication.mpi.collectives import host_leaders
 from pushreduce.communication.mpi.startup import mpi_settings, timer_slack
 from pushreduce.communication.mpi.startup.mpi_start import (
     INSTALL_COMMAND,
     REMEDY,
     mpi_library,
+    rank_without_horovod,
+    settings_made,
     start_mpi,
     unlink_shared_memory,
 )
 from pushreduce.communication.runtime import backend, host_facts
+from pushreduce.communication.runtime.consistency import (
+    check_consistency,
+    raise_first_problem,
+    warn_if_crowded,
+)
 from pushreduce.communication.runtime.health import heartbeat, shutdown
 from pushreduce.communication.runtime.launch import (
     DEFAULT_GROUP,
@@ -35,11 +48,6 @@ from pushreduce.communication.runtime.launch import (
     StartupError,
     one_line,
     this_launch,
-)
-from pushreduce.communication.runtime.startup_checks import (
-    check_consistency,
-    raise_first_problem,
-    warn_if_crowded,
 )
 
 if TYPE_CHECKING:  # This import needs torch, and reporting bad settings should not have to load torch.
@@ -149,7 +157,7 @@ def start(
 
 
 def connect(
-    problem: str = "", *, worker: str = "process", settings: Mapping[str, str] | None = None
+    problem: str = "", worker: str = "process", settings: Mapping[str, str] | None = None
 ) -> Communicator:
     """Starts MPI and Horovod for a training script, and returns this rank's communicator. It is collective.
 
@@ -166,6 +174,56 @@ def connect(
     from pushreduce.communication.mpi.horovod_mpi import HorovodMPI
 
     return HorovodMPI()
+
+
+def rank() -> int:
+    return rank_without_horovod()
+
+
+def report_together(message: str, exit_code: int) -> None:
+    launch = this_launch()
+    try:
+        mpi = start_mpi()
+    except Exception:  # The message either describes this failure or matters more.
+        # This may be the only rank that cannot start MPI, so it prints the message itself.
+        where = f" (rank {launch.rank} on {socket.gethostname()})" if launch.num_ranks > 1 else ""
+        shutdown.say(message + where)
+        shutdown.notify_launcher(exit_code)
+        return
+    if rank() == 0:
+        shutdown.say(message)
+    mpi.COMM_WORLD.Barrier()
+
+
+def abort(message: str, exit_code: int) -> NoReturn:
+    try:
+        mpi = start_mpi()
+    except Exception:  # The reason for the abort has already been printed.
+        shutdown.notify_launcher(exit_code)
+        os._exit(exit_code)
+    time.sleep(shutdown.SECONDS_TO_FORWARD)
+    mpi.COMM_WORLD.Abort(exit_code)
+    os._exit(exit_code)
+
+
+def stop() -> None:
+    """Stops Horovod. MPI is finalised later, when the interpreter exits."""
+    if "horovod.torch" in sys.modules:
+        import horovod.torch as hvd
+
+        if hvd.is_initialized():
+            hvd.shutdown()
+
+
+def describe() -> dict[str, Any]:
+    ring = "MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE" in settings_made
+    return {
+        "horovod": version("horovod"),
+        "mpi4py": version("mpi4py"),
+        "mpi_library": mpi_library(),
+        "all_reduce": f"ring from {RING_THRESHOLD_BYTES} bytes" if ring else "the MPI's default",
+        "settings_made": dict(settings_made),
+    }
 
 
 def _check_horovod_torch_version() -> None:

@@ -25,10 +25,7 @@ _NUM_ELEMENTS = 1 << 18
 
 def libraries_of_mpi4py() -> list[str]:
     """Returns the MPI libraries that mpi4py loads, without starting MPI."""
-    import mpi4py
-
-    mpi4py.rc.initialize = False
-    import_module("mpi4py.MPI")
+    import_module("pushreduce.communication.mpi.library")
     return mpi_libraries(Path("/proc/self/maps").read_text())
 
 

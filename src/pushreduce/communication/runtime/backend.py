@@ -1,6 +1,6 @@
 """Chooses this process's backend: Horovod and MPI, or torch.distributed.
 
-Each backend has a module `job.py` with the functions of `Backend`. Only the chosen one is imported, so the other one
+Each backend has a module with the functions of `Backend`. Only the chosen one is imported, so the other one
 need not be installed.
 """
 
@@ -22,7 +22,7 @@ VARIABLE = "PUSHREDUCE_BACKEND"
 """The environment variable that chooses the backend of a program that does not choose one itself."""
 
 _MODULES = {
-    "mpi": "pushreduce.communication.mpi.job",
+    "mpi": "pushreduce.communication.mpi.connection",
     "torch": "pushreduce.communication.torch_distributed.job",
 }
 _chosen: str | None = None

@@ -1,22 +1,30 @@
-"""Compares versions, source files, settings and clocks between ranks, and describes the differences.
+"""The checks with which both backends start a job. They compare the ranks' versions, source files, settings and clocks.
 
 A host with a different version or file trains something else, or makes the other hosts wait forever.
-`startup_checks.py` runs this comparison at every start, and `pushreduce check-cluster` runs it before a job.
+`check_consistency` runs this comparison at every start, and `pushreduce check-cluster` runs it before a job.
+
+The functions that take `world` are collective. It is mpi4py's communicator of all ranks, or an object with the same
+`rank`, `size` and `allgather`.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import socket
 import sys
+import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 from statistics import median_low
+from typing import Any
 
 from pushreduce.communication.runtime import host_facts
+from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.launch import StartupError, num_cores
 
 Facts = Mapping[str, Mapping[str, str]]
 """The facts about a rank or host, as kind -> name -> value. The kinds are the keys of `_REMEDIES`."""
@@ -142,3 +150,42 @@ def _describe_ranks(ranks: Sequence[int], hosts: Sequence[str]) -> str:
 def _join_first(texts: Sequence[str], separator: str = ", ") -> str:
     more = len(texts) - _MAX_LISTED
     return separator.join(texts[:_MAX_LISTED]) + (f" and {more} more" if more > 0 else "")
+
+
+def raise_first_problem(world: Any, problem: str) -> None:
+    """Raises the lowest rank's problem on all ranks, so that no rank continues alone."""
+    problems = world.allgather(problem)
+    for rank, other in enumerate(problems):
+        if other:
+            everywhere = problems.count(other) == world.size
+            raise StartupError(other if everywhere else f"{other} (seen on rank {rank})")
+
+
+def check_consistency(world: Any, settings: Mapping[str, str], *, with_mpi: bool) -> None:
+    """Raises StartupError if the ranks differ. If they do not, the check costs one small collective.
+
+    The ranks must just have synchronised, so that their clocks can be compared.
+    """
+    if world.size == 1:
+        return
+    now = time.time()
+    own = own_facts(settings, with_mpi=with_mpi)
+    fingerprints, clocks = zip(*world.allgather((fingerprint(own), now)), strict=True)
+    clocks_differ = max(clocks) - min(clocks) > MAX_CLOCK_DIFFERENCE_SECONDS
+    if len(set(fingerprints)) == 1 and not clocks_differ:
+        return
+    hosts, facts = zip(*world.allgather((socket.gethostname(), own)), strict=True)
+    found = differences(facts, hosts)
+    if of_clocks := wrong_clock(clocks, hosts, MAX_CLOCK_DIFFERENCE_SECONDS):
+        found.append(of_clocks)
+    if found:
+        raise StartupError(found[0].text)
+
+
+def warn_if_crowded(world: Any, local_size: int, *, quiet: bool = False) -> None:
+    """Prints a warning on rank 0, unless it is `quiet`, if a host has more ranks than cores."""
+    crowded = [size for size in world.allgather(local_size - num_cores()) if size > 0]
+    if crowded and world.rank == 0 and not quiet:
+        shutdown.say(
+            f"warning: a host has {max(crowded)} more ranks than cores, so timings will not match a real cluster"
+        )

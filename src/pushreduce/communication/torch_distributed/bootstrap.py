@@ -27,10 +27,16 @@ from pushreduce import torch_private
 from pushreduce.communication.runtime import launch
 from pushreduce.communication.runtime.launch import BRIDGE, Launch, StartupError, one_line
 from pushreduce.communication.torch_distributed.codec import decode, encode
-from pushreduce.communication.torch_distributed.communicator import TIME_LIMIT_VARIABLE
+from pushreduce.communication.torch_distributed.communicator import TIME_LIMIT_VARIABLE, time_limit_seconds
+from pushreduce.communication.torch_distributed.groups import FOREVER, Groups
+from pushreduce.communication.torch_distributed.ranks import Topics
 
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 LOOPBACK = "127.0.0.1"
+_SECONDS_TO_START = 120
+"""The least time that ranks get to start. By default, it is all that they get from a torchrun that restarts them,
+because it can try again with fewer hosts.
+"""
 _PAUSE_SECONDS = 0.01
 
 _DEFAULT_PORT = 29500  # This is torchrun's default.
@@ -54,6 +60,30 @@ class Greeting:
     """The interface that the user has chosen, or ""."""
     route: tuple[str, str] | None
     """The two ends of this rank's route to the store, its own address first. It is None if the store is a file."""
+
+
+def meet(job: Launch) -> tuple[Topics, list[Greeting], list[str]]:
+    """Returns the connected `Topics` of this rank, and the greeting and the address of every rank."""
+    seconds = seconds_to_start()
+    store, store_host = open_store(job, seconds)
+    try:
+        own = own_greeting(store_host)
+        store, greetings = exchange_greetings(store, job, own, seconds)
+        addresses = choose_addresses(greetings)
+        topics = Topics(Groups(store, job.rank, addresses[job.rank]), job.rank, job.num_ranks)
+    except (RuntimeError, OSError) as error:
+        raise StartupError(
+            f"rank {job.rank} cannot connect to the other ranks ({one_line(error)}): check that all hosts are up, and "
+            "allow TCP connections on all ports between them"
+        ) from error
+    return topics, greetings, addresses
+
+
+def seconds_to_start() -> float:
+    """Returns how long a rank waits for the others to start."""
+    if os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0" and TIME_LIMIT_VARIABLE not in os.environ:
+        return _SECONDS_TO_START
+    return max(time_limit_seconds() or FOREVER.total_seconds(), _SECONDS_TO_START)
 
 
 def own_greeting(store_host: str | None) -> Greeting:

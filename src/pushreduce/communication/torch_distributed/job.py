@@ -12,29 +12,24 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from pushreduce.communication.runtime.consistency import (
+    check_consistency,
+    raise_first_problem,
+    warn_if_crowded,
+)
 from pushreduce.communication.runtime.health import heartbeat, shutdown
 from pushreduce.communication.runtime.launch import (
     SIZE_OF_TORCHRUN,
     Launch,
     StartupError,
     is_torchrun,
-    one_line,
     this_launch,
-)
-from pushreduce.communication.runtime.startup_checks import (
-    check_consistency,
-    raise_first_problem,
-    warn_if_crowded,
 )
 
 if TYPE_CHECKING:
     from pushreduce.communication.interface.communicator import Communicator
     from pushreduce.communication.torch_distributed.ranks import Ranks
 
-_SECONDS_TO_START = 120
-"""The least time that ranks get to start. By default, it is all that they get from a torchrun that restarts them,
-because it can try again with fewer hosts.
-"""
 
 _world: Ranks | None = None
 _aborts: Ranks | None = None
@@ -66,10 +61,9 @@ def _start(job: Launch) -> Ranks:
     """Connects the ranks, and starts watching them."""
     global _world, _aborts
     from pushreduce.communication.torch_distributed import bootstrap
-    from pushreduce.communication.torch_distributed.bootstrap import check_elastic_store
     from pushreduce.communication.torch_distributed.ranks import Ranks, Topics
 
-    check_elastic_store()
+    bootstrap.check_elastic_store()
     if job.rank >= job.num_ranks:
         raise StartupError(
             f"this process is rank {job.rank} of {job.num_ranks}: correct RANK or {job.variable}"
@@ -78,7 +72,11 @@ def _start(job: Launch) -> Ranks:
         topics, addresses = Topics(None, 0, 1), [bootstrap.LOOPBACK]
         _machines.append("")
     else:
-        topics, addresses = _meet(job)
+        topics, greetings, addresses = bootstrap.meet(job)
+        _machines.extend(each.machine for each in greetings)
+        if len(set(_machines)) > 1 and "NCCL_SOCKET_IFNAME" not in os.environ:
+            _settings_made["NCCL_SOCKET_IFNAME"] = "=" + greetings[job.rank].interfaces[addresses[job.rank]]
+            os.environ.update(_settings_made)
     world = Ranks(topics, "world", range(job.num_ranks))
     _aborts = world.Dup()
     _aborts.listen(_follow_abort)
@@ -96,45 +94,6 @@ def _leave_job() -> None:
     """Keeps a forked process, such as a data loader's worker, off the rank's connections. An abort ends only it."""
     global _aborts
     _aborts = None
-
-
-def seconds_to_start() -> float:
-    """Returns how long a rank waits for the others to start."""
-    from pushreduce.communication.torch_distributed.communicator import (
-        TIME_LIMIT_VARIABLE,
-        time_limit_seconds,
-    )
-    from pushreduce.communication.torch_distributed.groups import FOREVER
-
-    if os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0" and TIME_LIMIT_VARIABLE not in os.environ:
-        return _SECONDS_TO_START
-    return max(time_limit_seconds() or FOREVER.total_seconds(), _SECONDS_TO_START)
-
-
-def _meet(job: Launch) -> tuple[Any, list[str]]:
-    """Returns the connected `Topics` of this rank, and the address of every rank."""
-    from pushreduce.communication.torch_distributed import bootstrap
-    from pushreduce.communication.torch_distributed.bootstrap import open_store
-    from pushreduce.communication.torch_distributed.groups import Groups
-    from pushreduce.communication.torch_distributed.ranks import Topics
-
-    seconds = seconds_to_start()
-    store, store_host = open_store(job, seconds)
-    try:
-        own = bootstrap.own_greeting(store_host)
-        store, greetings = bootstrap.exchange_greetings(store, job, own, seconds)
-        addresses = bootstrap.choose_addresses(greetings)
-        topics = Topics(Groups(store, job.rank, addresses[job.rank]), job.rank, job.num_ranks)
-    except (RuntimeError, OSError) as error:
-        raise StartupError(
-            f"rank {job.rank} cannot connect to the other ranks ({one_line(error)}): check that all hosts are up, and "
-            "allow TCP connections on all ports between them"
-        ) from error
-    _machines.extend(each.machine for each in greetings)
-    if len(set(_machines)) > 1 and "NCCL_SOCKET_IFNAME" not in os.environ:
-        _settings_made["NCCL_SOCKET_IFNAME"] = "=" + own.interfaces[addresses[job.rank]]
-        os.environ.update(_settings_made)
-    return topics, addresses
 
 
 def _place_on_host(own_rank: int) -> tuple[int, int]:

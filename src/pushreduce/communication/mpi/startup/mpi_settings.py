@@ -1,4 +1,4 @@
-"""Decides which environment variables each MPI library and Horovod need before MPI starts. It does not use MPI.
+"""Decides which environment variables MPI, Horovod and NCCL need before MPI starts. It does not use MPI.
 
 `mpi_start.py` passes in the facts about the host and writes the result to `os.environ`. A variable that the user has
 set is never changed, so the user can override every choice made here.
@@ -11,12 +11,11 @@ import json
 import os
 import re
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
-from pushreduce.communication.runtime.devices.nccl_settings import nccl_variables
 from pushreduce.communication.runtime.launch import BRIDGE, Launch
 
 CYCLE_MILLISECONDS = 1.0
@@ -49,6 +48,8 @@ STALL_SHUTDOWN_SECONDS = 600
 
 TIME_LIMIT_VARIABLE = "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"
 """The variable that sets that time limit. A value of 0 disables the limit."""
+
+_NCCL_INTERFACES = "NCCL_SOCKET_IFNAME"
 
 
 def time_limit_seconds(environment: Mapping[str, str]) -> int:
@@ -231,3 +232,25 @@ def mpi_libraries(memory_map: str) -> list[str]:
     """Returns the sorted real paths of the MPI libraries in /proc/self/maps. Two paths mean two different MPIs."""
     found = re.findall(r"\s(/\S*/libmpi(?:_abi|ch)?\.so\S*)", memory_map)
     return sorted({os.path.realpath(path) for path in found})
+
+
+def nccl_variables(interfaces: Collection[str], environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables to set in a job on several hosts, before its first NCCL operation.
+
+    By itself NCCL passes over Docker's default bridge, but not over those of Docker Compose or Kubernetes.
+
+    Args:
+        interfaces: the names of this host's network interfaces that are up and have an address.
+    """
+    bridges = [name for name in interfaces if BRIDGE.match(name)]
+    others = set(interfaces) - {"lo", *bridges}
+    # NCCL prefers interfaces named ib*, but only while the variable is not set.
+    if (
+        _NCCL_INTERFACES in environment
+        or not bridges
+        or not others
+        or any(name.startswith("ib") for name in others)
+    ):
+        return {}
+    # "^" excludes, and "=" matches whole names.
+    return {_NCCL_INTERFACES: "^=" + ",".join(["lo", *sorted(bridges)])}
