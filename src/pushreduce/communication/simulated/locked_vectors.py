@@ -56,7 +56,6 @@ class SimulatedVectors(LockedVectors):
         # This rank's lock requests that are in flight, by owner.
         self._requested: defaultdict[int, deque[_Change]] = defaultdict(deque)
         self._num_changed = 0
-        self._num_granted = 0  # locks granted on this rank's vector
         self._num_in_flight = 0  # unfinished changes that this rank has started
         self._open = True
 
@@ -84,7 +83,7 @@ class SimulatedVectors(LockedVectors):
     def _grant(self) -> None:
         """Sends this rank's vector to the first rank in the queue."""
         changer = self._queue[0].changer
-        self._queue[0].number, self._num_granted = self._num_granted, self._num_granted + 1
+        self._queue[0].number = self._num_changed
         self._put(self.rank, changer.rank, self._vector.nbytes, self._got)
 
     def _got(self) -> None:

@@ -14,7 +14,7 @@ MPI regularly, as `push_sum_window.py` explains.
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -98,11 +98,10 @@ class VectorWindows(LockedVectors):
         self._own_counters[:] = 0
         self._vectors.Sync()
         self._counters.Sync()
-        self._queues: defaultdict[int, deque[_Change]] = defaultdict(deque)  # by owner
-        self._steps: dict[_Change, Iterator[bool]] = {}  # the remaining steps of each queue's first change
-        self._requested: deque[_Change] = deque()  # passed from the main thread to the helper thread
+        # Each change with its remaining steps. `change` appends, and the helper thread removes.
+        self._in_flight: list[tuple[_Change, Iterator[bool]]] = []
         self._buffers: defaultdict[int, list[NDArray[Any]]] = defaultdict(list)  # free buffers by size
-        self._helper = HelperThread("vectors", self._progress, self._is_idle)
+        self._helper = HelperThread("vectors", self._progress, lambda: not self._in_flight)
         self._complete(self._communicator.Ibarrier())  # Wait until all vectors are initialised.
         self._helper.start()
         self._open = True
@@ -118,7 +117,7 @@ class VectorWindows(LockedVectors):
         if not self._open:
             raise RuntimeError("the vectors have been freed: open new ones")
         change = _Change(self, owner, function)
-        self._requested.append(change)
+        self._in_flight.append((change, self._run_change(change)))
         self._helper.wake()
         return change
 
@@ -133,7 +132,7 @@ class VectorWindows(LockedVectors):
             return
         self._open = False
         self._complete(self._communicator.Ibarrier())  # Other ranks may still be changing this vector.
-        self._wait_until(lambda: self._is_idle() or self.failure is not None, math.inf)
+        self._wait_until(lambda: not self._in_flight or self.failure is not None, math.inf)
         self._helper.close()
         del self._own_counters  # It is a view of the window.
         for window in (self._counters, self._vectors):
@@ -142,9 +141,6 @@ class VectorWindows(LockedVectors):
         self._buffers.clear()
         self._communicator.Free()
 
-    def _is_idle(self) -> bool:
-        return not self._requested and not self._steps
-
     def _complete(self, request: MPI.Request) -> None:
         self._wait_until(request.Test, math.inf)
 
@@ -152,31 +148,20 @@ class VectorWindows(LockedVectors):
 
     def _progress(self) -> bool:
         """Advances the first change for each owner as far as possible, and returns whether any made progress."""
-        has_progressed = False
-        while self._requested:
-            change = self._requested[0]
-            self._queues[change.owner].append(change)
-            if len(self._queues[change.owner]) == 1:
-                self._steps[change] = self._run_change(change)
-            self._requested.popleft()  # Remove it only now, so that `_is_idle` always sees it somewhere.
-            has_progressed = True
-        for change, steps in list(self._steps.items()):
+        occupied, has_progressed = set(), False
+        for change, steps in list(self._in_flight):
+            if change.owner in occupied:
+                continue
+            occupied.add(change.owner)
             for has_advanced in steps:
                 if not has_advanced:
                     break
                 has_progressed = True
             else:
                 has_progressed = True
-                self._end(change)
+                self._in_flight.remove((change, steps))
+                change.is_done = change.failure is None
         return has_progressed
-
-    def _end(self, change: _Change) -> None:
-        queue = self._queues[change.owner]
-        queue.popleft()
-        if queue:
-            self._steps[queue[0]] = self._run_change(queue[0])
-        del self._steps[change]
-        change.is_done = change.failure is None
 
     def _run_change(self, change: _Change) -> Iterator[bool]:
         """Runs a change as a generator. Wherever it may have to wait, it yields whether it has made progress."""
