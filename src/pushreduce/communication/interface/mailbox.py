@@ -143,7 +143,7 @@ class Mailbox(ABC):
     def skip(self, round_number: int, to: int) -> None:
         """Tells `to`, as soon as the slot is free, that this rank sends nothing in this round. It does not block."""
         self._check_open()
-        self._publish_empty(round_number, to, self._slot(round_number, to))
+        self._publish_empty(round_number, to, self._slot(round_number, self.rank, to))
 
     def is_granted(self, round_number: int, to: int) -> bool:
         """Returns whether this rank may write its message of this round into the slot on rank `to`."""
@@ -225,11 +225,11 @@ class Mailbox(ABC):
     # -- slots -----------------------------------------------------------------------------------------------------
 
     def _slots_of(self, round_number: int, to: Sequence[int]) -> list[tuple[int, tuple[int, int]]]:
-        return [(receiver, self._slot(round_number, receiver)) for receiver in to]
+        return [(receiver, self._slot(round_number, self.rank, receiver)) for receiver in to]
 
-    def _slot(self, round_number: int, receiver: int) -> tuple[int, int]:
-        """Returns the slot (slot round, place) on `receiver` for this rank's message of this round."""
-        place = self.topology.in_neighbours(receiver, round_number).index(self.rank)
+    def _slot(self, round_number: int, sender: int, receiver: int) -> tuple[int, int]:
+        """Returns the slot (slot round, place) on `receiver` for the message of `sender` in this round."""
+        place = self.topology.in_neighbours(receiver, round_number).index(sender)
         return round_number % self.num_slot_rounds, place
 
     def _advance(self, round_number: int, s: int, p: int) -> None:

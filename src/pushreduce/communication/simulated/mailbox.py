@@ -162,10 +162,7 @@ class SimulatedMailbox(Mailbox):
 
     def _checked_message(self, round_number: int, source: int, memory: Bytes) -> Message:
         message = super()._checked_message(round_number, source, memory)
-        slot = (
-            round_number % self.num_slot_rounds,
-            self.topology.in_neighbours(self.rank, round_number).index(source),
-        )
+        slot = self._slot(round_number, source, self.rank)
         if self._applied[slot] >= round_number:
             raise AssertionError(f"rank {self.rank} applies round {round_number} of rank {source} twice")
         self._applied[slot] = round_number

@@ -68,7 +68,8 @@ class Scheduler:
         self._scheduler = getcurrent()
         self._greenlets = [greenlet(partial(run_rank, rank)) for rank in range(self.num_ranks)]
         outside = _TorchState()
-        self._torch_states = [outside.with_seed(self._seed, rank) for rank in range(self.num_ranks)]
+        seeds = [hash((self._seed, rank)) % 2**63 for rank in range(self.num_ranks)]
+        self._torch_states = [_TorchState(torch.Generator().manual_seed(seed)) for seed in seeds]
         self._owner: int | None = None  # the rank whose torch state is active
         try:
             for rank in range(self.num_ranks):
@@ -209,7 +210,7 @@ class _TorchState:
     with 1 us for torch's.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, generator: torch.Generator = torch.default_generator) -> None:
         self._grad = torch.is_grad_enabled()
         self._autocast = [
             (device, torch.is_autocast_enabled(device), torch.get_autocast_dtype(device))
@@ -218,14 +219,7 @@ class _TorchState:
         self._autocast_cache = torch.is_autocast_cache_enabled()
         torch.autocast_increment_nesting()
         self._autocast_nesting = torch.autocast_decrement_nesting()
-        self._generator_state = torch.default_generator.get_state()
-
-    def with_seed(self, seed: int, rank: int) -> _TorchState:
-        """Returns a copy with a generator state that is specific to `rank`."""
-        state = _TorchState.__new__(_TorchState)
-        state.__dict__ |= self.__dict__
-        state._generator_state = torch.Generator().manual_seed(hash((seed, rank)) % 2**63).get_state()
-        return state
+        self._generator_state = generator.get_state()
 
     def restore(self) -> None:
         torch.set_grad_enabled(self._grad)

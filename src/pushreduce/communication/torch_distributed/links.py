@@ -15,7 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 
@@ -54,17 +54,13 @@ def ending_job_on_failure(peer: str) -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        _end_job(peer, error)
-
-
-def _end_job(peer: str, error: RuntimeError) -> NoReturn:
-    # The peer or the watchdog usually knows the cause, and ends the job first.
-    time.sleep(_SECONDS_FOR_REPORT)
-    shutdown.abort(
-        f"error: the connection to {peer} has failed ({one_line(error)}): look for the first error in the other "
-        "ranks' output",
-        1,
-    )
+        # The peer or the watchdog usually knows the cause, and ends the job first.
+        time.sleep(_SECONDS_FOR_REPORT)
+        shutdown.abort(
+            f"error: the connection to {peer} has failed ({one_line(error)}): look for the first error in the other "
+            "ranks' output",
+            1,
+        )
 
 
 class Waiters:

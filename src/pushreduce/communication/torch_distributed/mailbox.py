@@ -117,19 +117,15 @@ class PointToPointMailbox(Mailbox):
         return self._arrived.copy()
 
     def _grant(self, round_number: int, to: int, s: int) -> None:
-        self._offer(to, *self._slot_of_sender(round_number, to))
+        self._offer(to, *self._slot(round_number, to, self.rank))
         self._ranks.isend(["granted", round_number, s], to)
-
-    def _slot_of_sender(self, round_number: int, sender: int) -> tuple[int, int]:
-        place = self.topology.in_neighbours(self.rank, round_number).index(sender)
-        return round_number % self.num_slot_rounds, place
 
     def _offer_unused_slots(self) -> None:
         """Offers the slots that need no grant. Later, an offer would wait on the link behind this rank's own data."""
         while self._num_first_rounds_offered < self.num_slot_rounds:
             round_number = self._first_round + self._num_first_rounds_offered
             for sender in self.topology.in_neighbours(self.rank, round_number):
-                self._offer(sender, *self._slot_of_sender(round_number, sender))
+                self._offer(sender, *self._slot(round_number, sender, self.rank))
             self._num_first_rounds_offered += 1
 
     def _offer(self, sender: int, s: int, p: int) -> None:
