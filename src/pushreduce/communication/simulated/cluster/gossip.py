@@ -16,7 +16,6 @@ import numpy as np
 from pushreduce.communication.interface.mailbox import num_message_bytes
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.simulated.cluster.model import ClusterModel
-from pushreduce.communication.simulated.cluster.network import Network
 from pushreduce.communication.simulated.cluster.queues import EventQueue
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline
 from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ
@@ -67,45 +66,29 @@ class _Neighbours:
     senders: list[tuple[int, ...]]
 
 
+@dataclass(slots=True)
 class _Worker:
     """One worker's state. A slot's index is (round mod num_slot_rounds) x num_places + place."""
 
-    __slots__ = (
-        "arrived",
-        "awaited_by",
-        "expected",
-        "granted_seconds",
-        "has_ended",
-        "host",
-        "is_receiving",
-        "is_sending_ahead",
-        "num_free_buffers",
-        "num_reserved",
-        "round_number",
-        "sending_round",
-        "waits_for_buffer",
-    )
-
-    def __init__(self, host: int, num_slot_rounds: int, num_places: int) -> None:
-        num_slots = num_slot_rounds * num_places
-        self.host = host
-        self.round_number = self.sending_round = 0
-        self.is_receiving = False
-        self.is_sending_ahead = False
-        self.has_ended = False
-        """Whether it has taken all its steps and is in finish(), where it keeps receiving."""
-        self.num_reserved = 0
-        """The number of this round's receivers whose slots are known to be free."""
-        self.num_free_buffers = num_slot_rounds
-        self.waits_for_buffer = False
-        self.expected = [slot // num_places for slot in range(num_slots)]
-        """The sending round of the next message that each slot expects."""
-        self.arrived = [-1] * num_slots
-        """The last sending round whose message has arrived in each slot."""
-        self.granted_seconds = [0.0] * num_slots
-        """The time at which each slot's next sender learns that it may write."""
-        self.awaited_by: list[dict[int, int]] = [{} for _ in range(num_slots)]
-        """The ranks that wait for each slot, by sending round. A fast rank may wait before an earlier round's does."""
+    host: int
+    num_free_buffers: int
+    expected: list[int]
+    """The sending round of the next message that each slot expects."""
+    arrived: list[int]
+    """The last sending round whose message has arrived in each slot."""
+    granted_seconds: list[float]
+    """The time at which each slot's next sender learns that it may write."""
+    awaited_by: list[dict[int, int]]
+    """The ranks that wait for each slot, by sending round. A fast rank may wait before an earlier round's does."""
+    round_number: int = 0
+    sending_round: int = 0
+    is_receiving: bool = False
+    is_sending_ahead: bool = False
+    has_ended: bool = False
+    """Whether it has taken all its steps and is in finish(), where it keeps receiving."""
+    num_reserved: int = 0
+    """The number of this round's receivers whose slots are known to be free."""
+    waits_for_buffer: bool = False
 
 
 class _GossipSimulation:
@@ -134,16 +117,17 @@ class _GossipSimulation:
         self._compute_seconds: list[list[float]] = compute_seconds.tolist()
         self._num_iterations = num_iterations
         self._queue = EventQueue()
-        num_hosts = model.host_of(num_workers - 1) + 1
-        self._network = Network(
-            num_hosts,
-            bits_per_second=model.link_bits_per_second,
-            latency_seconds=model.latency_seconds,
-            now=self._queue.now,
-            at=self._queue.at,
-        )
+        self._network = model.new_network(num_workers, self._queue.now, self._queue.at)
+        slots = range(self._num_slot_rounds * self._num_places)
         self._workers = [
-            _Worker(model.host_of(rank), self._num_slot_rounds, self._num_places)
+            _Worker(
+                host=model.host_of(rank),
+                num_free_buffers=self._num_slot_rounds,
+                expected=[slot // self._num_places for slot in slots],
+                arrived=[-1] * len(slots),
+                granted_seconds=[0.0] * len(slots),
+                awaited_by=[{} for _ in slots],
+            )
             for rank in range(num_workers)
         ]
         self._neighbours_of_key = lru_cache(_NUM_CACHED_ROUNDS)(self._find_neighbours)

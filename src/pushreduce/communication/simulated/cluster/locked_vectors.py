@@ -48,9 +48,54 @@ def asynchronous_exchanges(
         wait_after: the number of steps after which a worker waits for its exchange. With 0, it waits in the same step.
         has_real_locks: see `Vectors`.
     """
-    workers = _Workers(model, compute_seconds, targets, period, wait_after, has_real_locks)
-    workers.run()
-    return Timeline(compute_seconds, np.array(workers.ends))
+    num_iterations, num_workers = compute_seconds.shape
+    seconds: list[list[float]] = compute_seconds.tolist()
+    queue = EventQueue()
+    vectors = Vectors(model, queue, num_workers, has_real_locks=has_real_locks)
+    workers = [_Worker() for _ in range(num_workers)]
+    ends = [[0.0] * num_workers for _ in range(num_iterations)]
+
+    # These functions are the events of a worker's step, in order.
+    def computed(rank: int) -> None:
+        worker = workers[rank]
+        worker.steps_since += 1
+        if worker.is_in_flight:
+            if not worker.num_pending:
+                worker.is_in_flight = False
+            elif worker.steps_since >= wait_after:
+                worker.is_waiting = True
+                return
+        end_step(rank)
+
+    def end_step(rank: int) -> None:
+        """Starts an exchange if one is due, and ends the step unless the worker must wait for that exchange."""
+        worker = workers[rank]
+        if not worker.is_in_flight and worker.steps_since >= period:
+            worker.is_in_flight, worker.steps_since = True, 0
+            changes = targets(rank, worker.num_exchanges)
+            worker.num_exchanges += 1
+            worker.num_pending = len(changes)
+            for owner, num_bytes in changes:
+                vectors.change(rank, owner, num_bytes, partial(changed, rank))
+            if wait_after == 0:
+                worker.is_waiting = True
+                return
+        now = queue.now()
+        ends[worker.step][rank] = now
+        worker.step += 1
+        if worker.step < num_iterations:
+            queue.at(now + seconds[worker.step][rank], partial(computed, rank))
+
+    def changed(rank: int) -> None:
+        worker = workers[rank]
+        worker.num_pending -= 1
+        if worker.is_waiting and not worker.num_pending:
+            worker.is_waiting = worker.is_in_flight = False
+            end_step(rank)
+
+    queue.run_workers(seconds[0], computed)
+    assert all(worker.step == num_iterations for worker in workers), "a worker is deadlocked"
+    return Timeline(compute_seconds, np.array(ends))
 
 
 def shards(rank: int, num_servers: int, num_elements: int, element_bytes: int) -> list[Target]:
@@ -71,69 +116,6 @@ class _Worker:
         self.is_in_flight = False
         """Whether an exchange has started and its result has not been collected yet."""
         self.is_waiting = False
-
-
-class _Workers:
-    """One simulation. Its methods are the events of a worker's step, in order."""
-
-    def __init__(
-        self,
-        model: ClusterModel,
-        compute_seconds: Seconds,
-        targets: Targets,
-        period: int,
-        wait_after: int,
-        has_real_locks: bool,
-    ) -> None:
-        num_iterations, num_workers = compute_seconds.shape
-        self._compute_seconds: list[list[float]] = compute_seconds.tolist()
-        self._num_iterations = num_iterations
-        self._targets, self._period, self._wait_after = targets, period, wait_after
-        self._queue = EventQueue()
-        self._vectors = Vectors(model, self._queue, num_workers, has_real_locks=has_real_locks)
-        self._workers = [_Worker() for _ in range(num_workers)]
-        self.ends = [[0.0] * num_workers for _ in range(num_iterations)]
-
-    def run(self) -> None:
-        self._queue.run_workers(self._compute_seconds[0], self._computed)
-        assert all(worker.step == self._num_iterations for worker in self._workers), "a worker is deadlocked"
-
-    def _computed(self, rank: int) -> None:
-        worker = self._workers[rank]
-        worker.steps_since += 1
-        if worker.is_in_flight:
-            if not worker.num_pending:
-                worker.is_in_flight = False
-            elif worker.steps_since >= self._wait_after:
-                worker.is_waiting = True
-                return
-        self._end_step(rank)
-
-    def _end_step(self, rank: int) -> None:
-        """Starts an exchange if one is due, and ends the step unless the worker must wait for that exchange."""
-        worker = self._workers[rank]
-        if not worker.is_in_flight and worker.steps_since >= self._period:
-            worker.is_in_flight, worker.steps_since = True, 0
-            targets = self._targets(rank, worker.num_exchanges)
-            worker.num_exchanges += 1
-            worker.num_pending = len(targets)
-            for owner, num_bytes in targets:
-                self._vectors.change(rank, owner, num_bytes, partial(self._changed, rank))
-            if self._wait_after == 0:
-                worker.is_waiting = True
-                return
-        now = self._queue.now()
-        self.ends[worker.step][rank] = now
-        worker.step += 1
-        if worker.step < self._num_iterations:
-            self._queue.at(now + self._compute_seconds[worker.step][rank], partial(self._computed, rank))
-
-    def _changed(self, rank: int) -> None:
-        worker = self._workers[rank]
-        worker.num_pending -= 1
-        if worker.is_waiting and not worker.num_pending:
-            worker.is_waiting = worker.is_in_flight = False
-            self._end_step(rank)
 
 
 class Vectors:
@@ -160,13 +142,7 @@ class Vectors:
         self._flush_seconds, self._has_real_locks = model.flush_seconds, has_real_locks
         self._hand_over_seconds = cache(model.hand_over_seconds)
         self._hosts = [model.host_of(rank) for rank in range(num_ranks)]
-        self.network = network or Network(
-            self._hosts[-1] + 1,
-            bits_per_second=model.link_bits_per_second,
-            latency_seconds=model.latency_seconds,
-            now=queue.now,
-            at=queue.at,
-        )
+        self.network = network or model.new_network(num_ranks, queue.now, queue.at)
         self._waiting: list[deque[_Change]] = [deque() for _ in range(num_ranks)]
 
     def change(

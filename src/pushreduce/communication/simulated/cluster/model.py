@@ -8,6 +8,7 @@ This module defines their names, units, ranges and YAML format, and the closed-f
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal
@@ -16,6 +17,7 @@ import numpy as np
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
 from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES, Machine
+from pushreduce.communication.simulated.cluster.network import Network
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.file import MissingKeysError, UnreadableFileError, load_dataclass, to_yaml
 from pushreduce.settings.section import SettingsError
@@ -141,6 +143,11 @@ class ClusterModel:
     def leaders(self) -> ClusterModel:
         """Returns the cluster as the hosts' leaders see it, with one rank per host."""
         return replace(self, ranks_per_host=1, rank_slowness=None)
+
+    def new_network(self, num_ranks: int, now: Callable[[], float], at: Callable[..., None]) -> Network:
+        """Returns the idle `Network` of the hosts that run the first `num_ranks` ranks."""
+        num_hosts, rate = self.host_of(num_ranks - 1) + 1, self.link_bits_per_second
+        return Network(num_hosts, bits_per_second=rate, latency_seconds=self.latency_seconds, now=now, at=at)
 
     def average_seconds(self, num_bytes: int, num_ranks: int, *, in_16_bits: bool = False) -> float:
         """Returns the time of an all-reduce of `num_bytes` over the first `num_ranks` ranks, on otherwise idle links.

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 
 _TOLERANCE = 1e-9
@@ -143,46 +144,35 @@ class Network:
                 self._schedule_end(flow)
 
 
+@dataclass(eq=False, slots=True)
 class _Link:
     """One direction of a host's link."""
 
-    __slots__ = ("bits_per_second", "flows", "free", "highest_kept", "num_unassigned")
-
-    def __init__(self, bits_per_second: float) -> None:
-        self.bits_per_second = bits_per_second
-        self.flows: dict[_Flow, None] = {}  # an ordered set, so that runs are reproducible
-        # The remaining attributes are used only while rates are being computed.
-        self.num_unassigned = 0
-        """The number of flows that have no rate yet. It is 0 between computations."""
-        self.free = 0.0
-        """The bandwidth that has not been allocated yet, in bits per second."""
-        self.highest_kept = 0.0
-        """The highest rate among the flows that keep their rates."""
+    bits_per_second: float
+    flows: dict[_Flow, None] = field(default_factory=dict)  # an ordered set, so that runs are reproducible
+    # The remaining attributes are used only while rates are being computed.
+    num_unassigned: int = 0
+    """The number of flows that have no rate yet. It is 0 between computations."""
+    free: float = 0.0
+    """The bandwidth that has not been allocated yet, in bits per second."""
+    highest_kept: float = 0.0
+    """The highest rate among the flows that keep their rates."""
 
 
+@dataclass(eq=False, slots=True)
 class _Flow:
     """A transfer in flight."""
 
-    __slots__ = (
-        "bits_per_second",
-        "down",
-        "end_seconds",
-        "event_seconds",
-        "num_bits_left",
-        "on_arrival",
-        "since_seconds",
-        "up",
-    )
-
-    def __init__(
-        self, up: _Link, down: _Link, num_bits: float, now: float, on_arrival: Callable[[], None]
-    ) -> None:
-        self.up, self.down, self.on_arrival = up, down, on_arrival
-        self.num_bits_left, self.since_seconds, self.bits_per_second = num_bits, now, 0.0
-        self.end_seconds = math.inf
-        """The time at which the last bit leaves, if the rate does not change."""
-        self.event_seconds = math.inf
-        """The time of the flow's next event. If it shares a link, that event is no later than its end."""
+    up: _Link
+    down: _Link
+    num_bits_left: float
+    since_seconds: float
+    on_arrival: Callable[[], None]
+    bits_per_second: float = 0.0
+    end_seconds: float = math.inf
+    """The time at which the last bit leaves, if the rate does not change."""
+    event_seconds: float = math.inf
+    """The time of the flow's next event. If it shares a link, that event is no later than its end."""
 
     def set_rate(self, bits_per_second: float, now: float) -> None:
         self.num_bits_left -= self.bits_per_second * (now - self.since_seconds)

@@ -48,13 +48,7 @@ class ClusterTransport:
 
     def __init__(self, model: ClusterModel, scheduler: Scheduler) -> None:
         self._model, self._scheduler = model, scheduler
-        self._network = Network(
-            model.num_hosts,
-            bits_per_second=model.link_bits_per_second,
-            latency_seconds=model.latency_seconds,
-            now=lambda: scheduler.now,
-            at=scheduler.at,
-        )
+        self._network = model.new_network(model.num_ranks, lambda: scheduler.now, scheduler.at)
         self._horovod = _HorovodQueue(model, self._network, scheduler)
 
     def collective(
