@@ -122,7 +122,7 @@ def test_the_stored_files_are_small(release: str) -> None:
 def test_moved_modules_remain_attributes_of_their_packages(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(
         "import pushreduce\n"
-        "assert pushreduce.DistributedOptimizer is pushreduce.integrations.optimizer.DistributedOptimizer\n"
+        "assert pushreduce.DistributedOptimizer is pushreduce.engine.optimizer.DistributedOptimizer\n"
         "assert pushreduce.integrations.worker.state.KEY == 'pushreduce'\n"
     )
     finished = run_command(python("program.py"), cwd=tmp_path)

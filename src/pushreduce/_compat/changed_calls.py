@@ -26,6 +26,8 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "algorithms.base.spec:AlgorithmSpec.page": "implementation",
     "algorithms.base.spec:AlgorithmSpec.timing": "cost_model",
     "algorithms.base.spec:AlgorithmSpec.travels": "payload_description",
+    "communication.interface.communicator:Communicator.__init_subclass__": "half_precision:init_subclass",
+    "communication.interface.communicator:Communicator.average_rounded_async": "half_precision:average_rounded_async",
     "engine.host_exchange:HostExchange.hand_on": "copy_from_leader",
     "algorithms.components.round_counters:RoundCounters.some_train": "others_are_training",
     "algorithms.components.sharded_vector:ShardedVector.what_changed": "trace_entries",

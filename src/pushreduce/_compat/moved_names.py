@@ -113,6 +113,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "seconds_to_come=exit_patience_seconds shut_down",
         "communication.mpi.startup.mpi_start": "StartupError mpi_library num_cores rank_without_horovod settings_made",
     },
+    "communication.torch_distributed.job": {"communication.torch_distributed.bootstrap": "seconds_to_start"},
     "communication.virtual.averages": {"_compat.adapters.rounded_averages": "RoundedHandle"},
     "communication.virtual.cluster.locked_vectors": {
         "communication.simulated.cluster.locked_vectors": "at_own_pace=asynchronous_exchanges"

@@ -72,7 +72,7 @@ class TrainingLoop(Run):
         self._clock_started = 0.0
         self._times = step_times_of(self.algorithm)
         if settings.resume:
-            self.resumed_from_samples = self.restore()
+            self.resumed_from_samples = self._restore_run_state()
         self.record = MetricsRecord(
             run_directory.metrics(communicator.rank) if communicator.rank in self.recorded_ranks else None,
             self.run_metadata,
@@ -96,16 +96,16 @@ class TrainingLoop(Run):
                 with self._counting_wall_time():
                     while progress.samples < self.milestones.next and not progress.stop_requested:
                         self._step()
-                        if self.stop_signal() is not None or self.is_stopped_by_disk():
+                        if self.stop_signal() is not None or self._is_stopped_by_disk():
                             self.algorithm.request_stop()
                     with self._aborting_if_non_finite():
                         self._losses.fetch_all()
                 own = self._own_parameters() if "evaluate" in self.milestones.next_actions else None
                 with self._counting_wall_time(), self._aborting_if_non_finite():
-                    self.worker.finish()
+                    self._worker.finish()
                 self._abort_if_diverged()
                 if progress.stop_requested:
-                    disk_recovered = self.pause_for_checkpoint(self.record)
+                    disk_recovered = self._pause_for_checkpoint(self.record)
                     if not disk_recovered or any(self.communicator.allgather(self.stop_signal() is not None)):
                         self.record.close()
                         return False
@@ -113,7 +113,7 @@ class TrainingLoop(Run):
                 if progress.samples <= self.milestones.next - self.global_batch_size:
                     continue  # A fast rank overestimated the global count, and the milestone is still ahead.
                 self._act_on_milestone(own)
-            self.save_final_model()
+            self._save_final_model()
             self.record.close()
             return True
         except OSError as error:  # Only this rank has met the full disk or the unreadable file.
@@ -149,7 +149,7 @@ class TrainingLoop(Run):
             phase("algorithm_step"),
             self._measuring_last_update(samples_before),
         ):
-            self.worker.step(num_samples, loss_divisor=self.samples_per_step)
+            self._worker.step(num_samples, loss_divisor=self.samples_per_step)
         if self.moving_average is not None:
             self.moving_average.update()
         self._profile.end_step()
@@ -207,7 +207,7 @@ class TrainingLoop(Run):
             is_last = index + 1 == num_passes
             with (
                 self.emulated_compute.spending(self.num_steps),
-                nullcontext() if is_last else self.worker.no_sync(),
+                nullcontext() if is_last else self._worker.no_sync(),
                 phase("forward_backward"),
             ):
                 with autocast(self.device, self.settings.training.autocast):
@@ -283,7 +283,7 @@ class TrainingLoop(Run):
                 return
         self.milestones.pass_next()
         if "checkpoint" in due:
-            self.pause_for_checkpoint(self.record)
+            self._pause_for_checkpoint(self.record)
 
     def _evaluate(self, own: torch.Tensor) -> None:
         update_norm = self._update_size.mean_norm()

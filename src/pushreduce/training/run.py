@@ -113,7 +113,7 @@ class Run:
             scaler=self.scaler,
             recorder=self.trace.record if self.trace else None,
         )
-        self.worker = Worker(list(model.parameters()), lambda _: build())
+        self._worker = Worker(list(model.parameters()), lambda _: build())
         self.moving_average: MovingAverage | None = None
         if settings.optimizer.ema_decay is not None:
             self.moving_average = MovingAverage(
@@ -149,11 +149,11 @@ class Run:
     @property
     def algorithm(self) -> Algorithm:
         """The algorithm that the worker runs."""
-        return self.worker.algorithm
+        return self._worker.algorithm
 
     @algorithm.setter
     def algorithm(self, algorithm: Algorithm) -> None:
-        self.worker.algorithm = algorithm
+        self._worker.algorithm = algorithm
 
     def _open_checkpoints(self) -> Checkpoints:
         directory, replica = self.run_directory.checkpoints, self.run_directory.replica
@@ -169,7 +169,7 @@ class Run:
 
     # Checkpoints
 
-    def pause_for_checkpoint(self, record: MetricsRecord) -> bool:
+    def _pause_for_checkpoint(self, record: MetricsRecord) -> bool:
         """Waits for the previous checkpoint and saves a new one. Call it on all ranks, after `worker.finish()`.
 
         If background checkpoints are enabled, the call returns before the files are written. There are two exceptions:
@@ -198,7 +198,7 @@ class Run:
                 logger.warning("%s %s", prefix, error)
         in_background = self.settings.training.background_checkpoints and not (is_last or is_retry)
         try:
-            self.save(in_background=in_background)
+            self._save_run_state(in_background=in_background)
             if is_last or is_retry:
                 is_hurried = progress.stop_requested and not is_retry
                 seconds = _SHARE_OF_GRACE * self.settings.training.grace_seconds if is_hurried else math.inf
@@ -220,17 +220,17 @@ class Run:
             self.view.checkpoint(pause)
         return is_retry
 
-    def is_stopped_by_disk(self) -> bool:
+    def _is_stopped_by_disk(self) -> bool:
         """Returns whether the run must stop because this rank failed to write its part of the pending checkpoint."""
         return self.checkpoints.has_failed and self.settings.training.disk_failure == "stop"
 
-    def save(self, *, in_background: bool = False) -> Path:
+    def _save_run_state(self, *, in_background: bool = False) -> Path:
         """Saves a checkpoint and returns its directory. Call it on all ranks, after `worker.finish()`.
 
         See `Checkpoints.save` for `in_background`.
         """
         samples = self.algorithm.progress.samples
-        with self.worker.consensus():
+        with self._worker.consensus():
             consensus = _weights(self.model) if self.communicator.rank == 0 else None
         return self.checkpoints.save(
             self.num_steps,
@@ -256,7 +256,7 @@ class Run:
             in_background=in_background,
         )
 
-    def restore(self) -> int:
+    def _restore_run_state(self) -> int:
         """Loads the newest intact checkpoint and returns its global sample count, or 0 if there is none.
 
         Call it on all ranks.
@@ -321,10 +321,10 @@ class Run:
         if state["cuda_rng"] is not None and self.device.type == "cuda":
             torch.cuda.set_rng_state(state["cuda_rng"], self.device)
 
-    def save_final_model(self) -> None:
+    def _save_final_model(self) -> None:
         """Writes the consensus model's weights, or their moving average, to `model.pt`. Call it on all ranks."""
         average = self.moving_average
-        with self.worker.consensus(), nullcontext() if average is None else average.in_place():
+        with self._worker.consensus(), nullcontext() if average is None else average.in_place():
             if self.settings.training.batch_norm == "reestimate":
                 reestimate_batch_norm(self.model, self.workload, self.communicator)
             agree_with_root(self.communicator, lambda: self._write_model())

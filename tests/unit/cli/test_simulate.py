@@ -19,7 +19,7 @@ from pushreduce.simulation import simulated_run
 from pushreduce.training import run as run_module
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.workloads import build_workload, workload_of_rank
-from pushreduce.workloads.images import workload as images
+from pushreduce.workloads.images import arrays
 from pushreduce.workloads.settings import DataSettings
 
 CLUSTER = ClusterModel(
@@ -131,8 +131,8 @@ def test_a_trace_that_one_rank_cannot_write_is_bad_input_on_all(tmp_path, monkey
 def test_ranks_of_one_process_open_the_data_once(monkeypatch) -> None:
     settings = DataSettings(dataset="digits", shards="dirichlet", shard_proportions=(1.0, 2.0, 1.0))
     opened = []
-    open_digits = images._DATASETS["digits"]
-    monkeypatch.setitem(images._DATASETS, "digits", lambda *a: opened.append(1) or open_digits(*a))
+    open_digits = arrays.open_digits
+    monkeypatch.setattr(arrays, "open_digits", lambda *a: opened.append(1) or open_digits(*a))
     workload_of = workload_of_rank(settings, seed=3, size=3)
     workloads = [workload_of(rank) for rank in range(3)]
     assert len(opened) == 1

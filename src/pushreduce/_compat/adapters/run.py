@@ -9,20 +9,20 @@ from pushreduce.training.run import Run
 
 
 def save(run: Run, *, in_background: bool = False) -> Path:
-    return Run.save(run, in_background=in_background)
+    return Run._save_run_state(run, in_background=in_background)
 
 
 def restore(run: Run) -> int:
-    return Run.restore(run)
+    return Run._restore_run_state(run)
 
 
 def save_final_model(run: Run) -> None:
-    Run.save_final_model(run)
+    Run._save_final_model(run)
 
 
 def save_checkpoint(run: Run, record: MetricsRecord) -> bool:
-    return Run.pause_for_checkpoint(run, record)
+    return Run._pause_for_checkpoint(run, record)
 
 
 def is_stopped_by_disk(run: Run) -> bool:
-    return Run.is_stopped_by_disk(run)
+    return Run._is_stopped_by_disk(run)

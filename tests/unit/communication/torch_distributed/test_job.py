@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from pushreduce.communication.torch_distributed import job
+from pushreduce.communication.torch_distributed import bootstrap, job
 
 TORCHRUN = {"TORCHELASTIC_RUN_ID": "none", "TORCHELASTIC_MAX_RESTARTS": "0"}
 RESTARTING = TORCHRUN | {"TORCHELASTIC_MAX_RESTARTS": "3"}
@@ -24,7 +24,7 @@ RESTARTING = TORCHRUN | {"TORCHELASTIC_MAX_RESTARTS": "3"}
 )
 def test_the_time_to_start(variables, seconds, monkeypatch):
     monkeypatch.setattr(os, "environ", variables)
-    assert job.seconds_to_start() == seconds
+    assert bootstrap.seconds_to_start() == seconds
 
 
 @pytest.mark.parametrize(
