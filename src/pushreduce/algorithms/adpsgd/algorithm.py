@@ -21,10 +21,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce.algorithms.adpsgd.partners import is_passive, partner_of
 from pushreduce.algorithms.adpsgd.settings import ADPSGDSettings
@@ -33,9 +34,6 @@ from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import Change, LockedVectors
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class ADPSGD(AsyncAlgorithm):

@@ -5,10 +5,11 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
+from typing import Any, TypedDict, TypeVar
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.consensus_buffers import average_buffers
@@ -23,9 +24,6 @@ from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.settings.format_version import Content, Migrations, check_format, migrate, with_format
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 T = TypeVar("T")
 _IN_CONSENSUS = "the consensus model has replaced this worker's model: leave consensus() first"

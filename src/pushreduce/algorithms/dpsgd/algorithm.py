@@ -21,10 +21,11 @@ move the workers' mean in all three forms.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
@@ -33,9 +34,6 @@ from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
 from pushreduce.algorithms.families.gossip import Gossip
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.topology import build_topology
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 GRAPH_OF_NEIGHBOURS = {
     "ring": "undirected-ring",

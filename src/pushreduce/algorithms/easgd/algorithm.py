@@ -22,10 +22,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.waiting import Waits
@@ -36,9 +37,6 @@ from pushreduce.algorithms.families.weight_averaging import Fragment, WeightAver
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.locked_vectors import Change
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 def easgd(

@@ -10,19 +10,17 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.push_sum import PushSum
 from pushreduce.algorithms.components.round_counters import RoundCounters
 from pushreduce.communication.interface.communicator import Communicator
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class Gossip(Algorithm):

@@ -9,18 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.components.control_counters import ControlCounters, check_num_ranks
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Communicator
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class GradientAveraging(Algorithm):

@@ -13,10 +13,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
@@ -26,9 +27,6 @@ from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.compressors import Compressor, load_states, states_of
 from pushreduce.compression.differences import CompressedWeights
 from pushreduce.compression.setting import Compression, compression_named
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class Fragment:

@@ -29,18 +29,16 @@ The base class provides the message buffers and the all-reduce, and drains them 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.families.weight_averaging import Fragment, WeightAveraging
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.interface.communicator import Communicator
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class LASGD(WeightAveraging):

@@ -33,10 +33,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
@@ -48,9 +49,6 @@ from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.compression.compressors import load_states
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class LocalSGD(WeightAveraging):

@@ -20,10 +20,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
@@ -32,9 +33,6 @@ from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
 from pushreduce.algorithms.parameter_server.settings import ParameterServerSettings
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import Change
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 _UNREACHABLE_STEP = 1 << 40
 

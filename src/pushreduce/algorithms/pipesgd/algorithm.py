@@ -23,10 +23,11 @@ import warnings
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
@@ -44,9 +45,6 @@ from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.error_feedback import refuse_lost_residuals
 from pushreduce.compression.matrices import matrix_positions
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 @dataclass(frozen=True)

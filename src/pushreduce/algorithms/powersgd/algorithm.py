@@ -30,10 +30,11 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Shared
@@ -46,9 +47,6 @@ from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.error_feedback import refuse_lost_residuals
 from pushreduce.compression.matrices import as_gradient_of, matrix_positions
 from pushreduce.compression.power_iteration import PowerIteration
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 @dataclass(frozen=True)

@@ -21,10 +21,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
@@ -32,9 +32,6 @@ from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
 from pushreduce.algorithms.preduce.settings import PReduceSettings
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import Change, LockedVectors
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 _GROUP, _NUM_MEMBERS, _MEMBERS = 0, 1, 2
 _NONE = -1

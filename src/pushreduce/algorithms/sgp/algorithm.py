@@ -27,10 +27,9 @@ messages in `finish()`. Methods that may have to wait are generators, so read `y
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import torch
 from torch import nn
+from typing_extensions import Unpack
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Shared
@@ -42,9 +41,6 @@ from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.mailbox import Message
 from pushreduce.communication.interface.topology import build_topology
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class SGP(Gossip):
