@@ -10,7 +10,10 @@ import math
 from collections.abc import Callable
 
 import torch
+from torch import nn
+from typing_extensions import Unpack
 
+from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.progress import Progress
 from pushreduce.algorithms.base.waiting import PollSchedule, Wait, Waits
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
@@ -144,3 +147,34 @@ class RoundCounters:
         self.min_rounds_begun = min(sums[_ROUNDS_BEGUN:])
         self.others_are_training = self._finishing_sent and num_training > 0
         self.all_finishing = sums[_FINISHING] == self._communicator.size
+
+
+class LooselyCoupled(Algorithm):
+    """An algorithm whose messages do not reach all ranks, so that it exchanges `RoundCounters` beside them."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        communicator: Communicator,
+        **shared: Unpack[Shared],
+    ) -> None:
+        super().__init__(model, optimizer, communicator, **shared)
+        self._counters = RoundCounters(communicator, self.progress, self._name("rounds.tally"))
+
+    def _run_step(self, step: Waits[None], num_samples: int, *, rounds_begun: int) -> None:
+        """Runs a step with a gradient and reports it. `rounds_begun` includes this step."""
+        self._counters.begin_step(rounds_begun, num_samples)
+        self._run(step)
+        self._num_steps += 1
+        self._counters.end_step(self._num_steps, self._stop_wanted, self._learning_rate)
+
+    def withdraw_stop(self) -> None:
+        super().withdraw_stop()
+        self._counters.stop_wanted = False
+
+    def _has_news(self) -> bool:
+        return self._counters.has_news()
+
+    def _answer(self, *, asks: bool) -> None:
+        self._counters.advance(asks=asks)

@@ -13,17 +13,13 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch import nn
-from typing_extensions import Unpack
 
-from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
-from pushreduce.algorithms.components.round_counters import RoundCounters
-from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.algorithms.components.round_counters import LooselyCoupled
 from pushreduce.communication.interface.locked_vectors import Change
 
 
-class AsyncAlgorithm(Algorithm):
+class AsyncAlgorithm(LooselyCoupled):
     """One worker of an asynchronous algorithm. The arguments are those of `Algorithm`."""
 
     _num_exchanges = 0
@@ -31,16 +27,6 @@ class AsyncAlgorithm(Algorithm):
     _steps_begun = 0
     """The number of steps, including skipped ones, since the last `finish()`. Earlier counts may differ between ranks.
     """
-
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
-        self._counters = RoundCounters(communicator, self.progress, self._name("rounds.tally"))
 
     @abstractmethod
     def _take_step(self, num_samples: int) -> Waits[None]:
@@ -84,26 +70,13 @@ class AsyncAlgorithm(Algorithm):
 
     def _step(self, num_samples: int) -> None:
         self._steps_begun += 1
-        self._counters.begin_step(self._steps_begun, num_samples)
-        self._run(self._take_step(num_samples))
-        self._num_steps += 1
-        self._counters.end_step(self._num_steps, self._stop_wanted, self._learning_rate)
+        self._run_step(self._take_step(num_samples), num_samples, rounds_begun=self._steps_begun)
 
     def _skip_step(self) -> None:
         """Counts the skipped step as started, because other ranks may wait for it."""
         self._steps_begun += 1
         self._counters.rounds_begun = self._steps_begun
         self._counters.advance()
-
-    def withdraw_stop(self) -> None:
-        super().withdraw_stop()
-        self._counters.stop_wanted = False
-
-    def _has_news(self) -> bool:
-        return self._counters.has_news()
-
-    def _answer(self, *, asks: bool) -> None:
-        self._counters.advance(asks=asks)
 
     def _finish(self) -> Waits[None]:
         counters = self._counters

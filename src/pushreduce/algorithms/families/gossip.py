@@ -12,34 +12,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import torch
-from torch import nn
-from typing_extensions import Unpack
-
-from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.push_sum import PushSum
-from pushreduce.algorithms.components.round_counters import RoundCounters
-from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.algorithms.components.round_counters import LooselyCoupled
 
 
-class Gossip(Algorithm):
+class Gossip(LooselyCoupled):
     """One worker of a gossip algorithm. The arguments are those of `Algorithm`."""
 
     _round = -1
     """k, the last round that has been started."""
     _push_sum: PushSum | None = None
     """The subclass creates it if there are several workers."""
-
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
-        self._counters = RoundCounters(communicator, self.progress, self._name("rounds.tally"))
 
     @abstractmethod
     def _take_round(self, num_samples: int) -> Waits[None]:
@@ -63,10 +47,7 @@ class Gossip(Algorithm):
         )
 
     def _step(self, num_samples: int) -> None:
-        self._counters.begin_step(self._round + 2, num_samples)
-        self._run(self._take_round(num_samples))
-        self._num_steps += 1
-        self._counters.end_step(self._num_steps, self._stop_wanted, self._learning_rate)
+        self._run_step(self._take_round(num_samples), num_samples, rounds_begun=self._round + 2)
 
     def _skip_step(self) -> None:
         """Takes a round without a gradient, because other ranks wait for this rank's messages."""
@@ -75,16 +56,6 @@ class Gossip(Algorithm):
             self._counters.rounds_begun = self._round + 2
             self._run(self._take_round(0))
             self._counters.advance()
-
-    def withdraw_stop(self) -> None:
-        super().withdraw_stop()
-        self._counters.stop_wanted = False
-
-    def _has_news(self) -> bool:
-        return self._counters.has_news()
-
-    def _answer(self, *, asks: bool) -> None:
-        self._counters.advance(asks=asks)
 
     def _finish(self) -> Waits[None]:
         """Takes rounds without a gradient to catch up with the furthest rank, and then applies all messages."""
