@@ -100,7 +100,6 @@ class ElementwiseCompressor(Compressor):
         handle = self._communicator.average_compressed_async(self._residual, name, self._format, out=out)
 
         def complete() -> torch.Tensor:
-            handle.wait()
             self.feedback.add(waiting)
             self._survive_overflow(out)
             return out
@@ -141,7 +140,6 @@ class LowRankCompressor(Compressor):
         handle = self._communicator.average_async(message, name, out=message)
 
         def complete() -> torch.Tensor:
-            handle.wait()
             with torch.autocast(message.device.type, enabled=False):
                 self._projection.read_into(message, self._bases, self.views(out))
                 self._survive_overflow(message)
@@ -215,7 +213,7 @@ class CombinedHandle:
     """A single handle for several all-reduces in flight.
 
     Args:
-        complete: waits for them and returns the result. `wait` calls it once.
+        complete: returns the result. `wait` calls it once, after it has waited for the handles in order.
     """
 
     def __init__(self, handles: Sequence[Handle], complete: Callable[[], torch.Tensor]) -> None:
@@ -228,5 +226,7 @@ class CombinedHandle:
     def wait(self) -> torch.Tensor:
         if self._result is None:
             with torch.no_grad():
+                for handle in self._handles:
+                    handle.wait()
                 self._result = self._complete()
         return self._result

@@ -74,8 +74,6 @@ class CompressedWeights:
         handles.append(self.compressor.average_async(values, name, out=mean))
 
         def complete() -> torch.Tensor:
-            for handle in handles:
-                handle.wait()
             if self._may_not_fit:
                 self._check_fits(mean.sum().isfinite())
             mean.copy_(self.common.add_(mean))

@@ -87,10 +87,4 @@ class CountedMessage:
         handles = [communicator.average_async(self.counters, f"{name}.counters", out=self.mean_counters)]
         if len(self.values) > 0:
             handles.append(sender.average_async(self.values, name, out=self.mean_values))
-
-        def complete() -> torch.Tensor:
-            for handle in handles:
-                handle.wait()
-            return self._result
-
-        return CombinedHandle(handles, complete)
+        return CombinedHandle(handles, lambda: self._result)

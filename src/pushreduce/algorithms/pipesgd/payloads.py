@@ -107,12 +107,7 @@ class ElementwisePayload:
         """Starts averaging b g. The handle that it returns also covers `counters`."""
         gradients = own_gradients(self._parameters, num_samples)
         handle = self.compressor.average_async(gradients, name, out=self._mean, weight=num_samples)
-
-        def complete() -> torch.Tensor:
-            counters.wait()
-            return handle.wait()
-
-        return CombinedHandle([counters, handle], complete)
+        return CombinedHandle([counters, handle], handle.wait)
 
     def read(self, num_samples: int, payload: torch.Tensor, reduced: torch.Tensor) -> None:
         """Puts the mean over samples in `.grad`. See `GradientPayload.read`."""
