@@ -34,22 +34,6 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """Replays a run's trace. See `replay_allreduce` and `AlgorithmSpec.oracle`."""
-    return replay_allreduce(
-        x0, events, gradient, rule, compression=settings.chosen_compression.name, seed=seed
-    )
-
-
-def replay_allreduce(
-    x0: Vector,
-    events: Sequence[Sequence[Event]],
-    gradient: Gradient,
-    rule: Rule,
-    *,
-    wire_dtype: str = "full",
-    compression: str | None = None,
-    seed: int = 0,
-) -> Vector:
     """Replays a trace of SGD-AR, in which every worker applies x <- rule(x, sum_i b_i g_i / sum_i b_i).
 
     A rank uses its next mini-batch in each round to which it contributes. A round without contributions changes
@@ -57,8 +41,7 @@ def replay_allreduce(
 
     Args:
         x0, events, gradient, rule: see `oracles/global_view.py`.
-        wire_dtype: the 16-bit format of the compressed gradients, if `compression` is None.
-        compression, seed: see `CompressedMean`.
+        settings, seed: the format of the gradients, and its seed. See `CompressedMean`.
 
     Returns:
         The workers' final parameters, float64 [n, d]. All rows are equal.
@@ -70,7 +53,7 @@ def replay_allreduce(
     x, rule = x0.astype(np.float64), copy.deepcopy(rule)
     num_steps = [0] * len(events)
     num_rounds = max(len(trace) for trace in events)
-    wire = _Wire(compression or wire_dtype, events[0][0] if events[0] else {}, len(events), seed)
+    wire = _Wire(settings.chosen_compression.name, events[0][0] if events[0] else {}, len(events), seed)
     for k in range(num_rounds):
         gradients, samples, learning_rates = np.zeros((len(events), len(x))), np.zeros(len(events)), []
         divisor = max(trace[k].get("loss_divisor", 0) for trace in events if k < len(trace))

@@ -40,33 +40,6 @@ def replay(
     *,
     seed: int,
 ) -> Vector:
-    """Replays a run's trace. See `replay_lasgd` and `AlgorithmSpec.oracle`."""
-    nesterov_momentum = rule.momentum if isinstance(rule, SGD) and rule.nesterov else 0.0
-    return replay_lasgd(
-        x0,
-        events,
-        gradient,
-        rule,
-        alpha=settings.elastic_alpha,
-        beta=settings.elastic_beta,
-        gradient_point=settings.point_for(len(events), nesterov_momentum),
-        wire_dtype=settings.chosen_compression.name,
-        seed=seed,
-    )
-
-
-def replay_lasgd(
-    x0: Vector,
-    events: Sequence[Sequence[Event]],
-    gradient: Gradient,
-    rule: Rule,
-    *,
-    alpha: float = 1.0,
-    beta: float = 1.0,
-    gradient_point: float = 1.0,
-    wire_dtype: str = "full",
-    seed: int = 0,
-) -> Vector:
     """Replays a trace of LASGD (Algorithm 1, in the elastic form of equations 3-6).
 
     A round computes z_t = (1 - beta) z_(t-1) + beta mean_i(s_i), with z_(-1) = x0, and then x_i += alpha (z_t - s_i).
@@ -82,8 +55,8 @@ def replay_lasgd(
         events: one trace per rank.
         gradient: see `Gradient`.
         rule: the optimizer in its initial state. Every worker gets a copy.
-        alpha, beta, gradient_point: the coefficients in the formulas above.
-        wire_dtype, seed: the format of compressed rounds, and its seed.
+        settings: the coefficients in the formulas above, and the format of compressed rounds.
+        seed: the seed of that format.
 
     Returns:
         The workers' final parameters, float64 [n, d].
@@ -92,14 +65,16 @@ def replay_lasgd(
         ValueError: if the trace is invalid. The message names the rank and the event. Rounds and steps must count up
             from 0, only one round may be outstanding, and a round may be applied only after every rank has posted it.
     """
+    alpha, beta, compression = settings.elastic_alpha, settings.elastic_beta, settings.chosen_compression.name
+    nesterov_momentum = rule.momentum if isinstance(rule, SGD) and rule.nesterov else 0.0
     start = x0.astype(np.float64)
     workers = [_LASGDWorker(rank, start, start, copy.deepcopy(rule)) for rank in range(len(events))]
     # A worker posts round t after applying round t - 1, so no older centre is needed once all have posted round t.
     centre, num_complete = start, 0  # z_(num_complete - 1)
     snapshots: dict[int, Vector] = {}  # s by rank, for round num_complete
-    own_share = 1.0 if len(workers) == 1 else gradient_point
+    own_share = 1.0 if len(workers) == 1 else settings.point_for(len(workers), nesterov_momentum)
     layout = next((event["parameters"] for event in events[0] if "parameters" in event), None)
-    wire = layout and CompressedMean(wire_dtype, layout, len(workers), seed)
+    wire = layout and CompressedMean(compression, layout, len(workers), seed)
 
     def advance(rank: int, event: Event) -> bool:
         """Applies `event`, or returns False if it cannot happen yet."""
@@ -113,7 +88,8 @@ def replay_lasgd(
                 g = gradient(worker.rank, step, worker.y.copy())
                 moved = worker.rule.update(worker.y, g, learning_rate) - worker.y
                 worker.x, worker.y = worker.x + moved, worker.y + moved
-            case {"event": "post", "round": t, "rounded": is_compressed}:
+            case {"event": "post", "round": t}:
+                is_compressed = event.get("rounded", False)  # Traces of commit fa42fe1 lack this entry.
                 if worker.snapshot is not None:
                     reject(worker.rank, event, f"round {worker.num_rounds - 1} is still outstanding")
                 if t != worker.num_rounds:
@@ -127,7 +103,7 @@ def replay_lasgd(
                     elif wire:
                         centre = sent.mean(axis=0) + wire.flush()
                     elif is_compressed:
-                        distance, residuals = rounded_mean(sent - centre, wire_dtype)
+                        distance, residuals = rounded_mean(sent - centre, compression)
                         for each, residual in zip(workers, residuals, strict=True):
                             each.snapshot = each.snapshot - residual
                         centre = centre + distance
