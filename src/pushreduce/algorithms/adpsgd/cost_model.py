@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pushreduce.algorithms.adpsgd.partners import is_passive, partner_of
 from pushreduce.communication.simulated.cluster.locked_vectors import Target, asynchronous_exchanges
 from pushreduce.communication.simulated.cluster.model import ClusterModel
-from pushreduce.communication.simulated.cluster.timeline import Program, Seconds, Timeline, Variant
+from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline, Variant
 from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ, Work
 
 
@@ -41,19 +41,13 @@ def adpsgd(
     )
 
 
-def _program(exchange_steps: int) -> Program:
-    return lambda model, parameter_bytes, compute: adpsgd(
-        model, sum(parameter_bytes), compute, exchange_steps, has_real_locks=True
-    )
-
-
 # The change under the lock takes about as many passes as the snapshot and the update together.
 _WORK = Work(passes=2 * (COPY + 2 * ADD) + READ, num_peers=1, overlap=1.0)
 VARIANTS = (
     Variant(
         "AD-PSGD",
         "--algorithm adpsgd",
-        _program(1),
+        lambda model, sizes, compute: adpsgd(model, sum(sizes), compute, 1, has_real_locks=True),
         demand=45.0,
         among_hosts=True,
         work=_WORK,

@@ -6,7 +6,7 @@ from functools import cache
 
 from pushreduce.communication.simulated.cluster.locked_vectors import asynchronous_exchanges, shards
 from pushreduce.communication.simulated.cluster.model import ClusterModel
-from pushreduce.communication.simulated.cluster.timeline import Program, Seconds, Timeline, Variant
+from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline, Variant
 from pushreduce.communication.simulated.cluster.weight_averages import weight_averages
 from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ, Work
 
@@ -48,23 +48,11 @@ def synchronous_easgd(
     return weight_averages(model, [num_model_bytes], compute_seconds, period, delay_steps=1)
 
 
-def _program(period: int, num_shards: int) -> Program:
-    return lambda model, parameter_bytes, compute: easgd(
-        model, sum(parameter_bytes), compute, period, num_shards, has_real_locks=True
-    )
-
-
-def _synchronous(period: int) -> Program:
-    return lambda model, parameter_bytes, compute: synchronous_easgd(
-        model, sum(parameter_bytes), compute, period
-    )
-
-
 VARIANTS = (
     Variant(
         "EASGD(4), synchronous",
         "--algorithm easgd --centre-update synchronous",
-        _synchronous(4),
+        lambda model, sizes, compute: synchronous_easgd(model, sum(sizes), compute, 4),
         demand=58.0,
         # The snapshot, the pull and its norm, and the updates of the weights and the centre.
         work=Work(passes=2 * COPY + 3 * ADD + READ, min_steps=4, max_steps=4, overlap=1 / 4),
@@ -72,7 +60,7 @@ VARIANTS = (
     Variant(
         "EASGD(4), 4 shards",
         "--algorithm easgd --centre-shards 4",
-        _program(4, 4),
+        lambda model, sizes, compute: easgd(model, sum(sizes), compute, 4, 4, has_real_locks=True),
         demand=60.0,
         among_hosts=True,
         # The snapshot, the scaled pull and its norm, and the updates of the weights and the centre.

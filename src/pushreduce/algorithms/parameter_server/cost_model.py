@@ -6,7 +6,7 @@ from functools import cache
 
 from pushreduce.communication.simulated.cluster.locked_vectors import asynchronous_exchanges, shards
 from pushreduce.communication.simulated.cluster.model import ClusterModel
-from pushreduce.communication.simulated.cluster.timeline import Program, Seconds, Timeline, Variant
+from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline, Variant
 from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ, Work
 
 _ELEMENT_BYTES = 4
@@ -40,17 +40,11 @@ def parameter_server(
     )
 
 
-def _program(push_steps: int, num_servers: int) -> Program:
-    return lambda model, parameter_bytes, compute: parameter_server(
-        model, sum(parameter_bytes), compute, push_steps, num_servers, has_real_locks=True
-    )
-
-
 VARIANTS = (
     Variant(
         "Parameter server, 4 ranks",
         "--algorithm parameter-server --servers 4",
-        _program(1, 4),
+        lambda model, sizes, compute: parameter_server(model, sum(sizes), compute, 1, 4, has_real_locks=True),
         demand=35.0,
         among_hosts=True,
         # The push and the update each have a copy, a difference and a sum, and the pulled weights are checked.
