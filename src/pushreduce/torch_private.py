@@ -7,6 +7,7 @@ Four subclasses also override or call private methods of their base classes: `Pa
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -74,6 +75,26 @@ def cpu_supports(dtype: torch.dtype) -> bool:
 def default_store() -> Any:
     """Returns the store of the default process group."""
     return torch.distributed.distributed_c10d._get_default_store()
+
+
+def gloo_options(address: str, timeout: timedelta) -> Any:
+    """Returns the options of a gloo group that listens on `address`."""
+    backend: Any = torch.distributed.ProcessGroupGloo
+    options = backend._Options()
+    options._devices, options._timeout = [backend.create_device(hostname=address)], timeout
+    return options
+
+
+def nccl_options(timeout: timedelta) -> Any:
+    """Returns the options of an NCCL group."""
+    options: Any = torch.distributed.ProcessGroupNCCL.Options()
+    options._timeout = timeout
+    return options
+
+
+def set_timeout(group: Any, timeout: timedelta) -> None:
+    """Changes the timeout of a gloo group's later transfers."""
+    group._set_default_timeout(timeout)
 
 
 def name_of_group(group: Any) -> Any:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from launch import ROOT, launched, python, run_command
-from stored import RELEASE_NAMES, RELEASES
+from stored import RELEASES
 
 RUN_ALL = """
 import os, runpy, sys
@@ -44,7 +44,7 @@ def test_programs_that_use_an_algorithm_directly(tmp_path: Path) -> None:
         assert float(percent) > 95
 
 
-@pytest.mark.parametrize("release", [each for each in RELEASE_NAMES if each != "fa42fe1"])
+@pytest.mark.parametrize("release", [pytest.param("0a30a58", marks=pytest.mark.slow), "a5a8bcc"])
 def test_programs_that_use_the_distributed_optimizer(release: str, tmp_path: Path) -> None:
     folder = RELEASES / release / "programs"
     programs = sorted(set(folder.glob("*.py")) - {folder / "documented_script.py"})

@@ -8,9 +8,11 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "algorithms.families.gradient_averaging:GradientAveraging._take_note": "_apply_counters",
     "algorithms.families.gradient_averaging:GradientAveraging._take_alone": "_single_worker_step",
     "algorithms.families.gradient_averaging:GradientAveraging._rate_watch": "_learning_rate_check",
+    "algorithms.families.weight_averaging:Fragment.rounded": "compressed",
+    "algorithms.families.weight_averaging:WeightAveraging._is_rounded": "_is_compressed",
     "algorithms.families.weight_averaging:WeightAveraging._take_note": "_apply_counters",
     "algorithms.families.weight_averaging:WeightAveraging._rate_watch": "_learning_rate_check",
-    "algorithms.families.weight_averaging:WeightAveraging._rounds": "_is_rounded",
+    "algorithms.families.weight_averaging:WeightAveraging._rounds": "_is_compressed",
     "algorithms.base.algorithm:Algorithm._company": "_algorithm_group",
     "algorithms.base.algorithm:Algorithm._gradients_are_finite": "base_classes:gradients_are_finite",
     "algorithms.base.algorithm:Algorithm._gradient_counts": "base_classes:gradient_counts",
@@ -31,8 +33,7 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "engine.host_exchange:HostExchange.hand_on": "copy_from_leader",
     "algorithms.components.round_counters:RoundCounters.some_train": "others_are_training",
     "algorithms.components.sharded_vector:ShardedVector.what_changed": "trace_entries",
-    "algorithms.families.asynchronous:AsyncAlgorithm._tally": "_counters",
-    "algorithms.families.gossip:Gossip._tally": "_counters",
+    "algorithms.components.round_counters:LooselyCoupled._tally": "_counters",
     "algorithms.families.weight_averaging:WeightAveraging._go_on": "_after_local_step",
     "algorithms.families.weight_averaging:WeightAveraging._under_way": "_in_flight",
     "algorithms.pipesgd.payloads:LowRankSlots.rests": "residuals",
@@ -81,6 +82,7 @@ RENAMED_ARGUMENTS: dict[str, dict[str, str]] = {
     "algorithms.components.averaged_gradients:Contributions.__init__": {"rate_watch": "learning_rate_check"},
     "algorithms.components.averaged_gradients:Contributions.at_mean_rates": {"told": "reduced"},
     "algorithms.components.averaged_gradients:Contributions.place": {"told": "reduced"},
+    "algorithms.components.control_counters:CountedMessage.average_async": {"rounded": "compressed"},
     "algorithms.components.push_sum:PushSum.__init__": {"tally": "counters"},
     "algorithms.pipesgd.payloads:LowRankSlots.restore": {"rests": "residuals"},
     "algorithms.pipesgd.payloads:LowRankPayload.__init__": {"kept": "shared"},
@@ -152,7 +154,6 @@ The adapter receives the current function, followed by the arguments of the old 
 """
 
 INTERCEPTED_CALLS: dict[str, str] = {
-    "algorithms.lasgd.oracle:replay_lasgd": "traces:replay_lasgd",
     "engine.guards.worker:GuardedWorker.load_state_dict": "engine:load_state_dict",
     "engine.process:mean": "engine:mean",
     "algorithms.pipesgd.settings:PipeSGDSettings.__post_init__": "pipesgd_settings:post_init",

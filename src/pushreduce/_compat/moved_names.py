@@ -16,6 +16,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "algorithms.allreduce.algorithm": "AllReduceSGD",
         "algorithms.allreduce": "ROOM=SPEC",
     },
+    "algorithms.allreduce.oracle": {"_compat.adapters.oracles": "replay_allreduce"},
     "algorithms.allreduce.votes": {"_compat.adapters.votes": "Poll Vote"},
     "algorithms.auto.measurement": {
         "communication.simulated.cluster.work": "num_products=newton_schulz_products"
@@ -29,6 +30,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.dpsgd": {"algorithms.dpsgd": "ROOM=SPEC"},
     "algorithms.easgd": {"algorithms.easgd": "ROOM=SPEC"},
     "algorithms.lasgd": {"algorithms.lasgd.algorithm": "LASGD", "algorithms.lasgd": "ROOM=SPEC"},
+    "algorithms.lasgd.oracle": {"_compat.adapters.oracles": "replay_lasgd"},
     "algorithms.local_update": {"_compat.adapters.base_classes": "LocalUpdate"},
     "algorithms.localsgd": {"algorithms.localsgd": "ROOM=SPEC"},
     "algorithms.parameter_server": {"algorithms.parameter_server": "ROOM=SPEC"},
@@ -36,7 +38,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "_compat.adapters.base_classes": "Exchanging",
         "algorithms.families.asynchronous": "AtOwnPace=AsyncAlgorithm",
     },
-    "algorithms.parts.loosely_coupled": {"_compat.adapters.base_classes": "LooselyCoupled"},
+    "algorithms.parts.loosely_coupled": {"algorithms.components.round_counters": "LooselyCoupled"},
     "algorithms.parts.matrices": {"compression.matrices": "places_of=matrix_positions"},
     "algorithms.parts.rate_watch": {
         "algorithms.components.learning_rate_check": "RateWatch=LearningRateCheck"

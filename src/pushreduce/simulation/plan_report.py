@@ -110,8 +110,8 @@ def paragraph_about(candidate: Candidate, first: int, chosen: Prediction, refere
     ranks = f"{first} ranks" if first == last else f"{first} to {last} ranks"
     if chosen is reference:
         return (
-            f"{ranks}: use PyTorch DDP or {reference.variant.options}, because no validated setting is predicted to "
-            f"gain enough. With {last} ranks, {name} waits {waiting(reference)} per iteration."
+            f"{ranks}: use PyTorch DDP or {reference.variant.options}, because the link is not slow enough for a "
+            f"validated setting to pay. With {last} ranks, {name} waits {waiting(reference)} per iteration."
         )
     most, share = candidate.validated_workers, candidate.loss_reduction
     limit = " Compare its loss with all-reduce's, because more workers may lose more." * (last > most)

@@ -13,10 +13,8 @@ from pushreduce.algorithms.base.finite import FiniteCheck
 from pushreduce.algorithms.base.local_update import LocalUpdater
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.algorithms.base.waiting import Waits
-from pushreduce.algorithms.components.round_counters import RoundCounters
 from pushreduce.algorithms.families import weight_averaging
 from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
-from pushreduce.algorithms.families.gossip import Gossip
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.locked_vectors import Change
@@ -86,38 +84,6 @@ class WeightAveraging(weight_averaging.WeightAveraging):
         self._local_update()
         self._count_step(num_samples)
         self._after_local_step()
-
-
-class LooselyCoupled(Algorithm):
-    """The former common base class of gossip and asynchronous algorithms, which all count as instances."""
-
-    @classmethod
-    def __subclasshook__(cls, other: type) -> Any:
-        return (
-            True
-            if cls is LooselyCoupled and {Gossip, AsyncAlgorithm} & set(other.__mro__)
-            else NotImplemented
-        )
-
-    def __init__(self, model: Any, optimizer: Any, communicator: Communicator, **shared: Any) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
-        self._tally = RoundCounters(communicator, self.progress, self._name("rounds.tally"))
-
-    def _run_step(self, step: Waits[None], num_samples: int, *, rounds_begun: int) -> None:
-        self._tally.begin_step(rounds_begun, num_samples)
-        self._run(step)
-        self._num_steps += 1
-        self._tally.end_step(self._num_steps, self._stop_wanted, self._learning_rate)
-
-    def withdraw_stop(self) -> None:
-        super().withdraw_stop()
-        self._tally.stop_wanted = False
-
-    def _has_news(self) -> bool:
-        return self._tally.has_news()
-
-    def _answer(self, *, asks: bool) -> None:
-        self._tally.advance(asks=asks)
 
 
 class Exchanging(AsyncAlgorithm):

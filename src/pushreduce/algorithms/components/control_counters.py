@@ -77,10 +77,10 @@ class CountedMessage:
             self.counters = self.mean_counters = torch.empty(num_counters, dtype=message.dtype, device="cpu")
 
     def average_async(
-        self, communicator: Communicator, name: str, rounded: CompressedWeights | None = None
+        self, communicator: Communicator, name: str, compressed: CompressedWeights | None = None
     ) -> Handle:
-        """Starts averaging the values and the counters. If `rounded` is given, it sends the values."""
-        sender = rounded or communicator
+        """Starts averaging the values and the counters. If `compressed` is given, it sends the values."""
+        sender = compressed or communicator
         if not self._is_split:
             return sender.average_async(self._message, name, out=self._result)
         # The counters go first, so that they are not queued behind values that the GPU has yet to compute.

@@ -34,7 +34,7 @@ class Fragment:
 
     def __init__(self, first: int, message: torch.Tensor, result: torch.Tensor) -> None:
         self.first, self.num_elements = first, message.numel() - ControlCounters.LENGTH
-        self.rounded: CompressedWeights | None = None
+        self.compressed: CompressedWeights | None = None
         """Sends the fragment if it is compressed."""
         self.message, self.result = message, result
         """The message and its mean, which may share memory. Each holds the weights followed by the control counters."""
@@ -115,9 +115,9 @@ class WeightAveraging(Algorithm):
         check_num_ranks(type(self).__name__, communicator.size)
         self._is_own_mean = communicator.size == 1 and alone_is_mean  # If so, only counters are sent.
         compression = compression or compression_named(wire_dtype)
-        self._is_rounded = not compression.is_none and communicator.size > 1
-        self._keeps_residual = keeps_residual and self._is_rounded
-        self._keeps_sent = keeps_sent or (self._is_rounded and wire_dtype != "full")
+        self._is_compressed = not compression.is_none and communicator.size > 1
+        self._keeps_residual = keeps_residual and self._is_compressed
+        self._keeps_sent = keeps_sent or (self._is_compressed and wire_dtype != "full")
         ends = self.parameters.fragment_ends(num_fragments)
         num_extra = num_fragments * ControlCounters.LENGTH
         lengths = [end - first + ControlCounters.LENGTH for first, end in pairwise(ends)]
@@ -128,11 +128,11 @@ class WeightAveraging(Algorithm):
             for fragment in self._fragments:
                 tails = [each[fragment.num_elements :] for each in (fragment.message, fragment.result)]
                 fragment.counted = CountedMessage(tails[0], ControlCounters.LENGTH, tails[1])
-        if self._is_rounded:
+        if self._is_compressed:
             common = self.parameters.new_payload().split([each.num_elements for each in self._fragments])
             for fragment, its_common in zip(self._fragments, common, strict=True):
                 layout = self._layout_of(fragment)
-                fragment.rounded = CompressedWeights(
+                fragment.compressed = CompressedWeights(
                     communicator,
                     compression,
                     layout,
@@ -141,7 +141,7 @@ class WeightAveraging(Algorithm):
                     late_reads=self._late_reads,
                     counts_senders=counts_senders,
                 )
-                fragment.rounded.full_precision = not keeps_residual
+                fragment.compressed.full_precision = not keeps_residual
         self._in_flight: deque[_InFlight] = deque()
         self._round = 0  # The first round that has not been applied.
         self._mean_learning_rate = 0.0  # The latest mean over the ranks that are still training.
@@ -201,13 +201,13 @@ class WeightAveraging(Algorithm):
             counters = ControlCounters(samples, int(finishing), int(self._stop_wanted), learning_rate)
             counters.write_to(fragment.counted.counters)
             message = fragment.counted.counters if self._is_own_mean else fragment.message
-            num_bytes = fragment.rounded.num_bytes(message) if fragment.rounded else message.nbytes
+            num_bytes = fragment.compressed.num_bytes(message) if fragment.compressed else message.nbytes
             name = self._name(f"weights.{index}")
-            handle = fragment.counted.average_async(self.communicator, name, fragment.rounded)
+            handle = fragment.counted.average_async(self.communicator, name, fragment.compressed)
         self._in_flight.append(_InFlight(handle, samples, learning_rate))
         end = fragment.first + fragment.num_elements
-        rounded = fragment.rounded is not None and not fragment.rounded.full_precision
-        facts: dict[str, Any] = {"learning_rate": learning_rate, "rounded": rounded}
+        compressed = fragment.compressed is not None and not fragment.compressed.full_precision
+        facts: dict[str, Any] = {"learning_rate": learning_rate, "rounded": compressed}
         if number == index:
             facts |= self._describe(fragment)
         self._record("post", round=number, first=fragment.first, end=end, **facts)
@@ -216,7 +216,7 @@ class WeightAveraging(Algorithm):
 
     def _describe(self, fragment: Fragment) -> dict[str, Any]:
         """Returns the further entries of a fragment's first "post" event."""
-        if not self._is_rounded:
+        if not self._is_compressed:
             return {}
         return {"parameters": [[i, *each.shape] for i, each in self._layout_of(fragment).items()]}
 
@@ -242,9 +242,9 @@ class WeightAveraging(Algorithm):
         self._record("apply", round=self._round)
         self._round += 1
         was_in_full = True
-        if fragment.rounded is not None and not self._keeps_residual:
-            was_in_full, fragment.rounded.full_precision = (
-                fragment.rounded.full_precision,
+        if fragment.compressed is not None and not self._keeps_residual:
+            was_in_full, fragment.compressed.full_precision = (
+                fragment.compressed.full_precision,
                 totals.finishing > 0,
             )
         return was_in_full and totals.finishing == size
@@ -297,7 +297,7 @@ class WeightAveraging(Algorithm):
         state: dict[str, Any] = {"round": self._round}
         if self._keeps_residual:
             state |= states_of(self._compressors)
-        elif self._is_rounded:
+        elif self._is_compressed:
             state["bases"] = states_of(self._compressors)["bases"]
         return state
 
@@ -307,4 +307,4 @@ class WeightAveraging(Algorithm):
 
     @property
     def _compressors(self) -> list[Compressor]:
-        return [each.rounded.compressor for each in self._fragments if each.rounded is not None]
+        return [each.compressed.compressor for each in self._fragments if each.compressed is not None]

@@ -167,11 +167,11 @@ class LocalSGD(WeightAveraging):
 
     def _take_snapshot(self, fragment: Fragment) -> None:
         super()._take_snapshot(fragment)
-        if self._keeps_residual and fragment.rounded is not None:
+        if self._keeps_residual and fragment.compressed is not None:
             # Without this, the rounds of `finish()` would use up the residual.
-            fragment.rounded.abstains = not self._has_progress[fragment]
+            fragment.compressed.abstains = not self._has_progress[fragment]
             if self.settings.outer == "sparseloco" and self._has_progress[fragment]:
-                fragment.rounded.compressor.feedback.decay(self.settings.outer_momentum)  # (7)
+                fragment.compressed.compressor.feedback.decay(self.settings.outer_momentum)  # (7)
         self._has_progress[fragment] = False
 
     # -- applying a mean -------------------------------------------------------------------------------------------
@@ -186,13 +186,13 @@ class LocalSGD(WeightAveraging):
             self._late_reads.add(distances, self._report_drift)
             if self.settings.outer != "none":
                 self._outer_step(fragment)
-        elif self.settings.outer != "none" and self._is_rounded and not self._keeps_residual:
+        elif self.settings.outer != "none" and self._is_compressed and not self._keeps_residual:
             # All workers are at y, so only residuals have arrived.
             self._outer_step(fragment, is_late_part=True)
         if self.settings.outer != "none":
             mean = self._outer_weights[first : first + fragment.num_elements]  # y
-            if fragment.rounded is not None:
-                fragment.rounded.common.copy_(mean)  # The next block starts here.
+            if fragment.compressed is not None:
+                fragment.compressed.common.copy_(mean)  # The next block starts here.
         if self._keeps_sent:
             # (3), with staleness
             self.parameters.add_(torch.sub(mean, fragment.sent, out=fragment.sent), first)
@@ -245,8 +245,10 @@ class LocalSGD(WeightAveraging):
     def _predict_outer_weights(self) -> None:
         """Makes compressed messages hold the difference from y, so that even the first need not be sent in full."""
         for fragment in self._fragments:
-            if self._keeps_residual and fragment.rounded is not None:
-                fragment.rounded.common.copy_(self._outer_weights[fragment.first :][: fragment.num_elements])
+            if self._keeps_residual and fragment.compressed is not None:
+                fragment.compressed.common.copy_(
+                    self._outer_weights[fragment.first :][: fragment.num_elements]
+                )
 
     # -- steps with averaged gradients -----------------------------------------------------------------------------
 

@@ -12,6 +12,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from pushreduce import torch_private
+
 FOREVER = timedelta(days=3650)
 """The timeout of every transfer. A lost rank is detected by other means, and a slow link may take any time."""
 
@@ -32,13 +34,10 @@ class Groups:
 
     def gloo(self, name: str, members: Sequence[int]) -> Any:
         """Returns a new gloo group of `members`. Its name must not have been used before."""
-        backend: Any = dist.ProcessGroupGloo
-        options = backend._Options()
-        options._devices = [backend.create_device(hostname=self._address)]
-        options._timeout = timedelta(seconds=_SECONDS_TO_CONNECT)
+        options = torch_private.gloo_options(self._address, timedelta(seconds=_SECONDS_TO_CONNECT))
         store = dist.PrefixStore(name, self._store)
-        group = backend(store, members.index(self._rank), len(members), options)
-        group._set_default_timeout(FOREVER)
+        group = dist.ProcessGroupGloo(store, members.index(self._rank), len(members), options)
+        torch_private.set_timeout(group, FOREVER)
         return group
 
     def nccl(self, name: str, members: Sequence[int], device: torch.device) -> Any:
@@ -49,6 +48,5 @@ class Groups:
         gpus = [store.get(f"gpu/{member}") for member in members]
         if not all(gpus) or len(set(gpus)) < len(gpus):
             return None
-        options: Any = dist.ProcessGroupNCCL.Options()
-        options._timeout = FOREVER
+        options = torch_private.nccl_options(FOREVER)
         return dist.ProcessGroupNCCL(store, members.index(self._rank), len(members), options)
