@@ -209,7 +209,7 @@ MOVED_MODULES: dict[str, str] = {
     "integrations.worker.deferred_change": "engine.guards.worker",
     "integrations.worker.drift": "engine.guards.drift",
     "integrations.worker.initial_state": "engine.guards.restart",
-    "integrations.worker.master_weights": "engine.guards.updates",
+    "integrations.worker.master_weights": "engine.guards.master_weights",
     "integrations.worker.parameters": "engine.guards.parameters",
     "integrations.worker.replaced_weights": "engine.guards.replaced_weights",
     "integrations.worker.restart": "engine.guards.restart",

@@ -2,6 +2,8 @@
 
 This module compresses the values and checks them at both ends. The canary is the last element. It is scaled like a
 parameter, so the values themselves show which PushSum weight they carry.
+
+A mailbox is in host memory, so `StagedMailbox` copies a GPU's messages to and from it in a thread.
 """
 
 from __future__ import annotations

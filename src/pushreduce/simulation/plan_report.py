@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 from pathlib import Path
 
 from tqdm import tqdm
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import Candidate, candidates_for
+from pushreduce.algorithms.auto.candidates import CANDIDATES, Candidate, candidates_for
 from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.communication.simulated.cluster.timeline import Variant
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.error_text import listed
 from pushreduce.simulation.accuracy import Accuracies
@@ -24,6 +25,8 @@ from pushreduce.simulation.planning import (
     predict,
     variant_of,
 )
+
+_CLEAR_SPEED_UP = 1.25
 
 
 def report_plan(
@@ -101,7 +104,20 @@ def describe_choices(choices: Mapping[int, Candidate], predictions: Sequence[Pre
         doubt = " Time it against all-reduce first, because the plan predicts no gain." * (
             chosen.speed_up.value < 1
         )
+        if chosen.variant == baseline():
+            doubt = _gain_beyond_the_rule(of_variant)
         yield paragraph_about(candidate, counts[0], chosen, of_variant[baseline()]) + doubt
+
+
+def _gain_beyond_the_rule(of_variant: Mapping[Variant, Prediction]) -> str:
+    """Names a validated setting that is clearly faster although the rule, which ignores slow ranks, sees no need."""
+    for candidate in chain.from_iterable(CANDIDATES.values()):
+        if (other := of_variant.get(variant_of(candidate))) and other.speed_up.value >= _CLEAR_SPEED_UP:
+            return (
+                f" That ignores uneven step times, with which {candidate.options} is predicted to be "
+                f"{other.speed_up:.2f} times as fast."
+            )
+    return ""
 
 
 def paragraph_about(candidate: Candidate, first: int, chosen: Prediction, reference: Prediction) -> str:
@@ -110,8 +126,8 @@ def paragraph_about(candidate: Candidate, first: int, chosen: Prediction, refere
     ranks = f"{first} ranks" if first == last else f"{first} to {last} ranks"
     if chosen is reference:
         return (
-            f"{ranks}: use PyTorch DDP or {reference.variant.options}, because the link is not slow enough for a "
-            f"validated setting to pay. With {last} ranks, {name} waits {waiting(reference)} per iteration."
+            f"{ranks}: use PyTorch DDP or {reference.variant.options}, because no validated setting saves enough "
+            f"time on this link. With {last} ranks, {name} waits {waiting(reference)} per iteration."
         )
     most, share = candidate.validated_workers, candidate.loss_reduction
     limit = " Compare its loss with all-reduce's, because more workers may lose more." * (last > most)

@@ -77,3 +77,15 @@ def test_the_released_functions_give_the_same_advice_in_a_clear_case(monkeypatch
     model = ClusterModel(2, link, latency_seconds=1e-4, step_seconds=1.0, machine=TYPICAL_MACHINES["gpu"])
     predictions = planning.predict(model, PARAMETER_BYTES, 2, seed=0, further=suitable(candidates, 2))
     assert advise(predictions, candidates) == expected
+
+
+@pytest.mark.parametrize("jitter", [0.0, 0.3])
+def test_a_gain_from_uneven_steps_is_mentioned_although_auto_ignores_it(jitter, monkeypatch):
+    monkeypatch.setattr(planning, "num_draws_of", lambda _: 2)
+    monkeypatch.setattr(planning, "variants", lambda: [planning.baseline()])
+    model, sizes = ClusterModel(8, 1e11, 1e-5, 0.3, step_jitter=jitter), [640_000] * 160
+    further = [planning.variant_of(each) for each in CANDIDATES["adam"]]
+    predictions = planning.predict(model, sizes, 8, seed=0, further=further)
+    (advice,) = describe_choices({8: planning.choice_of_auto(model, sizes, 8, "adam")}, predictions)
+    assert "use PyTorch DDP" in advice
+    assert (CANDIDATES["adam"][0].options in advice) == (jitter > 0)
