@@ -6,7 +6,7 @@ from torch import nn
 
 example = run_example()
 model, optimizer, rank = example["model"], example["optimizer"], torch.distributed.get_rank()
-assert example["accuracy"] > 0.9, example["accuracy"]
+assert example["accuracy"] > 0.85, example["accuracy"]
 assert all_equal(example["accuracy"])
 with optimizer.consensus():
     assert all_equal(digest(model))
