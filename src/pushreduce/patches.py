@@ -19,6 +19,7 @@ TARGETS = (
     "torch.nn:Module.load_state_dict",
     "torch.nn.utils:clip_grad_norm_",
     "torch.distributed:init_process_group",
+    "torch.distributed:new_group",
     *(f"torch.distributed:{name}" for name in COLLECTIVES),
     "accelerate.accelerator:Accelerator.prepare",
     "accelerate.accelerator:Accelerator.prepare_optimizer",

@@ -87,6 +87,9 @@ def main(name: str, tree: Path) -> None:
     )
     documents = "\n".join(path.read_text() for path in [tree / "README.md", *sorted(tree.glob("docs/*.md"))])
     record_programs(documents, folder / "programs")
+    for path in [*tree.glob("examples/*.py"), *tree.glob("tests/end_to_end/trainers/programs/*.py")]:
+        if path.name != "trl_lora.py":  # It would download a model.
+            (folder / "programs" / path.name).write_text(path.read_text())
     runs = dict(FIRST_RUNS)
     if hasattr(pushreduce, "DistributedOptimizer"):
         from pushreduce.algorithms import specs
@@ -117,6 +120,8 @@ def record_programs(documents: str, folder: Path) -> None:
     for name, language, text in re.findall(
         r"<!-- tested: (\w+) -->\n```(python|diff)\n(.*?)```", documents, re.DOTALL
     ):
+        if "\n ...\n" in text:  # It shows only the changed lines of a program in a file.
+            continue
         if language == "diff":
             text = "".join(f"{line[1:]}\n" for line in text.splitlines() if line[0] != "-")
         (folder / f"documented_{name}.py").write_text(text)

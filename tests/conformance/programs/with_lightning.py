@@ -168,8 +168,10 @@ def mixed_precision_with_clipping(side):
 
 @compared
 def averages_of_weights(side):
-    results = {}
-    for callback in (callbacks.StochasticWeightAveraging(0.05, 2), callbacks.EMAWeightAveraging(decay=0.8)):
+    results, averages = {}, [callbacks.StochasticWeightAveraging(0.05, 2)]
+    if hasattr(callbacks, "EMAWeightAveraging"):  # Lightning 2.5 does not have it.
+        averages.append(callbacks.EMAWeightAveraging(decay=0.8))
+    for callback in averages:
         trainer = make_trainer(side, callback, enable_checkpointing=False)
         trainer.fit(module := Classifier(normalises=False), *loaders())
         results[type(callback).__name__] = [trained(module), logged(trainer)]
@@ -187,11 +189,12 @@ class Adversarial(L.LightningModule):
             lambda: (self.critic(self.generator(batch[0])) - self.critic(batch[0])).tanh().mean(),
         )
         for optimizer, loss in zip(self.optimizers(), losses, strict=True):
-            with self.toggled_optimizer(optimizer):
-                optimizer.zero_grad()
-                self.manual_backward(loss())
-                self.clip_gradients(optimizer, 0.1, "norm")
-                optimizer.step()
+            self.toggle_optimizer(optimizer)
+            optimizer.zero_grad()
+            self.manual_backward(loss())
+            self.clip_gradients(optimizer, 0.1, "norm")
+            optimizer.step()
+            self.untoggle_optimizer(optimizer)
 
     def configure_optimizers(self):
         return [torch.optim.SGD(part.parameters(), lr=0.1) for part in (self.generator, self.critic)]

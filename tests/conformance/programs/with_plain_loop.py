@@ -259,6 +259,9 @@ def a_list_of_optimizers(side):
 
 @compared
 def collectives_of_torch_distributed(side):
+    # Torch 2.9 has only the second name of each pair.
+    all_gather_single = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
+    reduce_scatter_single = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
     own, results = torch.arange(2.0 * SIZE) + RANK, {}
     for name in ("SUM", "MAX", "MIN", "PRODUCT"):
         for dtype in (torch.float32, torch.int64):
@@ -268,10 +271,10 @@ def collectives_of_torch_distributed(side):
     dist.broadcast(broadcast := own.bfloat16(), SIZE - 1)
     dist.reduce(reduced := own.clone(), 1)
     dist.all_gather(gathered := [torch.empty_like(own) for _ in range(SIZE)], own)
-    dist.all_gather_single(joined := torch.empty(SIZE * len(own)), own)
+    all_gather_single(joined := torch.empty(SIZE * len(own)), own)
     dist.gather(own, at_root := [torch.empty_like(own) for _ in range(SIZE)] if RANK == 0 else None)
     dist.scatter(scattered := torch.empty(2), list(own.split(2)) if RANK == 1 else None, 1)
-    dist.reduce_scatter_single(part := torch.empty(2), own)
+    reduce_scatter_single(part := torch.empty(2), own)
     dist.all_to_all_single(exchanged := torch.empty_like(own), own)
     dist.broadcast_object_list(objects := [{"from": RANK}, "x" * 1000 * RANK], 1)
     dist.all_reduce(in_group := own.clone(), group=dist.new_group(backend="gloo"))

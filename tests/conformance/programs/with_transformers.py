@@ -51,7 +51,7 @@ def language_model_with_checkpoints(side):
             given={"train_dataset": hf.lines(10 * SIZE - 1)},
             num_train_epochs=2,
             gradient_accumulation_steps=2,
-            activation_checkpointing=True,
+            gradient_checkpointing=True,
             max_grad_norm=0.5,
             weight_decay=0.1,
             warmup_steps=1,
@@ -130,8 +130,8 @@ def lora_on_a_stream(side):
             "eval_dataset": hf.Stream(hf.lines(7, seed=1)),
         },
         max_steps=4,
-        activation_checkpointing=True,
-        activation_checkpointing_kwargs={"use_reentrant": True},
+        gradient_checkpointing=True,
+        gradient_checkpointing_kwargs={"use_reentrant": True},
         ddp_find_unused_parameters=False,
         eval_strategy="steps",
         eval_steps=2,
@@ -306,7 +306,8 @@ def wrong_set_ups_are_refused(side):
         trainer = hf.trainer_of(side.folder, None, hf.llama())
         with mock.patch.object(Accelerator, "distributed_type", kind), pytest.raises(UsageError, match=name):
             integration.distribute(trainer)
-    if torch.accelerator.is_available():  # Accelerate then sees all ranks without being told
+    hf.reset_accelerate()
+    if Accelerator().num_processes > 1:  # On GPUs, and in version 1.10, it sees all ranks without being told.
         return
     with pytest.raises(UsageError, match="sees 1 of 2 ranks"):
         hf.trainer_of(side.folder, "lasgd", hf.llama(), use_cpu=False)

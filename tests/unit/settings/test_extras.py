@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import json
+import subprocess
 import sys
 from importlib import import_module
 from pathlib import Path
@@ -21,6 +22,16 @@ def test_a_missing_extra_is_both_an_import_error_and_bad_input(monkeypatch: pyte
         import_module("sentencepiece")
     assert isinstance(raised.value, ImportError)
     assert isinstance(raised.value, ValueError)
+
+
+@pytest.mark.slow
+def test_fine_tuning_needs_only_its_own_extra() -> None:
+    program = (
+        "import sys\n"
+        "sys.modules.update(sentencepiece=None, sacrebleu=None, torchvision=None, lightning=None)\n"
+        "import pushreduce.workloads.fine_tuning.workload\n"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=240)
 
 
 def test_other_missing_modules_are_not_reported_as_extras() -> None:

@@ -173,9 +173,20 @@ def start(coordinator: Coordinator) -> None:
             coordinate_torchs_own()
 
     patches.install("torch.distributed:init_process_group", init_process_group)
+    if torch.__version__ < "2.13":  # Torch compares this as a version, not as text.
+        patches.install("torch.distributed:new_group", _new_group)
     if is_torch_backend and dist.is_initialized():
         coordinate_torchs_own()
     start_ours()
+
+
+def _new_group(original: Callable[..., Any], ranks: Any = None, *arguments: Any, **keywords: Any) -> Any:
+    """Has the effect of `ProcessGroupOverMPI.new_group` in versions of torch that do not call that method."""
+    if not isinstance(dist.group.WORLD, ProcessGroupOverMPI):
+        return original(ranks, *arguments, **keywords)
+    if ranks is not None and len(ranks) != dist.get_world_size():
+        raise _not_supported("groups of only some ranks")
+    return original(backend=BACKEND)
 
 
 def _not_supported(what: str) -> UsageError:

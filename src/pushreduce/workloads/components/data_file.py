@@ -58,6 +58,12 @@ _SYSTEM_NAMES = frozenset(
         *("@eadir", ".thumbnails", "lost+found", ".ipynb_checkpoints", ".git", ".svn", ".cache"),
     }
 )
+LONGEST_LINE = 2**16 - 1
+"""The longest line in bytes on which a vocabulary is trained.
+
+SentencePiece skips longer lines, and its default limit of 4192 would skip every line of some texts that have one
+document per line.
+"""
 
 
 def plain_name(path: Path) -> Path:

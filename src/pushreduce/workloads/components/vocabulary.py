@@ -19,18 +19,13 @@ import numpy as np
 import sentencepiece
 
 from pushreduce.settings.atomic_file import write_atomically
+from pushreduce.workloads.components.data_file import LONGEST_LINE
 
 VOCABULARY = "vocabulary.model"
 """The name of the vocabulary file. It is stored next to the tokens or weights that depend on it."""
 PADDING, UNKNOWN, BEGIN, END = range(4)
 MIN_SIZE = 300
 """The smallest --vocabulary-size. The special tokens and the byte values alone take 260 pieces."""
-LONGEST_LINE = 2**16 - 1
-"""The longest training line in bytes.
-
-SentencePiece skips longer lines, and its default limit of 4192 would skip every line of some texts that have one
-document per line.
-"""
 
 
 class Vocabulary:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 
 import numpy as np
 
-from pushreduce.workloads.components.vocabulary import LONGEST_LINE
+from pushreduce.workloads.components.data_file import LONGEST_LINE
 from pushreduce.workloads.language.documents import end_of_last_word
 
 _MIN_TRAINING_FRACTION = 0.1
