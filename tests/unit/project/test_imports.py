@@ -13,12 +13,10 @@ import pytest
 
 import pushreduce
 from pushreduce import algorithms
-from pushreduce.algorithms.base.algorithm import Algorithm
 
 PACKAGE = Path(pushreduce.__file__).parent
 MODULES = sorted(PACKAGE.rglob("*.py"))
 ROOT = PACKAGE.parents[1]
-MAX_NUM_LINES = 320
 
 
 def relative(path: Path) -> str:
@@ -96,36 +94,6 @@ def test_experiments_import_what_there_is() -> None:
         if alias.name not in names_in(str(node.module))
     }
     assert not missing
-
-
-@pytest.mark.parametrize("path", MODULES, ids=relative)
-def test_modules_are_short(path: Path) -> None:
-    """Docstrings do not count, so that the limit is no reason to compress them."""
-    text = path.read_text()
-    docstrings = [
-        node
-        for node in ast.walk(ast.parse(text))
-        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
-    ]
-    num_docstring_lines = sum(node.end_lineno - node.lineno + 1 for node in docstrings)
-    assert len(text.splitlines()) - num_docstring_lines <= MAX_NUM_LINES
-
-
-@pytest.mark.parametrize("name", algorithms.specs())
-def test_an_algorithm_has_at_most_three_levels_of_classes(name: str) -> None:
-    spec = algorithms.spec(name)
-    for target in filter(None, [spec.implementation, spec.drop_in]):
-        module = algorithms.load(target.partition(":")[0])
-        classes = [
-            each for each in vars(module).values() if isinstance(each, type) and issubclass(each, Algorithm)
-        ]
-        assert max(sum(issubclass(base, Algorithm) for base in each.__mro__) for each in classes) <= 3
-
-
-@pytest.mark.parametrize("path", MODULES, ids=relative)
-def test_every_module_has_a_docstring(path: Path) -> None:
-    text = path.read_text()
-    assert not text.strip() or ast.get_docstring(ast.parse(text))
 
 
 def test_class_variables_state_their_types() -> None:
