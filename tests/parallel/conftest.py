@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import hypothesis_profiles  # noqa: F401
 import pytest
 import torch
 

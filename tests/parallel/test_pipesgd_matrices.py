@@ -6,7 +6,6 @@ import io
 from dataclasses import InitVar, dataclass, field, replace
 from typing import Any
 
-import hypothesis
 import numpy as np
 import pytest
 import torch
@@ -78,7 +77,6 @@ def test_equals_its_oracle(ranks, settings, is_adam):
     assert_equal_to_oracle(ranks.run, settings, [[7, 3 + 3 * rank] for rank in range(ranks.size)], is_adam)
 
 
-@hypothesis.settings(deadline=None, max_examples=40)
 @given(
     settings=st.builds(
         PipeSGDSettings, st.integers(1, 3), st.integers(0, 2), sent_rank=st.none() | st.integers(1, 3)

@@ -1,17 +1,9 @@
-"""Turns off Hypothesis's deadlines, which a busy machine would miss, and isolates each test's log handlers.
-
-`--hypothesis-profile fast` tries fewer examples, and `--hypothesis-profile many` tries more.
-"""
+"""Loads the Hypothesis profiles, and isolates each test's log handlers."""
 
 import logging
 
+import hypothesis_profiles  # noqa: F401
 import pytest
-from hypothesis import settings
-
-settings.register_profile("no deadline", deadline=None)
-settings.register_profile("fast", deadline=None, max_examples=10)
-settings.register_profile("many", deadline=None, max_examples=350)
-settings.load_profile("no deadline")
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
@@ -78,7 +78,6 @@ def clusters(draw: st.DrawFn, max_ranks: int = 6):
 
 
 @pytest.mark.slow
-@settings(max_examples=150)
 @given(
     clusters(),
     st.integers(0, 6),
@@ -117,7 +116,6 @@ def test_lasgd_equals_the_oracle_whatever_the_interleaving(drawn, tau_max, form,
 
 
 @pytest.mark.slow
-@settings(max_examples=100)
 @given(clusters(max_ranks=5), st.sampled_from([0.0, 0.9]))
 def test_allreduce_equals_the_oracle_whatever_the_interleaving(drawn, momentum):
     cluster, steps, seconds = drawn
@@ -142,7 +140,6 @@ def test_allreduce_equals_the_oracle_whatever_the_interleaving(drawn, momentum):
         assert algorithm.progress.samples == total_samples(steps)
 
 
-@settings(max_examples=100)
 @given(clusters(), st.integers(0, 4))
 def test_lasgd_preserves_the_mean_of_constant_gradients(drawn, tau_max):
     """With gradients that do not depend on x, the mean moves by exactly the sum of all local steps over n."""
@@ -209,7 +206,6 @@ def test_two_backward_passes_without_accumulating_are_refused():
     ),
     st.sampled_from([torch.float32, torch.float64]),
 )
-@settings(deadline=None)
 def test_control_counters_survive_a_float_mean_exactly(counters, dtype):
     """This includes few ranks with billions of samples, as happens with the tokens of hundreds of steps."""
     counters = [(samples // len(counters), *others) for samples, *others in counters]

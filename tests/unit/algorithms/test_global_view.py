@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from hypothesis import assume, given, settings
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from pushreduce.algorithms.allreduce.oracle import replay_allreduce
@@ -38,7 +38,6 @@ def optimizers(draw):
     return rule, max_norm, lambda p: kind(p, lr=learning_rate, betas=(beta1, beta2), weight_decay=decay)
 
 
-@settings(max_examples=100)
 @given(optimizers(), st.integers(0, 2**32 - 1), st.integers(1, 12))
 def test_rules_equal_torch(optimizer, seed, num_steps):
     rule, max_norm, build = optimizer
@@ -133,7 +132,6 @@ def run_lasgd(communicator, x0, num_rounds, tau_max, alpha, beta):
     return trace, x, moved
 
 
-@settings(max_examples=100)
 @given(
     st.integers(1, 4),
     st.integers(0, 2**32),
@@ -156,7 +154,6 @@ def test_lasgd_equals_a_bare_loop_under_any_interleaving(num_ranks, seed, jitter
         np.testing.assert_allclose(replayed.mean(axis=0), moved_alone.mean(axis=0), rtol=1e-12, atol=1e-12)
 
 
-@settings(max_examples=100)
 @given(st.integers(0, 1), st.integers(0, 6), st.data())
 def test_lasgd_rejects_a_trace_with_an_event_lost_or_doubled(rank, index, data):
     trace = TWO_RANKS[rank]

@@ -7,7 +7,7 @@ import gc
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
@@ -168,7 +168,6 @@ def leaders_events(results: list[dict], hosts: Hosts) -> list[list[dict]]:
     return [results[ranks[0]]["events"][1:] for ranks in hosts.ranks]
 
 
-@settings(max_examples=25)
 @given(clusters(), EXCHANGES, st.integers(0, 4), st.sampled_from([(1.0, 1.0), (0.6, 0.7)]))
 def test_lasgd_among_hosts_equals_the_oracle(drawn, exchange, tau_max, elastic):
     cluster, steps, seconds = drawn
@@ -187,7 +186,6 @@ def test_lasgd_among_hosts_equals_the_oracle(drawn, exchange, tau_max, elastic):
     check(results, hosts, expected)
 
 
-@settings(max_examples=25)
 @given(
     clusters(),
     EXCHANGES,
@@ -213,7 +211,6 @@ def test_sgp_among_hosts_equals_the_oracle(drawn, exchange, tau, graph, average_
     check(results, hosts, expected)
 
 
-@settings(max_examples=15)
 @given(clusters(), st.sampled_from([LASGDSettings(tau_max=2), SGPSettings(tau=1)]))
 def test_constant_gradients_move_the_mean_of_hosts_by_the_mean_step(drawn, chosen):
     cluster, steps, seconds = drawn

@@ -6,7 +6,7 @@ import copy
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from push_sum_reference import (
     BOTH,
@@ -96,7 +96,6 @@ def test_a_cycle_of_messages_is_refused():
         view(replay_sgp_by_event, cycle, PAIR)
 
 
-@settings(max_examples=150)
 @given(references(skip_probability=0.0), st.data())
 def test_an_event_lost_or_doubled_is_refused(reference, data):
     traces, *_ = reference.run()

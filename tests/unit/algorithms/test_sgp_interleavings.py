@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
@@ -113,7 +113,6 @@ def replay(function, results, chosen):
 
 
 @pytest.mark.slow
-@settings(max_examples=40)
 @given(clusters(), sgp_settings(st.none(), (0.0, 0.1)))
 def test_equals_the_oracle_whatever_the_interleaving(drawn, chosen):
     results = run(drawn, chosen)
@@ -129,7 +128,6 @@ def test_equals_the_oracle_whatever_the_interleaving(drawn, chosen):
 
 
 @pytest.mark.slow
-@settings(max_examples=30)
 @given(clusters(), sgp_settings(st.sampled_from([0.0, 1e-4]), (0.0, 0.1)))
 def test_skipping_messages_equals_the_replay_by_event(drawn, chosen):
     results = run(drawn, chosen)
@@ -140,7 +138,6 @@ def test_skipping_messages_equals_the_replay_by_event(drawn, chosen):
 
 
 @pytest.mark.slow
-@settings(max_examples=30)
 @given(clusters(), sgp_settings(st.sampled_from([None, 0.0])))
 def test_without_gradients_mass_is_conserved_and_weights_stay_in_bounds(drawn, chosen):
     cluster, steps, seconds = drawn

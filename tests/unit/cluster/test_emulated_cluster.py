@@ -9,7 +9,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from pushreduce.cluster import hostfile
@@ -44,7 +44,6 @@ def words_after(command: list[str], word: str) -> str:
     return command[command.index(word) + 1]
 
 
-@settings(deadline=None)
 @given(CLUSTERS)
 def test_every_host_has_one_address_and_one_link_shaped_at_both_ends(cluster: Cluster):
     commands = plan.build_commands(cluster)
@@ -60,7 +59,6 @@ def test_every_host_has_one_address_and_one_link_shaped_at_both_ends(cluster: Cl
         assert made_inside, "nothing is made in the machine's own namespace"
 
 
-@settings(deadline=None)
 @given(CLUSTERS)
 def test_a_cluster_is_read_back_as_it_was_written(cluster: Cluster):
     assert Cluster.from_json(cluster.to_json()) == cluster
@@ -71,7 +69,6 @@ def test_a_cluster_that_an_earlier_version_wrote_is_read():
     assert Cluster.from_json(text) == Cluster("a", 2, "1mbit", 3, "sshd")
 
 
-@settings(deadline=None)
 @given(CLUSTERS)
 def test_stretching_scales_the_rate_and_the_queue_time(cluster: Cluster):
     shaping = [command for command in plan.build_commands(cluster) if command[0] == "tc"]
@@ -86,7 +83,6 @@ def test_stretching_scales_the_rate_and_the_queue_time(cluster: Cluster):
         assert queue_seconds == pytest.approx(plain_queue_seconds * cluster.time_stretch, rel=1e-3)
 
 
-@settings(deadline=None, max_examples=10)  # Each example writes and reads one file per host.
 @given(CLUSTERS)
 def test_a_host_reads_its_own_slowness_and_the_stretch(cluster: Cluster):
     assert emulated_host.HOST_FILE == plan.HOST_FILE
@@ -102,7 +98,6 @@ def test_a_host_reads_its_own_slowness_and_the_stretch(cluster: Cluster):
         assert emulated_host.this_host() == emulated_host.EmulatedHost(1.0, 1.0)
 
 
-@settings(deadline=None)
 @given(CLUSTERS, CLUSTERS)
 def test_a_cluster_removes_its_own_namespaces_only(one: Cluster, other: Cluster):
     made = {cluster: [cluster.switch, *map(cluster.namespace, cluster.hosts)] for cluster in (one, other)}
@@ -111,7 +106,6 @@ def test_a_cluster_removes_its_own_namespaces_only(one: Cluster, other: Cluster)
     assert plan.own_namespaces(one.name, existing) == mine
 
 
-@settings(deadline=None)
 @given(CLUSTERS)
 def test_both_hostfiles_name_every_host_with_its_slots(cluster: Cluster):
     for text in (plan.hostfile(cluster), plan.machinefile(cluster)):

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from pushreduce.workloads.partition import compute_shard_sizes, partition_dirichlet, partition_iid
@@ -36,7 +36,6 @@ def test_proportions_are_met_to_within_a_sample(proportions: list[float]) -> Non
     alpha=st.sampled_from([1e-3, 0.1, 1.0, 1e4]),
     seed=st.integers(0, 2**32),
 )
-@settings(max_examples=60, deadline=None)
 def test_each_sample_is_in_exactly_one_shard(
     size: int, samples_per_rank: int, num_classes: int, alpha: float, seed: int
 ) -> None:

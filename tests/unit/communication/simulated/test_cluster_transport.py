@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
@@ -52,7 +52,6 @@ def average_end(num_bytes, delay=lambda rank: 0.0, name="x"):
     return body
 
 
-@settings(max_examples=40)
 @given(
     st.integers(1, 6),
     st.integers(1, 4),

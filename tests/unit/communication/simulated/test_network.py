@@ -5,7 +5,7 @@ from collections import Counter
 from fractions import Fraction
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from max_min_reference import Transfer, arrivals
 
@@ -102,7 +102,6 @@ class Observed:
         self.arrival_seconds[i] = self.queue.now()
 
 
-@settings(max_examples=100)
 @given(traffic())
 def test_equal_to_progressive_filling_in_fractions(case):
     link_rates, latency, transfers = case
@@ -110,7 +109,6 @@ def test_equal_to_progressive_filling_in_fractions(case):
     assert Observed(link_rates, latency).run(transfers) == pytest.approx(expected, rel=1e-9)
 
 
-@settings(max_examples=100)
 @given(traffic())
 def test_no_link_above_its_rate_and_every_flow_has_a_bottleneck_at_every_moment(case):
     link_rates, latency, transfers = case
@@ -133,7 +131,6 @@ def test_no_link_above_its_rate_and_every_flow_has_a_bottleneck_at_every_moment(
     observed.run(transfers)
 
 
-@settings(max_examples=40)
 @given(traffic())
 def test_the_transferred_bits_equal_the_sent_bits(case):
     link_rates, latency, transfers = case
@@ -146,7 +143,6 @@ def test_the_transferred_bits_equal_the_sent_bits(case):
     assert not observed.flows()
 
 
-@settings(max_examples=40)
 @given(traffic(), st.randoms(use_true_random=False))
 def test_the_order_of_simultaneous_transfers_does_not_matter(case, choice):
     link_rates, latency, transfers = case

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from pushreduce.communication.simulated.communicator import Aborted, Deadlock, SimulatedCluster
@@ -31,7 +31,6 @@ def busy_body(communicator):
     return log
 
 
-@settings(max_examples=40)
 @given(clusters)
 def test_averages_are_exact_and_summed_in_rank_order(cluster):
     sent = torch.randn(cluster.num_ranks, 3, 7, dtype=torch.float32)
@@ -56,7 +55,6 @@ def test_averages_are_exact_and_summed_in_rank_order(cluster):
 
 
 @pytest.mark.slow
-@settings(max_examples=30)
 @given(clusters)
 def test_the_seed_alone_decides_a_run(cluster):
     assert cluster.run(busy_body) == cluster.run(busy_body)
@@ -112,7 +110,6 @@ def test_done_does_not_pass_time_unless_it_is_spun_on():
     assert 3.0 <= end < 3.1
 
 
-@settings(max_examples=30)
 @given(clusters)
 def test_names_match_by_use_whatever_the_order_of_posting(cluster):
     def body(communicator):
@@ -141,7 +138,6 @@ def test_out_receives_the_mean_also_in_place():
     assert SimulatedCluster(3, jitter=1.0).run(body) == [([1.0, 1.0], [1.0, 1.0], torch.bfloat16)] * 3
 
 
-@settings(max_examples=30)
 @given(clusters)
 def test_collectives(cluster):
     def body(communicator):
@@ -168,7 +164,6 @@ def test_local_ranks():
     assert places == [(0, 5, 0, 2), (1, 5, 1, 2), (2, 5, 0, 2), (3, 5, 1, 2), (4, 5, 0, 1)]
 
 
-@settings(max_examples=30)
 @given(clusters)
 def test_wait_until_sees_what_other_ranks_do(cluster):
     reached = []
@@ -340,7 +335,6 @@ def test_integers_are_not_averaged():
 # -- torch's process-wide state
 
 
-@settings(max_examples=20)
 @given(clusters)
 def test_each_rank_has_its_own_generator(cluster):
     def draws(communicator):
@@ -370,7 +364,6 @@ def test_unseeded_ranks_draw_different_numbers():
     assert len(set(drawn)) == 4
 
 
-@settings(max_examples=20)
 @given(clusters)
 def test_each_rank_has_its_own_grad_mode_and_autocast(cluster):
     def body(communicator):

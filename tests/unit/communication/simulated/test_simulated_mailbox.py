@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from pushreduce.communication.interface.mailbox import MailboxError
@@ -158,7 +158,6 @@ def any_topology(size: int) -> st.SearchStrategy[Topology]:
 
 
 @pytest.mark.slow
-@settings(max_examples=60)
 @given(runs(any_topology))
 def test_mass_is_conserved_and_no_message_is_late(run):
     start, x, w = run.push_sum()
@@ -177,7 +176,6 @@ def test_mass_is_conserved_and_no_message_is_late(run):
         assert run.num_applied == sum(len(run.topology.out_neighbours(i, k)) for i in ranks for k in rounds)
 
 
-@settings(max_examples=10)
 @given(st.integers(2, 8), st.integers(0, 3), st.integers(0, 2**32), st.booleans())
 def test_consensus(size, tau, seed, one_idle_rank):
     # A finite patience has no such bound, as all mass can gather at the fastest rank, whose receivers are always late.
@@ -186,7 +184,6 @@ def test_consensus(size, tau, seed, one_idle_rank):
     assert np.abs(x / w[:, None] - start.mean(axis=0)).max() < 1e-6
 
 
-@settings(max_examples=30)
 @given(runs(any_topology))
 def test_without_delays_a_round_is_its_mixing_matrix(run):
     """In particular, a message of a round never affects what is sent in that round, however early it arrives."""
