@@ -1,7 +1,11 @@
-"""On any number of ranks, a mistake in settings or data gives one line with a remedy and exit code 2."""
+"""On any number of ranks, a mistake in settings or data gives one line with a remedy and exit code 2.
+
+The tables of mistakes run in this process, on simulated ranks. Each way in which a real job reports one has one launch.
+"""
 
 from __future__ import annotations
 
+import logging
 import shutil
 from pathlib import Path
 
@@ -9,6 +13,13 @@ import pytest
 import torch
 from launch import ROOT, TRAIN, Finished, launched, python, run, run_command
 from run_files import all_files, checkpoints, make_image_folder, model, steps
+from slow_cases import slow
+
+from pushreduce.cli import train
+from pushreduce.communication.runtime import connection
+from pushreduce.communication.runtime.health import shutdown, stop_signals
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.training import rank_setup
 
 
 def assert_refused(finished: Finished, *words: str) -> None:
@@ -18,6 +29,56 @@ def assert_refused(finished: Finished, *words: str) -> None:
     assert "Traceback" not in finished.output
     for word in words:
         assert word in finished.error_lines[0]
+
+
+@pytest.fixture
+def assert_refused_here(tmp_path, monkeypatch):
+    """Returns a function that runs `train` on simulated ranks in `tmp_path`. All must give one line with `words`."""
+
+    def refuse(message):
+        raise RefusalError(message)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(logging.getLogger("pushreduce"), "handlers", [])
+    monkeypatch.setattr(shutdown, "exit_with_bad_input", refuse)
+    monkeypatch.setattr(stop_signals, "install_signal_flag", lambda *_: lambda: None)
+    monkeypatch.setattr(rank_setup, "describe_environment", lambda _: {})
+
+    def check(num_ranks: int, arguments: list[str], *words: str) -> None:
+        def body(communicator):
+            # No other simulated rank runs before this one has connected.
+            monkeypatch.setattr(
+                connection, "connect", lambda problem, **_: refuse(problem) if problem else communicator
+            )
+            with pytest.raises(RefusalError) as refusal:
+                train.main(arguments)
+            return str(refusal.value)
+
+        (message,) = set(SimulatedCluster(num_ranks).run(body))
+        assert "\n" not in message
+        for word in words:
+            assert word in message
+
+    return check
+
+
+class RefusalError(Exception):
+    """Stands for the line that a job prints before it exits with code 2."""
+
+
+@pytest.mark.parametrize(
+    ("num_ranks", "arguments", "words"),
+    [
+        (1, "--taumax 3", ["--taumax", "--tau-max"]),
+        (2, "--taumax 3", ["--taumax", "--tau-max"]),
+        (1, "--dataset imagefolder --data-dir nowhere", ["nowhere"]),
+        (4, "--model resnet19", ["resnet19", "did you mean"]),
+    ],
+    ids=["before-connecting-alone", "before-connecting", "after-connecting-alone", "after-connecting"],
+)
+def test_a_real_job_prints_the_line_once(num_ranks, arguments, words, tmp_path):
+    assert_refused(run(num_ranks, arguments.split(), cwd=tmp_path), *words)
+    assert list(tmp_path.iterdir()) == []
 
 
 SETTINGS = {
@@ -44,13 +105,12 @@ SETTINGS = {
 
 @pytest.mark.parametrize("name", list(SETTINGS))
 @pytest.mark.parametrize("num_ranks", [1, 2])
-def test_settings(name, num_ranks, tmp_path):
+def test_settings(name, num_ranks, tmp_path, assert_refused_here):
     arguments, words = SETTINGS[name]
     (tmp_path / "bad.yaml").write_text("seed: 1\nlasgd: [1, 2\n")
     (tmp_path / "unknown.yaml").write_text("lasgd: {taumax: 2}\n")
     before = all_files(tmp_path)
-    # The settings are refused before torch is imported, so a warm start would gain nothing.
-    assert_refused(run(num_ranks, arguments.split(), cwd=tmp_path, is_cold=True), *words)
+    assert_refused_here(num_ranks, arguments.split(), *words)
     assert all_files(tmp_path) == before
 
 
@@ -90,7 +150,7 @@ DATA = {
 
 
 @pytest.mark.parametrize("name", list(DATA))
-def test_data(name, tmp_path):
+def test_data(name, tmp_path, assert_refused_here):
     num_ranks, arguments, words = DATA[name]
     (tmp_path / "empty" / "train").mkdir(parents=True)
     (tmp_path / "empty" / "val").mkdir()
@@ -100,16 +160,14 @@ def test_data(name, tmp_path):
     for path in list((tmp_path / "single" / "train" / "bright").iterdir())[1:]:
         path.unlink()
     before = sorted(tmp_path.rglob("*"))
-    assert_refused(run(num_ranks, arguments.split(), cwd=tmp_path), *words)
+    assert_refused_here(num_ranks, arguments.split(), *words)
     assert sorted(tmp_path.rglob("*")) == before
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
 @pytest.mark.parametrize("num_ranks", [1, 2])
-def test_gpu_where_there_is_none(num_ranks, tmp_path):
-    assert_refused(
-        run(num_ranks, ["--device", "cuda"], cwd=tmp_path), "--device cuda", "PyTorch finds no GPU"
-    )
+def test_gpu_where_there_is_none(num_ranks, tmp_path, assert_refused_here):
+    assert_refused_here(num_ranks, ["--device", "cuda"], "--device cuda", "PyTorch finds no GPU")
     assert list(tmp_path.iterdir()) == []
 
 
@@ -127,6 +185,7 @@ IMAGES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_ranks", "damaged"), [(1, "train/dark/003.png"), (2, "val/bright/001.png")])
 def test_corrupt_image_is_named_or_skipped_and_counted(num_ranks, damaged, tmp_path):
     image = make_image_folder(tmp_path / "images") / damaged
@@ -161,16 +220,18 @@ def finished_run(tmp_path_factory) -> Path:
         (1, ["--run-dir", "run", "--resume", "--dtype", "float64"], ["another model", "float64"]),
     ],
 )
-def test_a_run_that_is_there_stays_as_it_is(finished_run, num_ranks, arguments, words, tmp_path):
+def test_a_run_that_is_there_stays_as_it_is(
+    finished_run, num_ranks, arguments, words, tmp_path, assert_refused_here
+):
     shutil.copytree(finished_run, tmp_path / "run")
     before = all_files(tmp_path)
-    assert_refused(run(num_ranks, arguments, cwd=tmp_path), *words)
+    assert_refused_here(num_ranks, arguments, *words)
     after = all_files(tmp_path)
     after.pop("run/log.txt"), before.pop("run/log.txt")
     assert after == before
 
 
-@pytest.mark.parametrize("num_ranks", [1, 2])
+@pytest.mark.parametrize("num_ranks", [slow(1), 2])
 def test_diverging_run_stops_and_resumes_from_its_last_good_checkpoint(finished_run, num_ranks, tmp_path):
     shutil.copytree(finished_run, tmp_path / "run")
     (good,) = checkpoints(tmp_path / "run")
@@ -199,7 +260,7 @@ main()
 """
 
 
-@pytest.mark.parametrize("num_ranks", [1, 2])
+@pytest.mark.parametrize("num_ranks", [slow(1), 2])
 def test_full_disk_leaves_the_earlier_checkpoint(finished_run, num_ranks, tmp_path):
     """A file-size limit imitates a full disk. Only the files of a checkpoint exceed it."""
     shutil.copytree(finished_run, tmp_path / "run")
@@ -235,7 +296,7 @@ for step in range(10**9):
 """
 
 
-@pytest.mark.parametrize("num_ranks", [1, 2])
+@pytest.mark.parametrize("num_ranks", [slow(1), 2])
 def test_an_exception_on_one_rank_ends_all_with_its_traceback(num_ranks, tmp_path):
     """The other ranks are waiting for it in an all-reduce, so they would otherwise hang for ever."""
     (tmp_path / "own_loop.py").write_text(CRASHING)

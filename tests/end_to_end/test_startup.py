@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from launch import python
+from slow_cases import slow
 
 pytestmark = pytest.mark.skipif(shutil.which("mpirun") is None, reason="needs the mpirun of the environment")
 
@@ -29,8 +31,13 @@ LAUNCHERS = re.compile(r"(OMPI|PMI|PMIX|PRTE|MPI_LOCAL|HYDI|SLURM)")
 
 
 @contextlib.contextmanager
-def started(tmp_path: Path, body: str, *launcher: str, **variables: str) -> Iterator[subprocess.Popen[str]]:
-    """Starts `body` under `launcher`, or as a plain process without one. Its processes do not outlive the test."""
+def started(
+    tmp_path: Path, body: str, *launcher: str, is_cold: bool = False, **variables: str
+) -> Iterator[subprocess.Popen[str]]:
+    """Starts `body` under `launcher`, or as a plain process without one. Its processes do not outlive the test.
+
+    A test of imports or of signals needs a cold start.
+    """
     script = tmp_path / "job.py"
     script.write_text(PREAMBLE + body)
     environment = {name: value for name, value in os.environ.items() if not LAUNCHERS.match(name)}
@@ -41,7 +48,7 @@ def started(tmp_path: Path, body: str, *launcher: str, **variables: str) -> Iter
         "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
     }
     job = subprocess.Popen(
-        [*launcher, sys.executable, str(script)],
+        [*launcher, *([sys.executable, str(script)] if is_cold else python(str(script)))],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -62,9 +69,11 @@ def started(tmp_path: Path, body: str, *launcher: str, **variables: str) -> Iter
             os.killpg(job.pid, signal.SIGKILL)
 
 
-def run(tmp_path: Path, body: str, *launcher: str, **variables: str) -> tuple[int, str]:
+def run(
+    tmp_path: Path, body: str, *launcher: str, is_cold: bool = False, **variables: str
+) -> tuple[int, str]:
     """Returns the exit code and the output of a job. A job that hangs fails the test."""
-    with started(tmp_path, body, *launcher, **variables) as job:
+    with started(tmp_path, body, *launcher, is_cold=is_cold, **variables) as job:
         output, _ = job.communicate(timeout=120)
         return job.returncode, output
 
@@ -73,6 +82,7 @@ def ranks(number: int) -> tuple[str, ...]:
     return ("mpirun", "-np", str(number))
 
 
+@pytest.mark.slow
 def test_both_libraries_agree_and_settings_are_made(tmp_path: Path) -> None:
     code, output = run(
         tmp_path,
@@ -94,6 +104,7 @@ shutdown.shut_down()
 shutdown.shut_down()
 """,
         *ranks(3),
+        is_cold=True,
         HOROVOD_CYCLE_TIME="3.5",
         HOROVOD_SECRET_KEY="a secret",
         OMP_NUM_THREADS="1",
@@ -114,7 +125,7 @@ def test_without_a_launcher_there_is_one_worker(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("first", ["", "connection.start(quiet=True)"])
-@pytest.mark.parametrize("launcher", [(), ranks(1), ranks(3), ("horovodrun", "-np", "2")])
+@pytest.mark.parametrize("launcher", [(), slow(ranks(1)), ranks(3), slow(("horovodrun", "-np", "2"))])
 def test_bad_input_is_one_line_and_code_2_on_every_rank_count(
     tmp_path: Path, first: str, launcher: tuple[str, ...]
 ) -> None:
@@ -152,6 +163,7 @@ if {ON_RANK_1}:
 connection.connect()
 """,
         *ranks(3),
+        is_cold=True,
     )
     assert code == 2, output
     assert re.search(r"error: MPI cannot be loaded .* \(rank 1 on ", output), output
@@ -166,6 +178,7 @@ if {ON_RANK_1}:
 connection.connect()
 """,
         *ranks(3),
+        is_cold=True,
     )
     assert code not in (0, 2), output
     assert re.search(r"\[rank 1 on .*psutil", output), output
@@ -212,12 +225,12 @@ sys.path.insert(0, {str(tmp_path)!r})
 sys.argv[1:] = ["--run-dir", {str(tmp_path / "run")!r}]
 runpy.run_path({str(Path(__file__).parents[2] / "src/train.py")!r}, run_name="__main__")
 """
-    code, output = run(tmp_path, body, *ranks(3))
+    code, output = run(tmp_path, body, *ranks(3), is_cold=True)
     assert code not in (0, 2), output
     assert re.search(r"\[rank 1 on .*libyaml.so", output), output
 
 
-@pytest.mark.parametrize("wait", ["barrier()", "allgather(1)"])
+@pytest.mark.parametrize("wait", ["barrier()", slow("allgather(1)")])
 def test_a_rank_that_exits_alone_ends_the_ranks_that_wait_for_it(tmp_path: Path, wait: str) -> None:
     """The rank calls `sys.exit`, which bypasses the exception hook, while the others wait outside Horovod."""
     code, output = run(
@@ -259,9 +272,9 @@ MPI.COMM_WORLD.recv()
 @pytest.mark.parametrize(
     ("launcher", "sent", "seen"),
     [
-        (ranks(2), signal.SIGUSR1, {signal.SIGUSR1}),
+        slow(ranks(2), signal.SIGUSR1, {signal.SIGUSR1}),
         ((sys.executable, LAUNCH, "-np", "2"), signal.SIGTERM, {signal.SIGTERM, signal.SIGUSR1}),
-        ((sys.executable, LAUNCH, "-np", "2"), signal.SIGINT, {signal.SIGINT, signal.SIGUSR1}),
+        slow((sys.executable, LAUNCH, "-np", "2"), signal.SIGINT, {signal.SIGINT, signal.SIGUSR1}),
     ],
 )
 def test_a_signal_to_the_launcher_lets_every_rank_save(
@@ -282,6 +295,7 @@ shutdown.shut_down()
 sys.exit(128 + read())
 """,
         *launcher,
+        is_cold=True,
     ) as job:
         assert job.stdout is not None
         for line in job.stdout:
@@ -306,6 +320,7 @@ while read() is None: time.sleep(0.01)
 say("first")
 while True: time.sleep(0.01)
 """,
+        is_cold=True,
     ) as job:
         assert job.stdout is not None
         for line in job.stdout:

@@ -12,6 +12,7 @@ import pytest
 import torch
 from launch import Finished, run
 from run_files import checkpoints, last_evaluation, losses, model, steps
+from slow_cases import slow, slow_except
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from pushreduce.training.settings.run import load, run_settings
@@ -63,14 +64,14 @@ def train_once(tmp_path_factory) -> Callable[[str], Trained]:
         num_ranks, launcher, arguments = RUNS[name]
         cwd = tmp_path_factory.mktemp(name)
         arguments = [*COMMON, *arguments, "--run-dir", "run"]
-        finished = run(num_ranks, arguments, cwd=cwd, launcher=launcher, is_cold=num_ranks < 4)
+        finished = run(num_ranks, arguments, cwd=cwd, launcher=launcher, is_cold=launcher == "horovodrun")
         assert finished.exit_code == 0, finished.output
         return cwd / "run", num_ranks, finished
 
     return train
 
 
-@pytest.fixture(params=list(RUNS))
+@pytest.fixture(params=slow_except(RUNS, "horovodrun-two-lasgd"))
 def trained(request, train_once) -> Trained:
     return train_once(request.param)
 
@@ -181,7 +182,7 @@ def test_checkpoints_were_made_at_their_epochs(trained):
         assert {path.name for path in checkpoint.iterdir()} == expected
 
 
-@pytest.mark.parametrize("num_ranks", [1, 2])
+@pytest.mark.parametrize("num_ranks", [slow(1), 2])
 def test_evaluating_the_model_file_gives_the_summary_s_top1(train_once, num_ranks, tmp_path):
     directory, _, _ = train_once("two-allreduce")
     as_of_three_ranks = ["--shard-proportions", "1", "2", "1"]
@@ -192,6 +193,7 @@ def test_evaluating_the_model_file_gives_the_summary_s_top1(train_once, num_rank
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_saved_settings_start_the_same_run_again(train_once, tmp_path):
     """A single rank is deterministic, so the same settings give a bitwise equal model."""
     directory, _, _ = train_once("alone-lasgd")
@@ -221,6 +223,7 @@ VARIANTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", list(VARIANTS))
 def test_other_combinations_of_settings_train(name, tmp_path):
     num_ranks, arguments = VARIANTS[name]
