@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from launch import ROOT, launched, python, run_command
+from slow_cases import slow, slow_except
 
 PROGRAMS = Path(__file__).parent / "programs"
 TIMEOUT_SECONDS = 900.0
@@ -70,7 +71,7 @@ def tests_of(program: str):
 
     @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
     @pytest.mark.parametrize("scenario", compared)
-    @pytest.mark.parametrize("results", COMPARED, indirect=True, scope="module")
+    @pytest.mark.parametrize("results", slow_except(COMPARED, "torch-2"), indirect=True, scope="module")
     def test_equals_ddp(results, scenario):
         assert results[0]["ddp"][scenario], "the scenario returns nothing to compare"
         for rank, sides in enumerate(results):
@@ -78,7 +79,7 @@ def tests_of(program: str):
 
     @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
     @pytest.mark.parametrize("scenario", only_ours)
-    @pytest.mark.parametrize("results", ["torch-2", "mpi-2"], indirect=True, scope="module")
+    @pytest.mark.parametrize("results", ["torch-2", slow("mpi-2")], indirect=True, scope="module")
     def test_passes_its_own_checks(results, scenario):
         assert all(scenario in sides["pushreduce"] for sides in results)
 

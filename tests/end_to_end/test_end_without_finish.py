@@ -9,6 +9,7 @@ import re
 
 import pytest
 from launch import ROOT, launched, python, run_command
+from slow_cases import slow, slow_except
 
 pytest.importorskip("horovod.torch")
 
@@ -59,11 +60,11 @@ main()
 @pytest.mark.parametrize(
     ("name", "num_ranks", "backend"),
     [
-        ("allreduce", 3, "mpi"),
+        slow("allreduce", 3, "mpi"),
         ("lasgd", 2, "mpi"),
-        ("sgp", 3, "mpi"),
+        slow("sgp", 3, "mpi"),
         ("lasgd", 2, "torch"),
-        ("sgp", 3, "torch"),
+        slow("sgp", 3, "torch"),
     ],
 )
 def test_a_rank_that_exits_while_others_need_it_reports_an_error(name, num_ranks, backend, tmp_path):
@@ -91,7 +92,7 @@ train(algorithm, 1)
 """
 
 
-@pytest.mark.parametrize("backend", ["mpi", "torch"])
+@pytest.mark.parametrize("backend", ["mpi", slow("torch")])
 def test_ranks_with_equal_steps_exit_cleanly_however_late_one_is(backend, tmp_path):
     finished = run(tmp_path, 3, EQUAL_STEPS, PUSHREDUCE_BACKEND=backend)
     assert finished.exit_code == 0, finished.output
@@ -150,7 +151,7 @@ def run_script(tmp_path, body, num_ranks=2, **variables):
 
 
 @pytest.mark.parametrize("backend", ["mpi", "torch"])
-@pytest.mark.parametrize("mistake", MISTAKES)
+@pytest.mark.parametrize("mistake", slow_except(MISTAKES, "a call on one rank", "long work before a step"))
 def test_a_script_that_leaves_a_rank_waiting_ends_with_one_line(mistake, backend, tmp_path):
     body, message = MISTAKES[mistake]
     message = message.format(variable=TIME_LIMITS[backend])
@@ -196,6 +197,7 @@ if rank == 0:
 """
 
 
+@pytest.mark.slow
 def test_only_one_of_several_algorithms_reports_the_error(tmp_path):
     finished = run(tmp_path, 4, SEVERAL)
     assert finished.exit_code == 2, finished.output

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from launch import run
 from tiny_pretrained import save_chats, save_model
 
 
+@pytest.mark.slow
 def test_lora_with_muon_and_sparseloco_learns_and_saves_its_adapters(tmp_path):
     save_model(tmp_path / "base")
     save_chats(tmp_path / "chats.jsonl", 80)

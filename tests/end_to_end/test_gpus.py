@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from launch import ROOT, is_open_mpi, launched, python, run_command
+from slow_cases import slow
 
 PROGRAMS = Path(__file__).with_name("gpus")
 VARIABLES = {"PYTHONPATH": os.pathsep.join([str(ROOT / "src"), str(PROGRAMS)])}
@@ -30,7 +31,7 @@ def test_the_torch_backend_uses_nccl_on_a_side_stream(tmp_path):
     assert (finished.exit_code, finished.output.count("all checks passed")) == (0, 2), finished.output
 
 
-@pytest.mark.parametrize("wait", ["poll", "barrier"])
+@pytest.mark.parametrize("wait", ["poll", slow("barrier")])
 def test_no_wait_outlives_horovods_thread(wait, tmp_path):
     finished = run(2, "failed_thread.py", wait, cwd=tmp_path)
     assert finished.exit_code == 1, finished.output
@@ -39,6 +40,7 @@ def test_no_wait_outlives_horovods_thread(wait, tmp_path):
     assert "Horovod's background thread has stopped on rank 1" in finished.output
 
 
+@pytest.mark.slow
 def test_each_rank_of_a_trainer_gets_one_gpu(tmp_path):
     finished = run(2, "eight_gpus.py", cwd=tmp_path)
     assert (finished.exit_code, finished.output.count("all checks passed")) == (0, 2), finished.output

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from launch import ROOT, launched, python, run_command
+from slow_cases import slow
 
 PROGRAM = """
 import torch, torch.distributed
@@ -68,10 +69,10 @@ if communicator.rank == 0:
     ("place", "kind", "exit_code", "expected"),
     [
         ("nowhere", "RuntimeError", 0, "weight "),
-        ("allocate", "MemoryError", 1, "AgreedError: there is not enough memory"),
-        ("connect", "RuntimeError", 2, "cannot average (first line the last line): set NCCL_DEBUG"),
-        ("sum", "RuntimeError", 2, "cannot average (a sum of 3 ones gave 1.0 to 1.0)"),
-        ("step", "KeyError", 1, "the last line"),
+        slow("allocate", "MemoryError", 1, "AgreedError: there is not enough memory"),
+        slow("connect", "RuntimeError", 2, "cannot average (first line the last line): set NCCL_DEBUG"),
+        slow("sum", "RuntimeError", 2, "cannot average (a sum of 3 ones gave 1.0 to 1.0)"),
+        slow("step", "KeyError", 1, "the last line"),
     ],
 )
 def test_programs_exit_with_the_cause_of_a_fault(place, kind, exit_code, expected, tmp_path):

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import numpy as np
+import pytest
 from launch import run
 from PIL import Image
 from run_files import losses
@@ -13,6 +14,7 @@ from run_files import losses
 from experiments.corpora.miniature_imagenet import make_images, write_folders
 
 
+@pytest.mark.slow
 def test_resnet50_trains_on_files(tmp_path: Path) -> None:
     photographs = []
     for colour in ("red", "blue"):

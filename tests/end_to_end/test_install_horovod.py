@@ -5,9 +5,11 @@ from __future__ import annotations
 import subprocess
 
 import horovod.built_for
+import pytest
 from launch import ROOT
 
 
+@pytest.mark.slow
 def test_a_second_run_finds_horovod_installed_and_checks_it() -> None:
     operations = "--gpu" if "operations nccl" in horovod.built_for.KEY else "--cpu"
     command = [str(ROOT / "scripts" / "install_horovod.sh"), operations]
@@ -18,6 +20,7 @@ def test_a_second_run_finds_horovod_installed_and_checks_it() -> None:
     assert "will be built" not in result.stdout
 
 
+@pytest.mark.slow
 def test_check_only_runs_the_self_test() -> None:
     command = [str(ROOT / "scripts" / "install_horovod.sh"), "--check"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=150)

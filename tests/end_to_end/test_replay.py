@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 from launch import ROOT, python, run, run_command
+from slow_cases import slow, slow_except
 
 COMMON = ["--epochs", "1", "--evaluate-every-epochs", "1", "--trace", "--run-dir", "run"]
 RUNS = {  # Each run has a number of ranks and its options.
@@ -57,7 +58,7 @@ def trace(tmp_path_factory):
     return make
 
 
-@pytest.mark.parametrize("name", list(RUNS))
+@pytest.mark.parametrize("name", slow_except(RUNS, "sgp"))
 def test_the_oracle_reaches_the_parameters_of_the_run(trace, name):
     finished = replay(trace(name))
     assert finished.exit_code == 0, finished.output
@@ -80,8 +81,8 @@ def change_a_learning_rate(run_dir) -> None:
         path.write_text("".join(json.dumps(event) + "\n" for event in events))
 
 
-@pytest.mark.parametrize("tamper", [change_final, change_a_learning_rate])
-@pytest.mark.parametrize("name", ["lasgd", "sgp"])
+@pytest.mark.parametrize("tamper", [slow(change_final), change_a_learning_rate])
+@pytest.mark.parametrize("name", [slow("lasgd"), "sgp"])
 def test_a_modified_trace_is_detected(trace, name, tamper, tmp_path):
     shutil.copytree(trace(name), tmp_path / "run")
     tamper(tmp_path / "run")

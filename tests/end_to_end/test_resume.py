@@ -12,6 +12,7 @@ import pytest
 import torch
 from launch import ROOT, run, run_command
 from run_files import checkpoints, losses, make_image_folder, model, steps
+from slow_cases import slow
 
 NUM_COMPARED = 20
 
@@ -79,11 +80,11 @@ def next_losses(run_dir: Path, rank: int, after: int) -> list[float]:
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
-        ("lasgd-1", []),
-        ("images-1", ["--num-loader-workers", "2"]),
+        slow("lasgd-1", []),
+        slow("images-1", ["--num-loader-workers", "2"]),
         ("allreduce-2", []),
-        ("lasgd-2", []),
-        ("sgp-2", []),
+        slow("lasgd-2", []),
+        slow("sgp-2", []),
     ],
 )
 def test_the_next_losses_are_those_of_the_undisturbed_run(undisturbed, name, arguments, tmp_path):
@@ -111,7 +112,7 @@ def test_the_next_losses_are_those_of_the_undisturbed_run(undisturbed, name, arg
         assert all(torch.equal(first[key], again[key]) for key in first)
 
 
-@pytest.mark.parametrize("num_ranks", [1, 3])
+@pytest.mark.parametrize("num_ranks", [1, slow(3)])
 def test_another_number_of_ranks_begins_at_the_consensus_and_says_so(undisturbed, num_ranks, tmp_path):
     whole = undisturbed("allreduce-2")
     newest = whole.copy_to(tmp_path)
@@ -130,6 +131,7 @@ def test_another_number_of_ranks_begins_at_the_consensus_and_says_so(undisturbed
     assert by_step[before[-1] + 1] < by_step[1], "the consensus model, not a new one"
 
 
+@pytest.mark.slow
 def test_a_finished_run_is_trained_for_longer(undisturbed, tmp_path):
     whole = undisturbed("lasgd-1")
     whole.copy_to(tmp_path)
@@ -141,6 +143,7 @@ def test_a_finished_run_is_trained_for_longer(undisturbed, tmp_path):
     assert len(checkpoints(tmp_path / "run")) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "printed"),
     [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from launch import launched, python, run_command
 
 from pushreduce.simulation.self_test.checks import all_checks
@@ -12,6 +13,7 @@ ALL_PASSED = f"result:   {len(all_checks())} passed, 0 failed, 0 skipped"
 MAIN = "import sys\n{}\nfrom pushreduce.cli.main import main\nmain()\n"
 
 
+@pytest.mark.slow
 def test_all_checks_pass_alone_without_mpi_or_horovod(tmp_path: Path) -> None:
     (script := tmp_path / "main.py").write_text(MAIN.format("sys.modules.update(mpi4py=None, horovod=None)"))
     finished = run_command(["python", str(script), "self-test", "--device", "cpu"], cwd=tmp_path)
@@ -20,6 +22,7 @@ def test_all_checks_pass_alone_without_mpi_or_horovod(tmp_path: Path) -> None:
     assert "No GPU was tested" in finished.output
 
 
+@pytest.mark.slow
 def test_all_checks_pass_on_real_ranks(tmp_path: Path) -> None:
     (script := tmp_path / "main.py").write_text(MAIN.format(""))
     finished = run_command(launched(2, python(str(script), "self-test")), cwd=tmp_path)
@@ -28,6 +31,7 @@ def test_all_checks_pass_on_real_ranks(tmp_path: Path) -> None:
     assert "mpi, 2 ranks on 1 host (horovod: " in finished.output
 
 
+@pytest.mark.slow
 def test_under_torchrun_the_algorithms_with_locks_are_skipped(tmp_path: Path) -> None:
     shorten = (
         "from pushreduce.simulation.self_test import checks\n"

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from launch import Finished, run
 from run_files import last_evaluation, losses, steps
+from slow_cases import slow
 
 NUM_RANKS = 4
 COMMON = "--algorithm sgp --epochs 3 --evaluate-every-epochs 3 --run-dir run".split()
@@ -38,6 +39,7 @@ def train_once(tmp_path_factory) -> Callable[[str], Trained]:
     return train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", list(RUNS))
 def test_it_trains_and_counts(train_once, name):
     """Every sample is counted once, and every message is applied with a staleness of at most tau rounds."""
@@ -58,6 +60,7 @@ def test_it_trains_and_counts(train_once, name):
     assert num_messages[0] >= max(summary["steps_per_rank"]) - 9
 
 
+@pytest.mark.slow
 def test_evaluating_the_model_file_gives_the_summary_s_top1(train_once, tmp_path):
     directory, _ = train_once("overlap-bfloat16")
     finished = run(1, ["--evaluate", str(directory / "model.pt")], cwd=tmp_path)
@@ -66,6 +69,7 @@ def test_evaluating_the_model_file_gives_the_summary_s_top1(train_once, tmp_path
     assert re.findall(r"top-1 ([\d.]+) %", finished.output) == [f"{summary['top1_percent']:.2f}"]
 
 
+@pytest.mark.slow
 def test_one_rank_without_a_launcher_resumes_from_the_consensus_of_four(train_once):
     directory, _ = train_once("hybrid")
     before = losses(directory)
@@ -77,7 +81,7 @@ def test_one_rank_without_a_launcher_resumes_from_the_consensus_of_four(train_on
     assert after[max(before) + 1] < before[1], "the consensus model, not a new one"
 
 
-@pytest.mark.parametrize(("wire_dtype", "words"), [("full", "rank"), ("float16", "do not fit float16")])
+@pytest.mark.parametrize(("wire_dtype", "words"), [slow("full", "rank"), ("float16", "do not fit float16")])
 def test_a_diverging_run_ends_with_one_line_that_names_the_rank(wire_dtype, words, tmp_path):
     finished = run(2, [*COMMON, "--base-lr", "1e6", "--wire-dtype", wire_dtype], cwd=tmp_path)
     assert finished.exit_code == 2, finished.output

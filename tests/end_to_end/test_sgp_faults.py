@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 from launch import ROOT, Job, launched, python
+from slow_cases import slow
 
 NUM_RANKS = 3
 ENDS_WITHIN_SECONDS = 10.0
@@ -94,12 +95,12 @@ def living_ranks(cwd: Path) -> list[psutil.Process]:
 @pytest.mark.parametrize(
     "how",
     [
-        "killed",
-        "killed-in-a-put",
-        "killed-in-a-slot",
-        "raises",
+        slow("killed"),
+        slow("killed-in-a-put"),
+        slow("killed-in-a-slot"),
+        slow("raises"),
         "raises-in-a-put",
-        "raises-in-a-slot",
+        slow("raises-in-a-slot"),
         "exits",
     ],
 )
@@ -122,6 +123,7 @@ def test_all_ranks_exit_soon_after_one_fails(how, tmp_path):
         assert "since another rank ended" in finished.output
 
 
+@pytest.mark.slow
 def test_a_script_may_end_without_finish_and_close(tmp_path):
     with started("ends-without-close", tmp_path) as job:
         finished = job.finish()

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from launch import ROOT, TRAIN, Finished, Job, run, run_command, start, start_command
 from run_files import checkpoints, model, steps
+from slow_cases import slow
 
 from experiments.harness.warm_start import warm_path
 
@@ -52,10 +53,10 @@ def assert_complete(run_dir: Path, num_ranks: int) -> None:
 @pytest.mark.parametrize(
     ("num_ranks", "algorithm", "number", "ranks"),
     [
-        (1, "allreduce", signal.SIGINT, [0]),
-        (2, "lasgd", signal.SIGINT, [0, 1]),
+        slow(1, "allreduce", signal.SIGINT, [0]),
+        slow(2, "lasgd", signal.SIGINT, [0, 1]),
         (2, "allreduce", signal.SIGUSR1, [1]),
-        (2, "sgp --tau 1", signal.SIGTERM, [1]),
+        slow(2, "sgp --tau 1", signal.SIGTERM, [1]),
     ],
     ids=["interrupted-alone", "interrupted", "one-pre-empted", "sgp-one-terminated"],
 )
@@ -77,6 +78,7 @@ def test_a_signal_saves_a_checkpoint_and_prints_how_to_resume(num_ranks, algorit
     assert_complete(run_dir, num_ranks)
 
 
+@pytest.mark.slow
 def test_a_killed_rank_ends_the_job_which_resumes_from_its_last_checkpoint(tmp_path):
     run_dir = tmp_path / "run"
     with start(2, ARGUMENTS, log=tmp_path / "log", cwd=tmp_path) as job:
@@ -95,6 +97,7 @@ def test_a_killed_rank_ends_the_job_which_resumes_from_its_last_checkpoint(tmp_p
     assert_complete(run_dir, 2)
 
 
+@pytest.mark.slow
 def test_a_signal_to_the_launcher_reaches_all_ranks(tmp_path):
     """A batch system does this when the allocated time is over. The resume command also works for a traced run."""
     run_dir = tmp_path / "run"
@@ -108,6 +111,7 @@ def test_a_signal_to_the_launcher_reaches_all_ranks(tmp_path):
     assert_complete(run_dir, 2)
 
 
+@pytest.mark.slow
 def test_a_supervised_run_finishes_although_a_rank_is_killed(tmp_path):
     """The rank is killed at a random step, after a warm start. experiments/reliability has longer runs with more
     faults.

@@ -8,6 +8,7 @@ import pytest
 from launch import ROOT, run_command
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1000)
 def test_no_step_is_lost_or_taken_twice(tmp_path):
     soak = [sys.executable, "-m", "experiments.reliability.soak"]

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 
 import pytest
 from launch import ROOT, TRAIN, launched, python, run, run_command, start_command
+from slow_cases import slow_except
 
 LOOP = """
 import os, sys
@@ -132,6 +133,7 @@ train()
     assert_one_model("".join(each.output for each in ranks))
 
 
+@pytest.mark.slow
 def test_torchrun_restarts_a_job_whose_rank_has_died(tmp_path):
     """With a static rendezvous, the second attempt finds the first one's keys in torchrun's store."""
     body = """
@@ -147,6 +149,7 @@ train()
     assert_one_model(finished.output)
 
 
+@pytest.mark.slow
 def test_lightning_starts_one_rank_per_device(tmp_path):
     pytest.importorskip("lightning")
     body = """
@@ -202,7 +205,7 @@ MISTAKES = {
 }
 
 
-@pytest.mark.parametrize("mistake", MISTAKES)
+@pytest.mark.parametrize("mistake", slow_except(MISTAKES, "averages of different sizes"))
 def test_a_mistake_ends_all_ranks_with_one_line(mistake, tmp_path):
     body, message = MISTAKES[mistake]
     ranks = by_hand(tmp_path, script(tmp_path, f"pushreduce.init()\n{body}\n"), like_torchrun)
@@ -243,6 +246,7 @@ def test_a_job_that_cannot_start_says_why(variables, message, tmp_path):
     assert re.search(message, line), line
 
 
+@pytest.mark.slow
 def test_a_run_matches_its_oracle_and_moves_between_the_backends(tmp_path):
     """The first part uses the torch backend under mpirun, which the later parts must not inherit."""
     run_dir = tmp_path / "run"

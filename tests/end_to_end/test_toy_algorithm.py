@@ -30,6 +30,7 @@ def trained(tmp_path_factory) -> Path:
     return cwd
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["real", "simulated"])
 def test_it_trains_and_reports_its_quantities(trained: Path, name: str) -> None:
     run = trained / name
@@ -44,6 +45,7 @@ def test_it_trains_and_reports_its_quantities(trained: Path, name: str) -> None:
     assert "workers/toy steps" in events.Tags()["histograms"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["real", "simulated"])
 def test_it_is_replayed(trained: Path, name: str) -> None:
     finished = toy("replay", name, cwd=trained)
@@ -51,6 +53,7 @@ def test_it_is_replayed(trained: Path, name: str) -> None:
     assert "equal to" in finished.output
 
 
+@pytest.mark.slow
 def test_it_is_compared_even_without_being_registered(trained: Path) -> None:
     for program in ([TOY, "compare"], [str(ROOT / "scripts" / "compare")]):
         finished = run_command(python(*program, "real", "simulated"), cwd=trained)
@@ -59,7 +62,7 @@ def test_it_is_compared_even_without_being_registered(trained: Path) -> None:
         assert "toy-period 2" in finished.output
 
 
-def test_it_is_planned(trained: Path) -> None:
+def test_it_is_planned(tmp_path: Path) -> None:
     cluster = ROOT / "hostfiles" / "ten_gigabit.yaml"
     finished = toy(
         "plan",
@@ -71,7 +74,7 @@ def test_it_is_planned(trained: Path) -> None:
         0.2,
         "--max-workers",
         4,
-        cwd=trained,
+        cwd=tmp_path,
     )
     assert finished.exit_code == 0, finished.output
     assert "Toy" in finished.output
@@ -90,6 +93,7 @@ def test_its_settings_are_strict_and_in_the_help(tmp_path: Path) -> None:
         assert [line for line in finished.error_lines if message in line]
 
 
+@pytest.mark.slow
 def test_it_resumes(trained: Path) -> None:
     more = ["--run-dir", "real", "--resume", "--no-trace", "--epochs", 3]
     finished = toy("train", *more, cwd=trained, num_ranks=2)

@@ -6,6 +6,7 @@ import time
 
 import numpy as np
 import pytest
+from slow_cases import slow
 
 from pushreduce.communication.interface.topology import build_topology
 
@@ -66,7 +67,9 @@ def check_conserved(ranks, worker):
 
 @pytest.mark.parametrize("patience_seconds", [np.inf, 0.0, 1e-3])
 @pytest.mark.parametrize("tau", [0, 1, 3])
-@pytest.mark.parametrize("graph", ["exponential", "bipartite-exponential", "ring", "complete", "random"])
+@pytest.mark.parametrize(
+    "graph", ["exponential", slow("bipartite-exponential"), slow("ring"), slow("complete"), slow("random")]
+)
 def test_mass_is_conserved_under_random_delays(ranks, graph, tau, patience_seconds):
     random = np.random.default_rng([ranks.rank, tau])
     mailbox = ranks.open(graph, num_payload_bytes=8 * 101, num_slot_rounds=tau + 2)

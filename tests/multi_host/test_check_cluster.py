@@ -7,6 +7,7 @@ import re
 import subprocess
 from pathlib import Path
 
+import pytest
 from emulated import ROOT, Emulated
 
 import pushreduce
@@ -20,6 +21,7 @@ def check(cluster: Emulated, hostfile: Path) -> subprocess.CompletedProcess[str]
     )
 
 
+@pytest.mark.slow
 def test_faults_are_reported_and_a_healthy_cluster_is_measured(own, tmp_path):
     own.up("--hosts", "4", "--rate", RATE)
     source_file = Path(pushreduce.__file__).parent / "algorithms/lasgd/algorithm.py"

@@ -63,6 +63,7 @@ def test_down_leaves_nothing(own):
     assert len(again.stderr.splitlines()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["cluster.json", "holders/node1", "bin/ssh"])
 @pytest.mark.parametrize("repair", ["down", "up"])
 def test_a_killed_up_command_is_cleaned_up(own, moment, repair):
@@ -93,6 +94,7 @@ def test_an_interrupted_up_command_cleans_up_after_itself(own):
     assert_nothing_is_left(own, set())
 
 
+@pytest.mark.slow
 def test_a_cluster_with_a_dead_host_is_refused_and_replaced(own):
     own.up("--hosts", "2")
     os.kill(own.holder("node1"), signal.SIGKILL)
@@ -108,6 +110,7 @@ def test_a_cluster_with_a_dead_host_is_refused_and_replaced(own):
     assert "is up" in twice.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, signal.SIGTERM, None], ids=["SIGINT", "SIGTERM", "own end"]
 )
@@ -124,6 +127,7 @@ def test_processes_that_a_run_started_end_with_it(own, number):
     assert own.pids() == standing
 
 
+@pytest.mark.slow
 def test_killing_a_run_kills_its_command(own):
     own.up("--hosts", "1")
     standing = own.pids()
@@ -134,6 +138,7 @@ def test_killing_a_run_kills_its_command(own):
     wait_until(lambda: own.pids() == standing)
 
 
+@pytest.mark.slow
 def test_two_clusters_can_coexist(own, cluster):
     own.up("--hosts", "2", "--rate", "unlimited")
     addresses = [each.output("getent", "hosts", "node1").split()[0] for each in (own, cluster)]
@@ -145,6 +150,7 @@ def test_two_clusters_can_coexist(own, cluster):
     assert cluster.output("ssh", "node1", "hostname") == "node1"
 
 
+@pytest.mark.slow
 def test_a_killed_host_comes_back_with_or_without_its_private_disk(own, tmp_path):
     disks = tmp_path / "disks"
     own.up("--hosts", "2", "--private-disks", str(disks))

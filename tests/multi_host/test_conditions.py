@@ -12,6 +12,7 @@ import subprocess
 from collections import Counter
 from pathlib import Path
 
+import pytest
 from emulated import assert_oracle_agrees, status, wait_until, warm_training
 from test_launchers import mpirun_hosts
 
@@ -60,6 +61,7 @@ def steps(run: Path, rank: int) -> list[dict]:
     return [record for record in read_records(run / f"metrics.rank{rank}.jsonl") if record["kind"] == "step"]
 
 
+@pytest.mark.slow
 def test_training_survives_a_slower_network_and_an_outage(own, tmp_path, horovodrun):
     """Each host has two ranks, the second host is slow, and time is stretched. The oracle must find no lost update."""
     own.up(
@@ -106,6 +108,7 @@ def test_training_survives_a_slower_network_and_an_outage(own, tmp_path, horovod
     assert_oracle_agrees(run)
 
 
+@pytest.mark.slow
 def test_mpirun_fills_the_slots_of_every_host(own):
     own.up("--hosts", "2", "--ranks-per-host", "2")
     hosts = mpirun_hosts(str(own.directory))
@@ -113,6 +116,7 @@ def test_mpirun_fills_the_slots_of_every_host(own):
     assert Counter(said.split()) == {"node0": 2, "node1": 2}
 
 
+@pytest.mark.slow
 def test_an_outage_blocks_all_traffic_and_ends_even_if_its_command_is_killed(own):
     own.up("--hosts", "2", "--rate", "1mbit")
     address = own.output("getent", "hosts", "node1").split()[0]
@@ -139,6 +143,7 @@ def test_an_outage_blocks_all_traffic_and_ends_even_if_its_command_is_killed(own
     sender.communicate(timeout=60)
 
 
+@pytest.mark.slow
 def test_a_link_loses_its_share_of_packets_and_can_be_repaired(own):
     own.up("--hosts", "2", "--rate", "unlimited")
     address = own.output("getent", "hosts", "node1").split()[0]
@@ -161,6 +166,7 @@ def test_a_link_loses_its_share_of_packets_and_can_be_repaired(own):
         assert abs(num_arrived() - NUM_DATAGRAMS * share) <= tolerance
 
 
+@pytest.mark.slow
 def test_a_cluster_can_be_removed_during_an_outage(own):
     own.up("--hosts", "2")
     cut = own.start("change", "--outage-seconds", "1000")
@@ -176,6 +182,7 @@ def test_a_cluster_can_be_removed_during_an_outage(own):
         assert len(gone.stderr.splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_links_can_be_unshaped_and_shaped_again(own):
     own.up("--hosts", "2", "--rate", "unlimited")
     for rate, host in (("2.5gbit", "0"), ("unlimited", "0"), ("unlimited", "1")):

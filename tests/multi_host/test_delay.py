@@ -47,6 +47,7 @@ with socket.socket(type=socket.SOCK_DGRAM) as own:
 """
 
 
+@pytest.mark.slow
 def test_packets_are_delayed_in_order_through_all_changes_and_nothing_is_left(own):
     try:
         delay_by = namespaces.choose_delay()

@@ -41,6 +41,7 @@ def mpirun_hosts(directory: str) -> list[str]:
     return ["-machinefile", f"{directory}/machinefile"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(  # One algorithm per kind of communication. test_speed_trial.py trains them all.
     ("launcher", "options", "is_shared"),
     [
@@ -64,6 +65,16 @@ def test_training_on_all_hosts_matches_the_oracle(
     assert [machine["ranks"] for machine in machines] == [[rank] for rank in range(NUM_HOSTS)]
 
 
+@pytest.mark.parametrize(("backend", "algorithm"), [("mpi", "sgp"), ("torch", "lasgd")])
+def test_two_hosts_with_private_disks_match_the_oracle(cluster, tmp_path, backend, algorithm):
+    launch = ["mpirun", "-np", "2", *mpirun_hosts(str(cluster.directory))]
+    options = ["--backend", backend, "--algorithm", algorithm, "--model", "mlp"]
+    address = ["env", "MASTER_ADDR=node0", "MASTER_PORT=29500"] if backend == "torch" else []
+    run_dir = train_and_replay(cluster, [*launch, *address, *warm_training(*TRAINING, *options)], tmp_path)
+    assert [machine["name"] for machine in hosts_of(run_dir)] == HOSTS[:2]
+    assert len(list(run_dir.glob("checkpoints/*/rank*.pt"))) == 2
+
+
 COUNT_OWN_LISTENERS = """
 import os, subprocess
 from mpi4py import MPI
@@ -75,6 +86,7 @@ MPI.COMM_WORLD.Barrier()
 LAUNCHERS = {"mpirun", "mpiexec.hydra", "hydra_pmi_proxy", "prterun", "prted", "orted", "sshd"}
 
 
+@pytest.mark.slow
 def test_only_mpi_and_its_launcher_listen_and_results_name_no_host(cluster, tmp_path):
     """The check runs while SGP, which uses all features of MPI, trains on all hosts and matches its oracle."""
     bare = cluster.output(*on_all_hosts(cluster, "mpirun"), "python", "-c", COUNT_OWN_LISTENERS)
@@ -116,6 +128,7 @@ def on_all_hosts(cluster, launcher: str) -> list[str]:
     return [launcher, "-np", str(NUM_HOSTS), *hosts]
 
 
+@pytest.mark.slow
 def test_two_hosts_as_workers_match_the_oracle_and_resume_without_the_first_disk(
     cluster, tmp_path, horovodrun
 ):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from emulated import ROOT, wait_until
 from test_launchers import mpirun_hosts
 
@@ -19,6 +20,7 @@ time.sleep(1000)
 """
 
 
+@pytest.mark.slow
 def test_a_short_outage_passes_and_a_lost_host_ends_the_job(own, tmp_path):
     own.up("--hosts", "2", "--ranks-per-host", "2")
     (tmp_path / "waits.py").write_text(WAITS)

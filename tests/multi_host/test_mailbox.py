@@ -12,6 +12,7 @@ ONE_GRAPH = "not (exponential- or puts-complete or puts-random)"
 """Of the tests that repeat for every graph, it selects the ring's. On two ranks, all graphs are the same."""
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * TIMEOUT_SECONDS)
 @pytest.mark.parametrize(
     ("num_hosts", "tests"),

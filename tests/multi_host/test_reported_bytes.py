@@ -27,6 +27,7 @@ VARIABLES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", VARIABLES)
 def test_reported_bytes_are_within_3_percent_of_the_links_count(own, backend):
     own.up("--hosts", str(NUM_HOSTS), "--rate", "1gbit")

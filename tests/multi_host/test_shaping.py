@@ -61,6 +61,7 @@ def test_a_host_neither_sends_nor_receives_faster_than_its_link(cluster, pairs):
     assert bits_per_second(cluster, pairs) <= TOLERANCE * RATE_BITS_PER_SECOND
 
 
+@pytest.mark.slow
 def test_a_fair_link_has_a_queue_for_each_host_and_none_for_acknowledgements(own):
     own.up("--hosts", "3", "--rate", "1gbit", "--fair-links")
     assert own.call("change", "--rate", "200mbit").returncode == 0

@@ -23,6 +23,7 @@ from experiments.speed.pieces import (
 TIMEOUT_SECONDS = 200
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * TIMEOUT_SECONDS)
 def test_every_system_is_measured_in_turn(tmp_path):
     cluster = Emulated("speed")

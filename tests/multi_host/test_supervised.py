@@ -30,6 +30,7 @@ def kill_rank(cluster, host: int) -> None:
     raise AssertionError(f"host {host} has no rank")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_lost_host_is_left_out_and_used_again_when_it_is_back(own, tmp_path, horovodrun):
     own.up("--hosts", "2", "--private-disks", str(tmp_path / "disks"))

@@ -32,6 +32,7 @@ def listening_addresses(cluster, host: int) -> set[str]:
     return {line.split()[4] for line in lines.stdout.splitlines() if '"sshd"' not in line}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_readme_trains_on_two_hosts_without_mpi_or_horovod(cluster, tmp_path):
     """Each host has its own environment at its own path, and nothing else on PATH: no compiler, mpirun or ssh."""
@@ -88,6 +89,7 @@ def test_the_readme_trains_on_two_hosts_without_mpi_or_horovod(cluster, tmp_path
         assert {each for each in listening[host] if each.split(":")[0] not in (own, "127.0.0.1")} == expected
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_readme_fine_tunes_on_two_hosts_with_a_slow_link(own, tmp_path):
     """A folder with a tiny model has the name of the Hub's model, so the command runs as it is written."""
@@ -112,6 +114,7 @@ def test_the_readme_fine_tunes_on_two_hosts_with_a_slow_link(own, tmp_path):
     assert (run_dir / "model" / "model.safetensors").is_file()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_an_elastic_job_continues_when_a_host_joins_and_when_rank_0_dies_with_its_disk(own, tmp_path):
     own.up("--hosts", "3", "--rate", "100mbit", "--private-disks", str(tmp_path / "disks"))

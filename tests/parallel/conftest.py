@@ -11,6 +11,9 @@ Tests that apply to every algorithm run with its default settings on all cluster
 `variants.EXTRA_SETTINGS` on simulated clusters of 1 and 3 ranks, and on real ranks unless `--default-settings` is
 given. The comparison with the oracle runs with all settings on all clusters.
 
+The short run simulates 3 ranks, and also 1 rank for the default settings and for `CENTRAL_FILES`. On real ranks, it has
+the tests that are marked `real`, and `CENTRAL_FILES` with the default settings. All other cases are marked `slow` here.
+
 A test that neither requests `ranks` nor is marked `real` does not need a launcher, and runs under plain pytest only.
 """
 
@@ -26,14 +29,14 @@ import torch
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
-SIMULATED_SIZES, FAST_SIZES = (1, 2, 3, 4), (1, 3)
+SIMULATED_SIZES, SIZES_FOR_ALL_SETTINGS = (1, 2, 3, 4), (1, 3)
+CENTRAL_FILES = ("test_communicator.py", "test_every_algorithm.py")
 _connected = []  # the communicator of a real job
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cluster", choices=["simulated", "real"], default="simulated")
     parser.addoption("--default-settings", action="store_true", help="use only the default settings")
-    parser.addoption("--fast", action="store_true", help="simulate only clusters of 1 and 3 ranks")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -52,6 +55,19 @@ def pytest_unconfigure(config: pytest.Config) -> None:
         from pushreduce.communication.runtime.health import shutdown
 
         shutdown.shut_down()
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if "ranks" not in item.fixturenames or item.get_closest_marker("real"):  # type: ignore[attr-defined]
+        return
+    ranks = item.callspec.params["ranks"]  # type: ignore[attr-defined]
+    is_central, is_default = item.path.name in CENTRAL_FILES, not item.get_closest_marker("further_settings")
+    if ranks.real:
+        is_short = is_central and is_default
+    else:
+        is_short = ranks.size == 3 or (ranks.size == 1 and (is_central or is_default))
+    if not is_short:
+        item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -75,7 +91,7 @@ def _is_for_another_cluster(config: pytest.Config, item: pytest.Item) -> bool:
     if config.getoption("--cluster") == "real":
         return config.getoption("--default-settings")
     ranks = item.callspec.params.get("ranks")  # type: ignore[attr-defined]
-    return ranks is not None and ranks.size not in FAST_SIZES
+    return ranks is not None and ranks.size not in SIZES_FOR_ALL_SETTINGS
 
 
 @pytest.hookimpl(trylast=True)
@@ -130,5 +146,5 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
                 "ranks", [Ranks(communicator.size, communicator)], ids=[f"n{communicator.size}"]
             )
         else:
-            sizes = FAST_SIZES if metafunc.config.getoption("--fast") else SIMULATED_SIZES
-            metafunc.parametrize("ranks", [Ranks(n, None) for n in sizes], ids=[f"n{n}" for n in sizes])
+            clusters = [Ranks(n, None) for n in SIMULATED_SIZES]
+            metafunc.parametrize("ranks", clusters, ids=[f"n{n}" for n in SIMULATED_SIZES])

@@ -5,7 +5,8 @@ from __future__ import annotations
 import least_squares
 import pytest
 import torch
-from variants import UNBOUNDED_STALENESS, trials
+from slow_cases import slow_except
+from variants import ONE_PER_FAMILY, UNBOUNDED_STALENESS, trials
 
 from pushreduce import algorithms
 from pushreduce.algorithms.components.averaged_gradients import Contributions
@@ -34,7 +35,7 @@ def warnings_of(ranks, caplog, trial, rate_of_step):
     return [record.getMessage() for record in caplog.records if "learning rate" in record.getMessage()]
 
 
-@pytest.mark.parametrize("trial", trials())
+@pytest.mark.parametrize("trial", slow_except(trials(), *ONE_PER_FAMILY))
 def test_a_persistently_different_learning_rate_is_reported_once_on_its_rank(ranks, trial, caplog):
     bad_rank = ranks.size - 1
     told = warnings_of(

@@ -8,7 +8,8 @@ import least_squares
 import numpy as np
 import pytest
 import torch
-from variants import MOVES_THE_MEAN, TIMING_DEPENDENT, trials
+from slow_cases import slow_except
+from variants import MOVES_THE_MEAN, ONE_PER_FAMILY, TIMING_DEPENDENT, trials
 
 from pushreduce import algorithms
 
@@ -16,7 +17,7 @@ ALONE = ("preduce",)  # It cannot run beside another algorithm.
 PAIRS = [pytest.param([trial.values[0]] * 2, id=trial.id, marks=trial.marks) for trial in trials(but=ALONE)]
 DEFAULTS = [trial.values[0] for trial in trials(but=ALONE) if not trial.marks]
 ONE_OF_EACH = pytest.param(DEFAULTS, id="one-of-each")
-COMBINATIONS = pytest.mark.parametrize("combination", [*PAIRS, ONE_OF_EACH])
+COMBINATIONS = pytest.mark.parametrize("combination", [*slow_except(PAIRS, *ONE_PER_FAMILY), ONE_OF_EACH])
 
 
 def build(communicator, trial):

@@ -8,9 +8,10 @@ import least_squares
 import numpy as np
 import pytest
 import torch
+from slow_cases import slow_except
 from torch import nn
 from torch.optim import lr_scheduler, swa_utils
-from variants import MOVES_THE_MEAN, keywords, trials
+from variants import MOVES_THE_MEAN, ONE_PER_FAMILY, keywords, trials
 
 import pushreduce
 from pushreduce import algorithms
@@ -432,7 +433,7 @@ def test_settings_are_checked_as_on_the_command_line(ranks, name, settings, mess
     ranks.run(body)
 
 
-@named(trials(but=("preduce",)))  # It cannot run beside another algorithm.
+@named(slow_except(trials(but=("preduce",)), *ONE_PER_FAMILY))  # It cannot run beside another algorithm.
 def test_two_optimizers_as_in_a_gan(ranks, name, settings):
     def body(communicator):
         models, optimizers = zip(*(build(communicator, name, settings) for _ in range(2)), strict=True)

@@ -8,7 +8,8 @@ import least_squares
 import numpy as np
 import pytest
 import torch
-from variants import keywords, trials
+from slow_cases import slow_except
+from variants import ONE_PER_FAMILY, keywords, trials
 
 from pushreduce.integrations.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import Rendezvous
@@ -21,7 +22,7 @@ def build(communicator, name, settings):
     return model, optimizer, Rendezvous(communicator, [optimizer])
 
 
-@pytest.mark.parametrize("trial", trials())
+@pytest.mark.parametrize("trial", slow_except(trials(), *ONE_PER_FAMILY))
 def test_ranks_with_different_numbers_of_steps_meet_and_the_first_to_end_ends_all(ranks, trial):
     def body(communicator):
         model, optimizer, meeting = build(communicator, trial[0].name, keywords(trial))

@@ -21,6 +21,7 @@ def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_ten_thousand_rounds(ranks):
     """The ranks run at different speeds and sometimes fall far behind. Constant gradients fix the expected mean."""

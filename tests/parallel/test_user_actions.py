@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 import torch
 from least_squares import vector
-from variants import MOVES_THE_MEAN, TIMING_DEPENDENT, keywords, trials
+from slow_cases import slow, slow_except
+from variants import MOVES_THE_MEAN, ONE_PER_FAMILY, TIMING_DEPENDENT, keywords, trials
 
 import pushreduce
 from pushreduce import algorithms
@@ -107,21 +108,21 @@ def draw_actions(seed, kinds):
 
 
 @every_algorithm
-def test_random_actions_at_random_points_change_no_more_than_a_drain(trial):
-    for seed in range(4):
-        size = 2 + seed % 3
-        drains = draw_actions(seed + 50, DRAINING_ACTIONS) if seed % 2 else {}
-        actions = draw_actions(seed, LOCAL_ACTIONS + COLLECTIVE_ACTIONS) | drains
-        results = run_with_actions(trial, size, seed, actions)
-        for weights, _ in results:
-            np.testing.assert_array_equal(weights, results[0][0])
-        if trial[1] not in TIMING_DEPENDENT:
-            np.testing.assert_allclose(
-                results[0][0], run_with_actions(trial, size, seed, drains)[0][0], rtol=1e-13
-            )
-        elif trial[1] not in MOVES_THE_MEAN:  # every gradient has counted exactly once
-            expected = vector(least_squares.model()) - RATE * sum(total for _, total in results) / size
-            np.testing.assert_allclose(results[0][0], expected, rtol=1e-10, atol=1e-12)
+@pytest.mark.parametrize("seed", [slow(0), 1, slow(2), slow(3)])
+def test_random_actions_at_random_points_change_no_more_than_a_drain(trial, seed):
+    size = 2 + seed % 3
+    drains = draw_actions(seed + 50, DRAINING_ACTIONS) if seed % 2 else {}
+    actions = draw_actions(seed, LOCAL_ACTIONS + COLLECTIVE_ACTIONS) | drains
+    results = run_with_actions(trial, size, seed, actions)
+    for weights, _ in results:
+        np.testing.assert_array_equal(weights, results[0][0])
+    if trial[1] not in TIMING_DEPENDENT:
+        np.testing.assert_allclose(
+            results[0][0], run_with_actions(trial, size, seed, drains)[0][0], rtol=1e-13
+        )
+    elif trial[1] not in MOVES_THE_MEAN:  # every gradient has counted exactly once
+        expected = vector(least_squares.model()) - RATE * sum(total for _, total in results) / size
+        np.testing.assert_allclose(results[0][0], expected, rtol=1e-10, atol=1e-12)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -181,7 +182,7 @@ def test_a_mean_between_forward_and_backward_after_unequal_steps(trial):
     np.testing.assert_array_equal(others, [first] * 2)
 
 
-@every_algorithm
+@pytest.mark.parametrize("trial", slow_except(trials(), *ONE_PER_FAMILY))
 @pytest.mark.filterwarnings("ignore:parameters were changed inside consensus")
 @pytest.mark.parametrize("when", ["at the start", "in flight", "in flight, by .data", "inside consensus"])
 def test_loaded_weights_take_effect(ranks, trial, when):

@@ -131,6 +131,9 @@ MOVES_THE_MEAN = {
 }
 """Settings with which something other than gradients moves the mean of the workers, even if there is only one."""
 
+ONE_PER_FAMILY = ("allreduce-0", "lasgd-0", "sgp-1", "adpsgd-0", "localsgd-3", "pipesgd-0")
+"""The trials that an expensive test keeps in the short run. Each communicates in a different way."""
+
 Trial = tuple[AlgorithmSpec, Any]
 """An algorithm and its settings, which are None if the algorithm has none."""
 

@@ -77,7 +77,6 @@ def clusters(draw: st.DrawFn, max_ranks: int = 6):
     return cluster, steps, seconds
 
 
-@pytest.mark.slow
 @given(
     clusters(),
     st.integers(0, 6),
@@ -115,7 +114,6 @@ def test_lasgd_equals_the_oracle_whatever_the_interleaving(drawn, tau_max, form,
         )
 
 
-@pytest.mark.slow
 @given(clusters(max_ranks=5), st.sampled_from([0.0, 0.9]))
 def test_allreduce_equals_the_oracle_whatever_the_interleaving(drawn, momentum):
     cluster, steps, seconds = drawn

@@ -29,6 +29,7 @@ def test_each_step_of_staleness_cuts_the_stable_learning_rate(staleness: int, li
     assert not is_stable(1.05 * limit, staleness)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("damped_rank", "steepest", "converges"),
     [(0, 0.2, True), (0, 0.3, False), (4, 2.0, True), (4, 3.0, False)],

@@ -112,7 +112,6 @@ def replay(function, results, chosen):
     )
 
 
-@pytest.mark.slow
 @given(clusters(), sgp_settings(st.none(), (0.0, 0.1)))
 def test_equals_the_oracle_whatever_the_interleaving(drawn, chosen):
     results = run(drawn, chosen)

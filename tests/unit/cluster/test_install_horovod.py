@@ -17,8 +17,6 @@ from bare_machine import MPICH, ROOT, Machine
 
 from pushreduce.cluster.horovod_build import cuda_toolkit, target, toolchain, wheel
 
-pytestmark = pytest.mark.slow  # Most tests create a virtual environment.
-
 
 def fake_nvcc(home: Path, release: str) -> None:
     (home / "bin").mkdir(parents=True, exist_ok=True)

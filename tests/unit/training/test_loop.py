@@ -185,7 +185,6 @@ def test_a_checkpoint_older_than_decay_norms_and_biases_resumes_with_the_old_beh
     assert all(ended for ended, _ in train(SimulatedCluster(2), replace(settings, resume=True)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["lasgd", "sgp"])
 def test_hosts_as_workers_resume_exactly(tmp_path, algorithm):
     """Three ranks on two hosts resume after one epoch, where the uninterrupted run also synchronised to save."""
@@ -283,7 +282,6 @@ def evaluations(settings: Settings) -> list[dict]:
     return [record for record in records if record["kind"] == "evaluation"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["allreduce", "lasgd"])
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_stop_during_an_evaluation_saves_first_and_evaluates_after_the_resume(tmp_path, algorithm, size):

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from slow_cases import slow_except
 from small_loop import SETTINGS, train
 from torch import nn
 
@@ -51,7 +52,7 @@ def test_what_cannot_work_is_refused():
         parse(["--optimizer", "muon", "--trace"])
 
 
-@pytest.mark.parametrize("algorithm", algorithms.specs())
+@pytest.mark.parametrize("algorithm", slow_except(algorithms.specs(), "allreduce", "lasgd"))
 def test_every_algorithm_lowers_the_loss_and_resumes(algorithm, tmp_path):
     settings = replace(SETTINGS, algorithm=algorithm, optimizer=MUON, run_dir=str(tmp_path))
     train(SimulatedCluster(2), settings)

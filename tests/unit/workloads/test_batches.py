@@ -135,7 +135,6 @@ def test_no_sample_is_lost_when_a_loader_process_is_killed() -> None:
     assert_equal(first + rest, undisturbed)
 
 
-@pytest.mark.slow
 def test_loader_processes_end_with_a_rank_that_is_killed() -> None:
     program = f"""
 import multiprocessing, sys, time

@@ -25,7 +25,8 @@ def busy_body(communicator):
         values = torch.full((4,), float(communicator.rank), dtype=torch.float64)
         handles = [communicator.average_async(values, name) for name in ("a", "b")]
         while not all(handle.done() for handle in handles):
-            communicator.clock.sleep(torch.rand(()).item() * 1e-3)
+            # The pauses grow, because a slow cluster would otherwise be polled many thousands of times.
+            communicator.clock.sleep(torch.rand(()).item() * (1e-3 + 0.1 * communicator.clock.now()))
             log.append(communicator.clock.now())
         log.append(communicator.clock.now())
     return log
@@ -54,7 +55,6 @@ def test_averages_are_exact_and_summed_in_rank_order(cluster):
             assert torch.equal(mean, reference)
 
 
-@pytest.mark.slow
 @given(clusters)
 def test_the_seed_alone_decides_a_run(cluster):
     assert cluster.run(busy_body) == cluster.run(busy_body)

@@ -157,7 +157,6 @@ def any_topology(size: int) -> st.SearchStrategy[Topology]:
     )
 
 
-@pytest.mark.slow
 @given(runs(any_topology))
 def test_mass_is_conserved_and_no_message_is_late(run):
     start, x, w = run.push_sum()
@@ -176,6 +175,7 @@ def test_mass_is_conserved_and_no_message_is_late(run):
         assert run.num_applied == sum(len(run.topology.out_neighbours(i, k)) for i in ranks for k in rounds)
 
 
+@pytest.mark.slow
 @given(st.integers(2, 8), st.integers(0, 3), st.integers(0, 2**32), st.booleans())
 def test_consensus(size, tau, seed, one_idle_rank):
     # A finite patience has no such bound, as all mass can gather at the fastest rank, whose receivers are always late.

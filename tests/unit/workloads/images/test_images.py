@@ -110,6 +110,7 @@ def test_crop_and_flip_is_padding_cutting_and_mirroring() -> None:
         np.testing.assert_array_equal(result[i], expected[:, :, ::-1] if mirrored else expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_loader_workers", [0, 2])
 def test_augmentation_of_files_does_not_depend_on_loaders(
     image_folder: Path, num_loader_workers: int

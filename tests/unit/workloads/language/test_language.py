@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from slow_cases import slow_except
 from small_loop import build
 
 from pushreduce import algorithms
@@ -125,7 +126,7 @@ def test_perplexity_is_that_of_all_held_out_tokens(tmp_path: Path) -> None:
     assert ranks[0].measure({}) == {}
 
 
-@pytest.mark.parametrize("algorithm", algorithms.specs())
+@pytest.mark.parametrize("algorithm", slow_except(algorithms.specs(), "allreduce", "lasgd"))
 def test_every_algorithm_learns_text(tmp_path: Path, algorithm: str) -> None:
     """Each token is determined by the previous one. The tied weights must receive both of their gradients."""
     np.save(tmp_path / "train.npy", np.tile(np.arange(10, dtype=np.uint8), 200))

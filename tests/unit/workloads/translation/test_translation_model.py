@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from slow_cases import slow
 from torch import Tensor
 
 from pushreduce.workloads.components.loss import cross_entropy
@@ -161,7 +162,7 @@ def search(
 
 @pytest.mark.parametrize(
     ("beam_size", "vocabulary_size", "num_at_once"),
-    [(1, 12, None), (3, 12, None), (3, 192, None), (1, 12, 2), (3, 12, 1), (3, 12, 4)],
+    [slow(1, 12, None), slow(3, 12, None), slow(3, 192, None), slow(1, 12, 2), slow(3, 12, 1), (3, 12, 4)],
 )
 def test_a_batch_is_searched_as_each_sentence_alone(
     beam_size: int, vocabulary_size: int, num_at_once: int | None

@@ -13,6 +13,7 @@ import counting_aloud
 import pytest
 import torch
 from counting_aloud import write_corpus
+from slow_cases import slow_except
 from small_loop import build
 
 from pushreduce import algorithms
@@ -64,8 +65,7 @@ def _a_model_for_few_words() -> Iterator[None]:
         yield
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", algorithms.specs())
+@pytest.mark.parametrize("name", slow_except(algorithms.specs(), "allreduce", "lasgd"))
 def test_every_algorithm_trains_it(corpus: Path, tmp_path: Path, name: str) -> None:
     settings = settings_of(corpus, algorithm=name)
     check(settings)
