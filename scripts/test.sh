@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Runs every test that this machine and its MPI support, after setting up the environment if necessary.
+# Runs the tests, after setting up the environment (.venv) if necessary.
 #
-#   scripts/test.sh             runs all tests in this checkout's environment (.venv)
-#   scripts/test.sh --fast      runs the checks that fail most often, in about three minutes: formatting, types, import rules,
-#                               the unit and simulated tests that are not slow, and tests on two real ranks
-#   scripts/test.sh --mpi all   builds and tests mpich, openmpi and the system's MPI if there is one, each in its own
-#                               environment, and writes the log to experiments/mpi_matrix/
+#   scripts/test.sh             runs the linters and every test that is not marked `slow`
+#   scripts/test.sh --all       adds the slow tests, more numbers of ranks, the second MPI and the soak test
+#   scripts/test.sh --fast      runs only the linters, and the unit, simulated and two-rank tests that are not slow
+#   scripts/test.sh --mpi all   builds mpich, openmpi and the system's MPI if there is one, each in its own environment, runs
+#                               all tests on each, and writes the log to experiments/mpi_matrix/
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=scripts/environment.sh
@@ -14,10 +14,11 @@ cd "$root"
 # Containers often set this variable, which would make every process that a test starts recompile the package.
 unset PYTHONDONTWRITEBYTECODE
 
-fast=
+# The extent of the run is also the name of its Hypothesis profile.
 case "${*:-}" in
-  "") ;;
-  --fast) fast=yes ;;
+  "") extent=short ;;
+  --all) extent=all ;;
+  --fast) extent=fast ;;
   "--mpi all" | --mpi=all)
     mkdir -p experiments/mpi_matrix
     log=experiments/mpi_matrix/$(date +%Y-%m-%d).log
@@ -30,7 +31,7 @@ case "${*:-}" in
       [ -n "$first_mpi" ] || first_mpi=$mpi
       [ "$first_mpi" != "$mpi" ] || venv=.venv
       echo "=== $mpi, commit $(git describe --always --dirty 2>/dev/null || echo unknown), $(date -u +%FT%TZ)"
-      { scripts/setup.sh --mpi "$mpi" && PUSHREDUCE_TEST_COLD=1 PUSHREDUCE_TEST_ENVIRONMENT=$venv scripts/test.sh; } ||
+      { scripts/setup.sh --mpi "$mpi" && PUSHREDUCE_TEST_COLD=1 PUSHREDUCE_TEST_ENVIRONMENT=$venv scripts/test.sh --all; } ||
         echo "  FAILED   set-up or tests of $mpi"
     done 2>&1 | tee "$log"
     grep -E '^(===|  (passed|FAILED|skipped))' "$log"
@@ -38,12 +39,18 @@ case "${*:-}" in
     ! grep -q '^  FAILED' "$log"
     exit
     ;;
-  *) refuse "unknown arguments $*; usage: scripts/test.sh [--fast | --mpi all]" ;;
+  *) refuse "unknown arguments $*; usage: scripts/test.sh [--all | --fast | --mpi all]" ;;
 esac
 
 venv=${PUSHREDUCE_TEST_ENVIRONMENT:-.venv}
 [ -n "${PUSHREDUCE_TEST_ENVIRONMENT-}" ] || scripts/setup.sh
 enter_environment "$root/$venv"
+[ "$extent" = all ] || export PYTEST_ADDOPTS="-m 'not slow' ${PYTEST_ADDOPTS-}"
+# nproc would report OMP_NUM_THREADS. A worker and its ranks need up to 3 GiB of memory.
+num_workers=$(env -u OMP_NUM_THREADS nproc)
+max_workers=$(awk '/^MemAvailable/ { n = int($2 / 3 / 1024 / 1024); print (n < 2 ? 2 : n > 16 ? 16 : n) }' /proc/meminfo)
+num_workers=${PUSHREDUCE_TEST_WORKERS:-$((num_workers < max_workers ? num_workers : max_workers))}
+SECONDS=0
 logs=$(mktemp -d)
 background=
 # shellcheck disable=SC2317
@@ -134,16 +141,54 @@ on_ranks_of_other_mpi() {
   )
 }
 
-# Runs single-process tests two at a time, which is safe because they share only the CPUs.
+# Runs tests side by side, one on each core.
 # shellcheck disable=SC2317
-in_processes() { OMP_NUM_THREADS=1 python -m pytest -n 2 --dist worksteal "$@"; }
+on_all_cores() { OMP_NUM_THREADS=1 python -m pytest -n "$num_workers" "$@"; }
 
-finish() {
-  echo
-  echo "Tests with $(cat "$venv/mpi" 2>/dev/null || echo unknown) MPI in $venv:"
-  sed 's/^/  /' "$summary"
-  if grep -q '^FAILED' "$summary"; then exit 1; fi
-  exit 0
+# These parts keep all cores busy.
+# shellcheck disable=SC2317
+parts_that_compute() {
+  if [ "$extent" != fast ]; then
+    # The tests of one file stay in one process, because several of them look at the same runs.
+    part "end-to-end, compatibility and conformance tests" yielding on_all_cores --dist loadfile \
+      tests/end_to_end tests/compatibility tests/conformance --ignore tests/end_to_end/test_soak.py
+  fi
+  part "unit and simulated tests" on_all_cores --dist worksteal tests/unit tests/parallel --hypothesis-profile "$extent"
+}
+
+# These parts spend much of their time waiting for other ranks, slow links and time-outs. They run one at a time.
+parts_that_wait() {
+  part "parallel tests, 2 ranks" yielding on_ranks 2 tests/parallel --cluster real
+  [ "$extent" != fast ] || return 0
+  part "parallel tests, 3 ranks, torch.distributed" on_torch_ranks 3 tests/parallel --cluster real --default-settings
+  part "mailbox tests, 4 ranks" yielding on_ranks 4 tests/mailbox # The multi-host tests cover two ranks.
+  if [ "$(id -u)" != 0 ]; then
+    skip "multi-host tests" "they need root, for network namespaces"
+  elif ! command -v ip >/dev/null || ! command -v tc >/dev/null; then
+    skip "multi-host tests" "ip and tc (iproute2) are not installed"
+  else
+    part "multi-host tests" yielding python -m pytest tests/multi_host
+  fi
+  [ "$extent" = all ] || return 0
+  part "parallel tests, 4 ranks" yielding on_ranks 4 tests/parallel --cluster real --default-settings
+  part "parallel tests, 1 rank" on_ranks 1 tests/parallel --cluster real --default-settings
+  # The other MPI gets a separate environment without torch and Horovod. With --mpi all, that is unnecessary.
+  if [ -z "${PUSHREDUCE_TEST_ENVIRONMENT-}" ]; then
+    other_mpi=mpich
+    if mpirun --version | grep -q HYDRA; then other_mpi=openmpi; fi
+    part "environment for the mailbox on $other_mpi" scripts/mailbox_environment.sh $other_mpi
+    part "mailbox tests, 4 ranks, $other_mpi" yielding on_ranks_of_other_mpi 4 tests/mailbox
+  else
+    skip "mailbox tests on the second MPI" "PUSHREDUCE_TEST_ENVIRONMENT names the only environment to use"
+  fi
+}
+
+# Eight ranks would take the cores from any other test, so these parts have the machine to themselves.
+parts_with_eight_ranks() {
+  # The -k expression selects each graph and each overlap at least once.
+  part "SGP against its oracle, 8 ranks" yielding on_ranks 8 tests/parallel/test_every_algorithm.py --cluster real \
+    -k "equals and (sgp-0 or sgp-1 or ring or sgp-tau) and not (patience or num_peers or biased)"
+  part "soak test" yielding python -m pytest tests/end_to_end/test_soak.py
 }
 
 part "ruff check" ruff check .
@@ -153,54 +198,13 @@ if command -v shellcheck >/dev/null; then
 else
   skip "shellcheck" "not installed"
 fi
-if [ -n "$fast" ]; then
-  part "mypy" mypy
-  part "unit and simulated tests" in_processes tests/unit tests/parallel --fast -m "not slow" --hypothesis-profile fast
-  part "every algorithm, 2 ranks" on_ranks 2 tests/parallel/test_every_algorithm.py \
-    tests/parallel/test_random_delays.py --cluster real
-  finish
-fi
-
-# These parts keep two cores busy.
-# shellcheck disable=SC2317
-parts_that_compute() {
-  part "mypy" mypy
-  part "unit tests" in_processes tests/unit
-  part "parallel tests, simulated" in_processes tests/parallel
-  # The tests of one file stay in one process, because several of them look at the same runs.
-  part "end-to-end, compatibility and conformance tests" in_processes --dist loadfile \
-    tests/end_to_end tests/compatibility tests/conformance --ignore tests/end_to_end/test_soak.py
-}
-
-# These parts spend much of their time waiting for other ranks, slow links and time-outs. They run one at a time. The largest
-# jobs come first, so that they share the machine with mypy and the unit tests rather than with other jobs of several ranks.
-parts_that_wait() {
-  # The -k expression selects each graph and each overlap at least once.
-  part "SGP against its oracle, 8 ranks" yielding on_ranks 8 tests/parallel/test_every_algorithm.py --cluster real \
-    -k "equals and (sgp-0 or sgp-1 or ring or sgp-tau) and not (patience or num_peers or biased)"
-  part "parallel tests, 4 ranks" yielding on_ranks 4 tests/parallel --cluster real --default-settings
-  part "parallel tests, 2 ranks" yielding on_ranks 2 tests/parallel --cluster real
-  part "parallel tests, 3 ranks, torch.distributed" on_torch_ranks 3 tests/parallel --cluster real --default-settings
-  part "parallel tests, 1 rank" on_ranks 1 tests/parallel --cluster real --default-settings
-  part "mailbox tests, 4 ranks" yielding on_ranks 4 tests/mailbox # The multi-host tests cover two ranks.
-  # Also tests the other MPI, in a separate environment without torch and Horovod. With --mpi all, that is unnecessary.
-  if [ -z "${PUSHREDUCE_TEST_ENVIRONMENT-}" ]; then
-    other_mpi=mpich
-    if mpirun --version | grep -q HYDRA; then other_mpi=openmpi; fi
-    part "environment for the mailbox on $other_mpi" scripts/mailbox_environment.sh $other_mpi
-    part "mailbox tests, 4 ranks, $other_mpi" yielding on_ranks_of_other_mpi 4 tests/mailbox
-  fi
-  if [ "$(id -u)" != 0 ]; then
-    skip "multi-host tests" "they need root, for network namespaces"
-  elif ! command -v ip >/dev/null || ! command -v tc >/dev/null; then
-    skip "multi-host tests" "ip and tc (iproute2) are not installed"
-  else
-    part "multi-host tests" yielding python -m pytest tests/multi_host
-  fi
-  part "soak test" yielding python -m pytest tests/end_to_end/test_soak.py
-}
-
 start_in_background parts_that_compute
+part "mypy" mypy
 parts_that_wait
 wait_for_background
-finish
+[ "$extent" != all ] || parts_with_eight_ranks
+
+echo
+echo "Tests with $(cat "$venv/mpi" 2>/dev/null || echo unknown) MPI in $venv ($SECONDS s):"
+sed 's/^/  /' "$summary"
+if grep -q '^FAILED' "$summary"; then exit 1; fi
