@@ -5,7 +5,7 @@
 #   scripts/test.sh --all       adds the slow tests, more numbers of ranks, the second MPI and the soak test
 #   scripts/test.sh --fast      runs only the linters, and the unit, simulated and two-rank tests that are not slow
 #   scripts/test.sh --mpi all   builds mpich, openmpi and the system's MPI if there is one, each in its own environment, runs
-#                               all tests on each, and writes the log to experiments/mpi_matrix/
+#                               all tests on each, and writes the log to runs/mpi_matrix/
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=scripts/environment.sh
@@ -20,8 +20,8 @@ case "${*:-}" in
   --all) extent=all ;;
   --fast) extent=fast ;;
   "--mpi all" | --mpi=all)
-    mkdir -p experiments/mpi_matrix
-    log=experiments/mpi_matrix/$(date +%Y-%m-%d).log
+    mkdir -p runs/mpi_matrix
+    log=runs/mpi_matrix/$(date +%Y-%m-%d).log
     first_mpi=$(cat .venv/mpi 2>/dev/null || true)
     mpis=(mpich openmpi)
     (PATH=$(path_without_environments) && command -v mpicxx && command -v mpirun) >/dev/null && mpis+=(system)

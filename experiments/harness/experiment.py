@@ -38,14 +38,17 @@ from experiments.harness.experiment_plot import draw_differences
 from experiments.harness.readme_tables import documents, insert_table
 from experiments.harness.table_files import read_rows, write_rows, write_table
 from pushreduce import workloads
-from pushreduce._compat.formats.old_keys import OLD_RESULT_COLUMNS, summary_with_old_keys
-from pushreduce._compat.formats.results import migrate_summary
-from pushreduce._compat.formats.version import FormatError
+from pushreduce.settings.format_version import FormatError
 from pushreduce.settings.section import SettingsError
 from pushreduce.training.reporting.curves import draw_curves
 from pushreduce.training.reporting.intervals import format_interval
+from pushreduce.training.reporting.migrations import (
+    OLD_RESULT_COLUMNS,
+    migrate_summary,
+    summary_with_old_keys,
+)
 from pushreduce.training.settings.run import load
-from pushreduce.workloads.metric import Metric
+from pushreduce.workloads.workload_spec import Metric
 
 COLUMNS_BEFORE = (
     "group",
@@ -66,6 +69,11 @@ COLUMNS_AFTER = (
     "commit",
 )
 """The workload's headline metric goes between COLUMNS_BEFORE and COLUMNS_AFTER."""
+_MOVED = {
+    ROOT / "experiments" / name: ROOT / "experiments" / "fashion_mnist" / name
+    for name in ("many_workers", "many_workers/lenet")
+}
+"""The directories that the commands of earlier releases name, and where they are now."""
 
 
 def main() -> None:
@@ -74,6 +82,7 @@ def main() -> None:
     )
     parser.add_argument("experiment", type=Path, help="directory with settings.yaml and runs.yaml")
     experiment = parser.parse_args().experiment
+    experiment = _MOVED.get(experiment.resolve(), experiment)
     try:
         plan = read_plan(experiment)
     except ValueError as error:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import statistics
-import time
 from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
@@ -13,18 +12,19 @@ from unittest import mock
 import torch
 from torch import nn
 
+from experiments.harness import timing
+from experiments.harness.rank_jobs import Rank
 from experiments.real_size.models import MODELS
-from experiments.real_size.rank_jobs import Rank
 from experiments.real_size.systems import algorithm_of
-from pushreduce import algorithms
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.connection import connect
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.integrations.choice import settings_of
+from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.worker import build_algorithm
 from pushreduce.simulation.calibration import StepTimes
 from pushreduce.simulation.calibration_run import measure_cluster
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
-from pushreduce.training.settings.emulation import EmulationSettings
+from pushreduce.training.settings.training import EmulationSettings
 
 _NUM_UNTIMED_STEPS = {"allreduce": 1, "sgp": 1}
 """The steps before a system repeats itself. The others need two, since their first step waits for no transfer."""
@@ -67,7 +67,7 @@ class SleepingSteps:
         # The ranks' models are equal already, and sending one would take longer than the timed steps.
         with mock.patch.object(communicator, "broadcast"):
             optimizer = self._kind.optimizer(model.parameters())
-            algorithm = algorithms.build(name, model, optimizer, communicator, settings_of(name, given))
+            algorithm = build_algorithm(name, model, optimizer, communicator, settings_of(name, given))
         num_untimed = _NUM_UNTIMED_STEPS.get(system.partition("+")[0], 2)
         times = self._time(model, compute, lambda: algorithm.step(1), num_untimed, job["rounds"])
         algorithm.finish()
@@ -99,18 +99,18 @@ class SleepingSteps:
         num_timed: int,
     ) -> list[float]:
         """Returns the times of consecutive steps, each of which lasts until the last rank has ended it."""
-        self._rank.allgather()
-        ends = []
-        for number in range(num_untimed + num_timed):
+
+        def take_step(number: int) -> None:
             model.zero_grad()
             with compute.spending(number):
                 torch.stack(
                     list(map(_GivenGradient.apply, model.parameters(), self._gradients))
                 ).sum().backward()
             step()
-            ends.append(time.monotonic())  # The emulated hosts share this clock.
-        last = torch.tensor(self._rank.allgather(ends), dtype=torch.float64).amax(dim=0)
-        return last.diff()[-num_timed:].tolist()
+
+        self._rank.allgather()
+        times = timing.time_steps(take_step, range(num_untimed + num_timed))
+        return timing.step_seconds(self._rank.allgather(times))[-num_timed:]
 
 
 def main() -> None:

@@ -21,13 +21,14 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.optim import PostLocalSGDOptimizer
 
-from experiments.real_size.peers import torchft_diloco
+from experiments.harness.peers import torchft_diloco
 from experiments.speed import pieces
 from experiments.speed.worker import BATCH_SIZE, Worker
 from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.training.settings.emulation import EmulationSettings
+from pushreduce.engine.worker import build_algorithm
+from pushreduce.training.settings.training import EmulationSettings
 
 Hook = tuple[Any, Callable[..., Any]]
 
@@ -54,7 +55,7 @@ class Ours(Worker):
         self._overlap = overlap
         super().__init__(communicator, compute)
         section = algorithms.spec(algorithm).settings
-        self._algorithm = algorithms.build(
+        self._algorithm = build_algorithm(
             algorithm, self.model, self.optimizer, communicator, section and section(**settings)
         )
 

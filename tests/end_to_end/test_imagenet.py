@@ -11,7 +11,7 @@ from launch import run
 from PIL import Image
 from run_files import losses
 
-from experiments.corpora.miniature_imagenet import make_images, write_folders
+from experiments.harness.corpora.miniature_imagenet import make_images, write_folders
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from pushreduce.communication.interface.topology import Topology, build_topology
-from pushreduce.communication.mpi.rma.mailbox_check import LimitedWait
+from pushreduce.communication.mpi.rma.checks import LimitedWait
 from pushreduce.communication.mpi.startup import mpi_settings, mpi_start
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import this_launch

@@ -14,11 +14,12 @@ from variants import Trial, trials
 
 from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.algorithms.components import host_worker
-from pushreduce.algorithms.components.host_exchange import DeviceExchange
 from pushreduce.algorithms.oracles import global_view
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.devices import host_memory
+from pushreduce.engine import host_worker
+from pushreduce.engine.host_exchange import DeviceExchange
+from pushreduce.engine.worker import build_algorithm
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 
@@ -37,7 +38,7 @@ def build(
     events: list[dict] | None = None,
 ) -> Algorithm:
     spec, settings = trial
-    return algorithms.build(
+    return build_algorithm(
         spec.name,
         model,
         torch.optim.SGD(model.parameters(), **SGD),

@@ -11,7 +11,7 @@ import torch
 from slow_cases import slow_except
 from variants import MOVES_THE_MEAN, ONE_PER_FAMILY, TIMING_DEPENDENT, trials
 
-from pushreduce import algorithms
+from pushreduce.engine.worker import build_algorithm
 
 ALONE = ("preduce",)  # It cannot run beside another algorithm.
 PAIRS = [pytest.param([trial.values[0]] * 2, id=trial.id, marks=trial.marks) for trial in trials(but=ALONE)]
@@ -24,7 +24,7 @@ def build(communicator, trial):
     model = least_squares.model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
     spec, settings = trial
-    return algorithms.build(spec.name, model, optimizer, communicator, settings)
+    return build_algorithm(spec.name, model, optimizer, communicator, settings)
 
 
 def step(algorithm, seed, number):

@@ -15,7 +15,8 @@ from variants import MOVES_THE_MEAN, ONE_PER_FAMILY, keywords, trials
 
 import pushreduce
 from pushreduce import algorithms
-from pushreduce.integrations.optimizer import DistributedOptimizer
+from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.engine.worker import build_algorithm
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 
@@ -59,7 +60,7 @@ def test_step_equals_the_algorithms_step(ranks, name, settings):
         plain = least_squares.model()
         inner = torch.optim.SGD(plain.parameters(), **SGD)
         settings_class = algorithms.spec(name).settings
-        algorithm = algorithms.build(
+        algorithm = build_algorithm(
             name, plain, inner, communicator, settings_class and settings_class(**settings)
         )
         for step in range(20):
@@ -509,6 +510,6 @@ def test_invalid_uses_are_refused(ranks):
 
 
 def test_use_before_init_names_the_remedy():
-    if pushreduce.integrations.process._communicator is None:
+    if pushreduce.engine.process._communicator is None:
         with pytest.raises(RuntimeError, match=r"call pushreduce.init\(\) first"):
             pushreduce.rank()

@@ -11,7 +11,7 @@ import torch
 from slow_cases import slow_except
 from variants import ONE_PER_FAMILY, keywords, trials
 
-from pushreduce.integrations.optimizer import DistributedOptimizer
+from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import Rendezvous
 
 

@@ -13,11 +13,11 @@ import pytest
 import torch
 from torch import nn
 
-from pushreduce import algorithms
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.engine.worker import build_algorithm
 
 RATE, NUM_WEIGHTS, NUM_STEPS = 0.5, 100, 24
 SETTINGS = {
@@ -34,7 +34,7 @@ def run(communicator: Communicator, name: str, wire_dtype: str) -> dict[str, Any
     nn.init.normal_(model.weight, generator=torch.Generator().manual_seed(0))
     expected = model.weight.detach().numpy().copy()
     chosen = replace(SETTINGS[name], wire_dtype=wire_dtype)
-    algorithm = algorithms.build(name, model, torch.optim.SGD(model.parameters(), RATE), communicator, chosen)
+    algorithm = build_algorithm(name, model, torch.optim.SGD(model.parameters(), RATE), communicator, chosen)
     for _ in range(NUM_STEPS):
         gradient = random.standard_normal((1, NUM_WEIGHTS))
         expected -= RATE * gradient
@@ -74,7 +74,7 @@ def test_a_change_that_overflows_float16_fails_and_names_the_remedy(ranks):
         model = nn.Linear(NUM_WEIGHTS, 1, bias=False)
         optimizer = torch.optim.SGD(model.parameters(), 1.0)
         settings = LASGDSettings(wire_dtype="float16")
-        algorithm = algorithms.build("lasgd", model, optimizer, communicator, settings)
+        algorithm = build_algorithm("lasgd", model, optimizer, communicator, settings)
 
         def take_steps():
             for _ in range(4):

@@ -9,11 +9,16 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "algorithms.components.host_worker": "HostWorker",
         "algorithms.sgp.algorithm": "SGP",
         "_compat.adapters.algorithms": "build_algorithm",
+        "engine.worker": "build=build_algorithm",
     },
     "algorithms.adpsgd": {"algorithms.adpsgd": "ROOM=SPEC"},
     "algorithms.allreduce": {
         "algorithms.allreduce.algorithm": "AllReduceSGD",
         "algorithms.allreduce": "ROOM=SPEC",
+    },
+    "algorithms.allreduce.votes": {"_compat.adapters.votes": "Poll Vote"},
+    "algorithms.auto.measurement": {
+        "communication.simulated.cluster.work": "num_products=newton_schulz_products"
     },
     "algorithms.averaged_gradients": {"_compat.adapters.algorithms": "AveragedGradients average_gradients"},
     "algorithms.base": {
@@ -55,10 +60,22 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.sgp": {"algorithms.sgp.algorithm": "SGP", "algorithms.sgp": "ROOM=SPEC"},
     "algorithms.tally": {"algorithms.components.control_counters": "Tally=ControlCounters"},
     "algorithms.waiting": {"algorithms.base.waiting": "Questions=PollSchedule"},
+    "cli.emulate": {"cluster.emulated.operations": "describe"},
+    "cluster.emulated.fair_links": {"cluster.emulated.link_commands": "commands=fair_link_commands"},
+    "cluster.emulated.packet_loss": {"cluster.emulated.link_commands": "commands=packet_loss_commands"},
     "command_line": {"_compat.adapters.settings": "parse"},
     "communication.base": {"_compat.adapters.communicator": "Communicator"},
     "communication.contract.rounding": {"communication.torch_distributed.direct_average": "part_of"},
     "communication.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
+    "communication.mpi.rma.mailbox_check": {
+        "communication.mpi.rma.checks": "find_problem=find_mailbox_problem"
+    },
+    "communication.mpi.rma.vector_check": {
+        "communication.mpi.rma.checks": "find_problem=find_vector_problem"
+    },
+    "communication.mpi.startup.visible_gpus": {
+        "communication.mpi.connection": "restore=restore_visible_gpus"
+    },
     "communication.mpi_settings": {
         "communication.interface.averages": "RING_THRESHOLD_BYTES SEGMENT_BYTES",
         "communication.runtime.launch": "read_launch",
@@ -86,6 +103,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "SimulatedHost",
         "communication.simulated.scheduler": "Deadlock",
     },
+    "communication.simulated.cluster.shorthands": {
+        "communication.simulated.cluster.model": "expanded=without_shorthands"
+    },
     "communication.simulated_exchange": {"communication.simulated.exchange": "Meeting=CollectiveOperation"},
     "communication.startup": {
         "communication.runtime.health.shutdown": "BAD_INPUT abort before_shut_down exit_with_bad_input "
@@ -104,7 +124,19 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "communication.simulated.cluster.weight_averages": "TALLY_BYTES=CONTROL_COUNTER_BYTES"
     },
     "communication.virtual.exchange": {"communication.simulated.exchange": "Meeting=CollectiveOperation"},
-    "integrations.optimizer": {"integrations.optimizer": "apart_from_gradients=without_autograd"},
+    "integrations.optimizer": {
+        "integrations.optimizer": "apart_from_gradients=without_autograd",
+        "engine.collectives.coordinator": "without_autograd",
+    },
+    "integrations.patching": {"_compat.adapters.engine": "replace_everywhere"},
+    "integrations.process": {"_compat.adapters.engine": "Drains drain_all release use"},
+    "integrations.worker.consensus": {"_compat.adapters.engine": "consensus"},
+    "integrations.worker.state": {
+        "_compat.adapters.engine": "load save",
+        "engine.optimizer": "KEY=STATE_KEY",
+    },
+    "integrations.worker.worker": {"engine.guards.worker": "Worker=GuardedWorker"},
+    "compression.formats.hadamard": {"compression.formats.quantised": "SIZE=ROTATION_SIZE"},
     "main": {"training.device": "choose_device", "training.rank_setup": "run_rank"},
     "programs.calibrate": {"simulation.calibration_run": "Progress build_step"},
     "programs.check_cluster.main": {"cluster.check.report": "say"},
@@ -130,6 +162,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "settings.command_line": {"_compat.adapters.parse_options": "parse_options"},
     "settings_file": {"_compat.adapters.settings": "from_yaml load"},
     "simulate": {"simulation.simulated_run": "MAX_RECORDED_RANKS recorded_ranks"},
+    "simulation.accuracy": {"_compat.adapters.recommendation": "Caveat EPOCHS_PER_POINT find_caveat"},
     "simulation.global_view": {
         "algorithms.allreduce.oracle": "replay_allreduce",
         "algorithms.lasgd.oracle": "replay_lasgd",
@@ -156,10 +189,12 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "training.checkpointing.checkpoint": "damage_of_state=find_state_damage",
     },
     "training.checkpoint_draft": {"training.checkpointing.draft": "seal_of=checksum_path"},
+    "training.checkpoint_pause": {"_compat.adapters.run": "is_stopped_by_disk save_checkpoint"},
     "training.console": {
         "training.console": "about_emulated_hosts=emulated_host_notes about_warm_up=warm_up_warnings"
     },
     "training.declared": {"training.reporting.run_metadata": "Declared=RunMetadata"},
+    "training.device": {"communication.runtime.devices.gpus": "synchronise"},
     "training.growing_file": {
         "training.reporting.append_only_file": "GrowingFile=AppendOnlyFile on_failure_of=disk_failure_handler"
     },
@@ -168,6 +203,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "training.model": {
         "training.model": "refuse_batch_of_one=check_batch_of_one refuse_other_files=check_model_files"
     },
+    "training.run_state": {"_compat.adapters.run": "restore save save_final_model"},
     "training.straggler": {"training.reporting.straggler": "StragglerWatch=StragglerDetector"},
     "training.verified_files": {"training.checkpointing.verified_files": "damage_of=find_file_damage"},
     "training.view": {"training.reporting.view": "FAR_APART=CONSENSUS_DISTANCE_LIMIT"},
@@ -187,6 +223,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "workloads.images": "ROOM=SPEC",
     },
     "workloads.images.dataset": {"workloads.images.dataset": "drawing_from=seeded_transforms"},
+    "workloads.images.matlab_file": {
+        "workloads.images.validation_labels": "read_columns=read_matlab_columns"
+    },
     "workloads.images.workload": {"workloads.images.workload": "deal_images=partition_images"},
     "workloads.language": {"workloads.language": "ROOM=SPEC"},
     "workloads.language.workload": {"workloads.language.workload": "deal_text=partition_text"},

@@ -10,6 +10,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
@@ -55,7 +56,7 @@ def check_batch_of_one(model: nn.Module, workload: Workload) -> None:
     Raises:
         ValueError: The model cannot be trained with a batch of one sample.
     """
-    norms = (nn.modules.batchnorm._NormBase, nn.GroupNorm)
+    norms = (torch_private.NormWithStatistics, nn.GroupNorm)
     # The trial copies the model, which may not fit into memory twice.
     if workload.batch_size_per_rank > 1 or not any(isinstance(each, norms) for each in model.modules()):
         return

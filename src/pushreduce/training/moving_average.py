@@ -22,6 +22,7 @@ from typing import Any
 
 import torch
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.consensus_buffers import average_buffers
 from pushreduce.algorithms.base.progress import Timed
@@ -76,7 +77,7 @@ class MovingAverage:
                 new_buffers = [
                     b.to(own.dtype) for b, own in zip(self._model_buffers, self._buffers, strict=True)
                 ]
-                torch._foreach_lerp_(self._buffers, new_buffers, share)
+                torch_private.foreach_lerp_(self._buffers, new_buffers, share)
 
     @contextmanager
     def in_place(self) -> Iterator[None]:

@@ -16,10 +16,11 @@ from pushreduce.algorithms.components.combined_optimizer import CombinedOptimize
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.integrations.choice import settings_of
-from pushreduce.integrations.optimizer import DistributedOptimizer
-from pushreduce.integrations.worker.automatic_choice import NUM_TIMED_STEPS
+from pushreduce.engine.automatic_choice import NUM_TIMED_STEPS
+from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.settings.section import SettingsError
+from pushreduce.simulation.planning import choice_of_auto
 from pushreduce.simulation.simulated_run import train_simulated
 from pushreduce.training.settings.command_line import parse, with_algorithm
 from pushreduce.training.settings.run import load
@@ -36,24 +37,34 @@ OPTIMIZERS = {
 }
 
 
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+FAMILIES = [each if each == "adam" else slow(each) for each in OPTIMIZERS]
+
+
 def network():
     torch.manual_seed(0)
     return nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(NUM_LAYERS)))
 
 
-def cluster(bits_per_second, latency_seconds=1e-4, num_hosts=2):
+def cluster_model(bits_per_second, latency_seconds=1e-4, num_hosts=2):
     """Returns hosts whose links average this many bits per parameter in a second."""
     link = bits_per_second * NUM_PARAMETERS * 2 * (num_hosts - 1) / num_hosts
-    model = ClusterModel(num_hosts, link, latency_seconds=latency_seconds, step_seconds=0.0)
-    return simulated_cluster(model)
+    return ClusterModel(num_hosts, link, latency_seconds=latency_seconds, step_seconds=1.0)
 
 
-def choice_of(make_optimizer, bits, make_model=network, num_hosts=2):
+def cluster(*arguments, **keywords):
+    return simulated_cluster(cluster_model(*arguments, **keywords))
+
+
+def choice_of(make_optimizer, bits, make_model=network, **hosts):
     def body(communicator):
         model = make_model()
         return Chooser(communicator, model, make_optimizer(model)).choose(1.0)
 
-    (choice,) = set(cluster(bits, num_hosts=num_hosts).run(body))
+    (choice,) = set(cluster(bits, **hosts).run(body))
     return choice
 
 
@@ -93,6 +104,17 @@ def test_the_choice_and_its_stated_cost_depend_on_the_number_of_workers(family, 
     choice = choice_of(OPTIMIZERS[family], 2.5, num_hosts=num_hosts)
     assert choice.candidate.algorithm == algorithm
     assert f"it cost up to {cost}" in choice.reason
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize(("num_hosts", "latency_seconds"), [(2, 1e-4), slow(2, 0.025), slow(6, 1e-4)])
+def test_the_plan_recommends_what_auto_chooses_on_the_same_cluster(family, num_hosts, latency_seconds):
+    hosts, chosen = {"num_hosts": num_hosts, "latency_seconds": latency_seconds}, set()
+    for bits in (1000, 120, 90, 10, 2.5, 1.5, 0.5, 0.03):
+        planned = choice_of_auto(cluster_model(bits, **hosts), [4 * WIDTH**2] * NUM_LAYERS, num_hosts, family)
+        assert planned is choice_of(OPTIMIZERS[family], bits, **hosts).candidate, bits
+        chosen.add(planned)
+    assert len(chosen) == 3
 
 
 def test_an_optimizer_or_a_model_without_a_validated_setting_gets_all_reduce():
@@ -168,7 +190,7 @@ def weights(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach().clone()
 
 
-@pytest.mark.parametrize("family", OPTIMIZERS)
+@pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize(("bits", "step_seconds"), [(250.0, 0.001), (0.25, 1000.0), (0.25, 10.0)])
 def test_a_loop_switches_to_the_choice_for_its_own_step_time(family, bits, step_seconds, capsys):
     def body(communicator):
@@ -307,7 +329,7 @@ def test_the_peak_of_a_later_scheduler_decides_among_the_settings_for_adam(rate,
 
 @pytest.mark.parametrize(
     ("created_with", "peak", "is_misjudged"),
-    [(1e-3, 2e-5, True), (0.0, 1e-3, True), (1e-3, 1e-3, False), (2e-5, 2e-5, False)],
+    [(1e-3, 2e-5, True), slow(0.0, 1e-3, True), slow(1e-3, 1e-3, False), slow(2e-5, 2e-5, False)],
 )
 def test_rates_that_contradict_the_choice_give_one_warning(created_with, peak, is_misjudged, recwarn):
     def body(communicator):
@@ -324,6 +346,7 @@ def test_rates_that_contradict_the_choice_give_one_warning(created_with, peak, i
 
 
 @pytest.mark.parametrize(("rate", "factor", "is_misjudged"), [(1e-3, 0.1, False), (1.0, 5e-5, True)])
+@pytest.mark.slow
 def test_a_scheduler_s_peak_is_trusted_unless_it_is_only_a_factor(rate, factor, is_misjudged, recwarn):
     def body(communicator):
         model = network()
@@ -383,7 +406,7 @@ def test_a_rank_whose_data_ends_early_only_postpones_the_choice():
     assert cluster(0.25).run(body) == [("localsgd", "allreduce")] * 2
 
 
-@pytest.mark.parametrize("family", OPTIMIZERS)
+@pytest.mark.parametrize("family", FAMILIES)
 def test_a_loaded_state_keeps_its_choice_on_another_link_and_resumes_exactly(family):
     def first_part(communicator):
         model, optimizer = wrapped(communicator, family)
@@ -445,6 +468,7 @@ def without_signals_and_plots(monkeypatch):
 
 
 @pytest.mark.usefixtures("without_signals_and_plots")
+@pytest.mark.slow
 def test_a_run_with_a_choice_for_few_workers_warns_when_it_resumes_on_many(tmp_path):
     command = (
         "--dataset synthetic --model mlp --image-size 4 --num-synthetic-samples 80 --batch-size-per-rank 4 "

@@ -12,10 +12,10 @@ import torch
 from simulate_script import run_script
 from torch import nn
 
-from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.oracle import replay
 from pushreduce.algorithms.oracles.global_view import SGD, Adam
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.worker import build_algorithm
 from pushreduce.training.console import options_by_default
 from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.command_line import parse
@@ -41,7 +41,7 @@ def test_only_many_workers_with_nesterov_momentum_leave_the_papers_point(num_wor
         model, events = nn.Linear(1, 1, bias=False, dtype=torch.float64), []
         nn.init.zeros_(model.weight)
         optimizer = build_optimizer(settings.optimizer, model)
-        algorithm = algorithms.build(
+        algorithm = build_algorithm(
             "lasgd", model, optimizer, communicator, settings.of_algorithm, recorder=events.append
         )
         for _ in range(6):

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.pipesgd.algorithm import PipeSGD
-from pushreduce.algorithms.pipesgd.look_ahead import LookAhead
+from pushreduce.algorithms.pipesgd.delay_compensation import LookAhead
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.simulated.communicator import SimulatedCluster

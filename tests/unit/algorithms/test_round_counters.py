@@ -8,6 +8,7 @@ import torch
 from pushreduce import algorithms
 from pushreduce.algorithms.components.round_counters import RoundCounters
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.worker import build_algorithm
 
 NUM_STEPS = 5
 
@@ -33,7 +34,7 @@ def test_fast_ranks_send_few_counters_while_they_wait(name, settings, most, monk
         model = torch.nn.Linear(3, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         chosen = spec.settings(**settings)
-        algorithm = algorithms.build(name, model, optimizer, communicator, chosen)
+        algorithm = build_algorithm(name, model, optimizer, communicator, chosen)
         for _ in range(NUM_STEPS):
             communicator.clock.sleep(10.0 if communicator.rank == 0 else 1.0)
             model(torch.ones(2, 3)).sum().backward()

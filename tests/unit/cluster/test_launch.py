@@ -17,8 +17,13 @@ import pytest
 
 from pushreduce.cluster.check.answers import ask
 from pushreduce.cluster.hostfile import Host
-from pushreduce.cluster.launch import mpirun_command, mpirun_is_open_mpi, read_hosts, why_unreachable
-from pushreduce.cluster.launcher import environment_of_launcher
+from pushreduce.cluster.launch import (
+    environment_of_launcher,
+    mpirun_command,
+    mpirun_is_open_mpi,
+    read_hosts,
+    why_unreachable,
+)
 
 ROOT = Path(__file__).parents[3]
 VERSIONS = {

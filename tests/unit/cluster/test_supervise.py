@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from test_launch import VERSIONS, program
 
-from pushreduce.cluster.job_command import JobCommand
+from pushreduce.cluster.supervisor import JobCommand
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.command_line import parse
 

@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from experiments.tables.algorithm_table import choice_table, cost_table
-from experiments.tables.choice_plot import draw_choice, read_points
-from experiments.tables.measured_accuracies import measured_accuracies
+from experiments.harness.tables.algorithm_table import choice_table, cost_table
+from experiments.harness.tables.choice_plot import draw_choice, read_points
+from experiments.harness.tables.measured_accuracies import measured_accuracies
 from pushreduce import algorithms
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.communication.simulated.exchange import Exchange
+from pushreduce.engine.worker import build_algorithm
 from pushreduce.simulation import accuracy
 
 ROOT = Path(__file__).parents[3]
@@ -80,7 +81,7 @@ def test_the_declared_traffic_matches_the_implementation(name: str, monkeypatch)
     def body(communicator) -> int:
         model = torch.nn.Linear(width, width, bias=False)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-        algorithm = algorithms.build(name, model, optimizer, communicator, None)
+        algorithm = build_algorithm(name, model, optimizer, communicator, None)
         at_start = sum(sent)
         for _ in range(num_steps):
             optimizer.zero_grad()
@@ -103,7 +104,7 @@ def test_powersgd_sends_what_it_says_for_the_model_at_hand(rest: str) -> None:
 
     def body(communicator) -> float:
         model = torch.nn.ParameterList(torch.randn(shape) for shape in shapes)
-        algorithm = algorithms.build("powersgd", model, torch.optim.SGD(model), communicator, settings)
+        algorithm = build_algorithm("powersgd", model, torch.optim.SGD(model), communicator, settings)
         sum(each.square().sum() for each in model).backward()
         algorithm.step(1)
         model_sizes = algorithm.stats.bytes_sent / sum(each.nbytes for each in model)

@@ -10,7 +10,7 @@ import pytest
 from experiments.harness import experiment
 from experiments.harness.experiment_plot import draw_differences
 from experiments.harness.readme_tables import documents, insert_table
-from pushreduce.workloads.metric import Metric
+from pushreduce.workloads.workload_spec import Metric
 
 ROOT = Path(__file__).parents[3]
 

@@ -8,22 +8,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate
+from typing import Any
 
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.algorithms.components.averaged_gradients import dense_gradient
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.compressors import Compressor, compressor_for
+from pushreduce.compression.compressors import Compressor, compressor_for, states_of
+from pushreduce.compression.error_feedback import ErrorFeedback, Tensors
 from pushreduce.compression.setting import Compression
 
 Wait = Callable[[Handle], torch.Tensor]
 _MAX_CHANGED_ROUNDS, _NUM_SAMPLED_ELEMENTS = 2, 1024
 _LARGE = 0.1
-"""The fraction of the mean parameter size from which a gradient is rounded, quantised or sparsified. The smaller ones,
+"""The fraction of the mean parameter size from which a gradient is compressed. The smaller ones,
 such as biases, are less than a tenth of the model together, and their scales may differ widely within one block.
 """
 
@@ -70,14 +73,14 @@ class Bucket:
         gradients = [None if each.grad is None else dense_gradient(each) for each in self.parameters]
         with torch.inference_mode(False), torch.no_grad():
             self.handle, num_bytes = self._start(gradients)
-        self._sent = [(each, _version_of(each)) for each in gradients]
+        self._sent = [(each, torch_private.version_of(each)) for each in gradients]
         self._sent_sample = _sample_of(gradients[0])
         return num_bytes
 
     def changed(self) -> nn.Parameter | None:
         """Returns a parameter whose gradient is no longer the one that is in flight, or None."""
         for parameter, (gradient, version) in zip(self.parameters, self._sent, strict=False):
-            if parameter.grad is not gradient or _version_of(gradient) != version:
+            if parameter.grad is not gradient or torch_private.version_of(gradient) != version:
                 return parameter
         if self._sent and not torch.equal(_sample_of(self._sent[0][0]), self._sent_sample):
             return self.parameters[0]
@@ -108,9 +111,9 @@ class Bucket:
     def _pack(self, gradients: Sequence[torch.Tensor | None], flat: torch.Tensor) -> None:
         pairs = list(zip(self._views(flat), gradients, strict=True))
         if missing := [view for view, gradient in pairs if gradient is None]:
-            torch._foreach_zero_(missing)
+            torch_private.foreach_zero_(missing)
         if present := [(view, gradient) for view, gradient in pairs if gradient is not None]:
-            torch._foreach_copy_([view for view, _ in present], [gradient for _, gradient in present])
+            torch_private.foreach_copy_([view for view, _ in present], [gradient for _, gradient in present])
 
     def _views(self, flat: torch.Tensor) -> list[torch.Tensor]:
         """Returns a view per parameter, in its memory format. `.data` gives each a version counter of its own."""
@@ -123,8 +126,7 @@ class Bucket:
         After `zero_grad(set_to_none=False)`, this rank's next gradients accumulate in the last mean's buffer, so two
         buffers take turns. A mean that a script has kept for itself stays intact as well.
         """
-        # The two expected references are the buffer and the temporary storage object of this query.
-        is_used = [torch._C._storage_Use_Count(each.untyped_storage()._cdata) > 2 for each in self._buffers]
+        is_used = [torch_private.shares_memory(each) for each in self._buffers]
         if all(is_used):
             dtype = self._dtype if self.compressor is None else self.compressor.dtype
             buffer = torch.empty(self._num_elements, dtype=dtype, device=self._device)
@@ -143,7 +145,7 @@ class GradientBuckets:
     Args:
         name: the prefix of the all-reduces' names.
         stats: counts the messages and their bytes.
-        compression: the format of the large gradients. A compressed bucket must not be sent twice in a round.
+        compression: the format of the large gradients.
         seed, may_overflow: see `compressor_for`.
         overlaps: whether buckets are sent during the backward pass. If not, splitting them only costs round trips.
     """
@@ -186,6 +188,9 @@ class GradientBuckets:
         self._bucket_of = {index: bucket for bucket in self._buckets for index in bucket.indices}
         self.ready: set[int] = set()
         """The indices of the parameters whose gradients have been added in this round."""
+        self.may_send_again = False
+        """Whether a compressed message may be discarded. Each then starts from the state at `keep_residuals`."""
+        self._kept: dict[Compressor, dict[str, Any]] = {}
 
     @property
     def is_in_flight(self) -> bool:
@@ -258,7 +263,26 @@ class GradientBuckets:
         waits = [bucket.average_scaled(factor) for bucket in self._buckets]
         return self._in_order([wait() for wait in waits])
 
+    def keep_residuals(self) -> None:
+        """Makes the compressors' current state final, because an update uses the last messages."""
+        self._kept.clear()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the compressors' state, without the effect of messages that no update has used."""
+        state = states_of(self.compressors)
+        for kept in self._kept.values():
+            state["rests"] |= kept["rests"]
+        return state
+
     def _send(self, bucket: Bucket) -> None:
+        if (compressor := bucket.compressor) is not None and self.may_send_again:
+            if compressor in self._kept:
+                compressor.load_state_dict(self._kept[compressor])
+            else:
+                state = compressor.state_dict()
+                self._kept[compressor] = state | {
+                    "rests": {i: each.clone() for i, each in state["rests"].items()}
+                }
         self._stats.bytes_sent += bucket.send()
         self._stats.messages += 1
 
@@ -281,5 +305,41 @@ def _sample_of(gradient: torch.Tensor | None) -> torch.Tensor:
     return first.to(torch.float64, copy=True).view(torch.int64)  # As bits, NaN equals itself.
 
 
-def _version_of(gradient: torch.Tensor | None) -> int:
-    return 0 if gradient is None or gradient.is_inference() else gradient._version
+class LeftoverResiduals:
+    """Saved residuals for which there is no compressor.
+
+    They have all-reduces of their own. A bucket that left during `backward()` may be discarded, sent twice or unscaled.
+
+    Args:
+        name: the prefix of the all-reduces' names.
+    """
+
+    def __init__(self, communicator: Communicator, parameters: Sequence[nn.Parameter], name: str) -> None:
+        self._communicator, self._parameters, self._name = communicator, parameters, name
+        self.residuals: dict[int, torch.Tensor] = {}
+        """The residuals by parameter index, in their parameters' shapes."""
+        self._are_averaged = False
+
+    def restore(self, saved: Tensors) -> None:
+        """Replaces the residuals by copies of saved ones. All ranks must have them for the same parameters."""
+        own = {index: self._parameters[index] for index in saved}
+        self.residuals = {
+            index: each.new_empty(each.shape, dtype=torch.promote_types(each.dtype, torch.float32))
+            for index, each in own.items()
+        }
+        ErrorFeedback(own, self.residuals).restore(saved)
+        self._are_averaged = False
+
+    def add_to_gradients(self, wait: Wait) -> None:
+        """Moves the mean residuals into `.grad`, except for parameters without a gradient. It is collective."""
+        if not self._are_averaged:
+            handles = [
+                self._communicator.average_async(each, f"{self._name}.{index}", out=each)
+                for index, each in self.residuals.items()
+            ]
+            for handle in handles:
+                wait(handle)
+            self._are_averaged = True
+        for index in list(self.residuals):
+            if (gradient := self._parameters[index].grad) is not None:
+                gradient.detach().add_(self.residuals.pop(index))

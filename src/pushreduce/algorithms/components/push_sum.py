@@ -14,9 +14,7 @@ from contextlib import contextmanager
 
 import torch
 
-from pushreduce.algorithms.base.device_timer import DeviceTimer
-from pushreduce.algorithms.base.phases import phase
-from pushreduce.algorithms.base.progress import Stats, Timed
+from pushreduce.algorithms.base.progress import DeviceTimer, Stats, Timed, phase
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.round_counters import RoundCounters
 from pushreduce.communication.interface.communicator import Communicator
@@ -24,8 +22,7 @@ from pushreduce.communication.interface.flat import FlatParameters, in_cpu_piece
 from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.communication.interface.mailbox import Bytes, Mailbox, Message
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.compression.staged_mailbox import StagedMailbox
-from pushreduce.compression.wire import Wire
+from pushreduce.compression.wire import StagedMailbox, Wire
 
 _SMALLEST_WEIGHT = 1e-9
 
@@ -158,7 +155,7 @@ class PushSum:
         """Sends a share of x and w to each rank in `to`. Subtracting the rounded values from x conserves the sum."""
         mailbox, weight = self._mailbox, share * self.weight
         if isinstance(mailbox, StagedMailbox):
-            sent = self._wire.rounded(self.x, share)
+            sent = self._wire.compressed(self.x, share)
             mailbox.send_later(self.sending_round, to, weight, sent, memory)
             self.x.sub_(sent, alpha=len(to))
         else:

@@ -12,14 +12,13 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from pushreduce import algorithms, workloads
-from pushreduce._compat.formats.settings import migrate_settings
 from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.settings import file as settings_file
 from pushreduce.settings import section
 from pushreduce.settings.section import OnlyWith, Section, SettingsError, SharedSection, leaves
-from pushreduce.training.settings.emulation import EmulationSettings
+from pushreduce.training.settings.migrations import migrate_settings
 from pushreduce.training.settings.optimizer import OptimizerSettings
-from pushreduce.training.settings.training import TrainingSettings
+from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
 from pushreduce.workloads.settings import DataSettings
 from pushreduce.workloads.workload_spec import WorkloadSpec
 
@@ -225,10 +224,9 @@ def _sections_of(name: str, settings: type[Section]) -> dict[str, type[Section]]
             bases=(settings,),
             frozen=True,
             # This section lacks the shared values, so `Settings.check` checks the algorithm's whole settings instead.
-            namespace={"__doc__": settings.__doc__, "check": Section.check},
+            # It leaves unset values as they are, because later options may change what they stand for.
+            namespace={"__doc__": settings.__doc__, "check": Section.check, "__post_init__": lambda *_: None},
         )
-        # The section leaves unset values as they are, because later options may change what they stand for.
-        found[name].__post_init__ = lambda *_: None  # type: ignore[attr-defined]
     return found
 
 

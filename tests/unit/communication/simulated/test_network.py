@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from max_min_reference import Transfer, arrivals
 
-from pushreduce.communication.simulated.cluster.event_queue import EventQueue
 from pushreduce.communication.simulated.cluster.network import Network
+from pushreduce.communication.simulated.cluster.queues import EventQueue
 
 MAX_HOSTS = 6
 ALMOST = 1e-6  # a relative tolerance, because rates are compared after many additions

@@ -15,10 +15,9 @@ from pushreduce import algorithms
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.training.compute.autocast import RoundedProducts
 from pushreduce.training.schedule import build_optimizer
-from pushreduce.training.settings.emulation import EmulationSettings
 from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.training.settings.run import check, run_settings
-from pushreduce.training.settings.training import TrainingSettings
+from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from experiments.corpora import documentation_text
+from experiments.harness.corpora import documentation_text
 from pushreduce.cli import prepare_text
 from pushreduce.settings.file import load_dataclass
 from pushreduce.workloads.components.vocabulary import END, Vocabulary, train_vocabulary

@@ -15,15 +15,12 @@ from __future__ import annotations
 
 import math
 
-import mpi4py
 import numpy as np
 from numpy.typing import NDArray
 
 from pushreduce.communication.interface.mailbox import HEADER_BYTES, TRAILER_BYTES, Bytes
+from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma.windows import make_windows
-
-mpi4py.rc.initialize = False  # `mpi_start.py` initialises MPI after it has set the environment.
-from mpi4py import MPI  # noqa: E402
 
 _ALIGNMENT_BYTES = 64
 _COUNTER = MPI.INT64_T

@@ -1,7 +1,7 @@
 """Runs patterns of dependent messages, such as a ring all-reduce, on the simulated network.
 
 The arrival times are used to validate other parts of the model: the closed-form time of an all-reduce (`model.py`), and
-the network itself against another simulator (`experiments/simgrid`).
+the network itself against another simulator (`experiments/speed/simulator`).
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from pushreduce.communication.simulated.cluster.event_queue import EventQueue
 from pushreduce.communication.simulated.cluster.network import Network
+from pushreduce.communication.simulated.cluster.queues import EventQueue
 
 
 @dataclass(frozen=True)

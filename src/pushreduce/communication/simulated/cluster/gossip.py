@@ -7,7 +7,6 @@ messages share links. Control counters are left out, because no worker waits for
 
 from __future__ import annotations
 
-import gc
 from collections import Counter
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -16,9 +15,9 @@ import numpy as np
 
 from pushreduce.communication.interface.mailbox import num_message_bytes
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.simulated.cluster.event_queue import EventQueue
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.network import Network
+from pushreduce.communication.simulated.cluster.queues import EventQueue
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline
 from pushreduce.communication.simulated.cluster.work import ADD, COPY, READ
 
@@ -152,14 +151,7 @@ class _GossipSimulation:
         self.staleness: Counter[int] = Counter()
 
     def run(self) -> None:
-        for rank in range(len(self._workers)):
-            self._queue.at(self._compute_seconds[0][rank], partial(self._computed, rank))
-        # The events create no reference cycles, and garbage collection takes a tenth of the time.
-        gc.disable()
-        try:
-            self._queue.run()
-        finally:
-            gc.enable()
+        self._queue.run_workers(self._compute_seconds[0], self._computed)
         assert all(worker.has_ended for worker in self._workers), "the workers are deadlocked"
 
     def _computed(self, rank: int) -> None:

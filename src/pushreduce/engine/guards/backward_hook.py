@@ -1,0 +1,79 @@
+"""Reports each gradient that `backward()` has computed, and the end of the pass, as DDP does to average gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import torch
+
+from pushreduce import torch_private
+
+_touched: dict[BackwardHook, None] = {}
+"""The hooks whose parameters the present backward pass has reached."""
+
+
+class BackwardHook:
+    """Watches the backward passes that reach `parameters`.
+
+    Args:
+        order: If a pass reaches the parameters of several hooks, their `at_end` runs in this order on all ranks.
+        before_gradient: Called before a gradient changes. If it returns True, `at_end` is called in any case.
+        after_gradient: Called with a parameter's index once the pass has added to its `.grad`, and the script's own
+            hooks have run. With re-entrant activation checkpointing, that may happen several times.
+        at_end: Called before `backward()` returns, if the pass has added to `.grad`.
+    """
+
+    def __init__(
+        self,
+        parameters: Sequence[torch.Tensor],
+        order: int,
+        before_gradient: Callable[[], bool],
+        after_gradient: Callable[[int], None],
+        at_end: Callable[[], None],
+    ) -> None:
+        self._order, self._at_end = order, at_end
+        self._pass = -1
+
+        def before(index: int, _: torch.Tensor) -> None:
+            # A hook that the script has registered later may still change the gradient, so this one moves to the end.
+            hooks, key = self._handles[index].hooks_dict_ref(), self._handles[index].id
+            if hooks is not None and len(hooks) > 1:
+                hooks[key] = hooks.pop(key)
+            if before_gradient():
+                self._touch()
+
+        def after(index: int, _: torch.Tensor) -> None:
+            self._touch()
+            after_gradient(index)
+
+        numbered = list(enumerate(parameters))
+        self._handles = [each.register_post_accumulate_grad_hook(partial(after, i)) for i, each in numbered]
+        self._handles += [each.register_hook(partial(before, i)) for i, each in numbered]
+
+    def remove(self) -> None:
+        for handle in self._handles:
+            handle.remove()
+        _touched.pop(self, None)
+
+    def _touch(self) -> None:
+        number = torch_private.current_backward_pass()
+        if number != self._pass:
+            self._pass = number
+            _touched[self] = None
+            _at_end_of_this_pass()
+
+    @staticmethod
+    def _pass_has_ended() -> None:
+        # Re-entrant activation checkpointing runs a pass of its own inside a node of the outer pass.
+        if (node := torch_private.current_autograd_node()) is not None:
+            node.register_hook(lambda *_: _at_end_of_this_pass())
+            return
+        hooks = sorted(_touched, key=lambda hook: hook._order)
+        _touched.clear()
+        for hook in hooks:
+            hook._at_end()
+
+
+def _at_end_of_this_pass() -> None:
+    torch_private.at_end_of_backward_pass(BackwardHook._pass_has_ended)
