@@ -244,7 +244,7 @@ def test_weights_that_only_rank_0_loads_reach_all_or_are_refused(trial):
         np.testing.assert_allclose(SimulatedCluster(3).run(body), 30.0, rtol=1e-3)
 
 
-@every_algorithm
+@pytest.mark.parametrize("trial", slow_except(trials(), *ONE_PER_FAMILY))
 @pytest.mark.parametrize("how", ["in place", "by assignment"])
 def test_a_clamp_holds(trial, how):
     def body(communicator):
