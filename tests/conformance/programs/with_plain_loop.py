@@ -12,6 +12,7 @@ import torch.distributed as dist
 import torchmetrics
 from sides import RANK, SIZE, assert_same_on_all_ranks, compared, gather, main, only_pushreduce, weights
 from torch import nn
+from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
@@ -449,6 +450,22 @@ def a_ddp_wrapper_is_passive_or_reported(side):
     wrapped = DistributedDataParallel(network())
     with pytest.warns(UserWarning, match="already wrapped in DistributedDataParallel"):
         pushreduce.DistributedOptimizer(sgd(wrapped), wrapped.module).close()
+
+
+@only_pushreduce
+def a_passive_ddp_wrapper_takes_part_in_join(side):
+    """Accelerate's `join_uneven_inputs` uses `Join`."""
+    model = network()
+    optimizer = pushreduce.DistributedOptimizer(sgd(model), model, "lasgd")
+    wrapped = DistributedDataParallel(model)
+    with Join([wrapped]):
+        for step in range(1 + RANK):
+            optimizer.zero_grad()
+            loss_of(wrapped, step).backward()
+            optimizer.step()
+    with optimizer.consensus():
+        assert_same_on_all_ranks(model)
+    optimizer.close()
 
 
 @only_pushreduce

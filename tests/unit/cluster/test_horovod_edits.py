@@ -63,6 +63,15 @@ def test_every_missing_or_repeated_text_is_refused_and_named(source: Path) -> No
                 horovod_edits.apply(source, edits)
 
 
+def test_a_cpu_build_does_not_enable_an_installed_cuda_compiler(source: Path) -> None:
+    """CMake would try that compiler, and fail if it rejects the C++ compiler."""
+    path, call = source / "CMakeLists.txt", "enable_language(CUDA)"
+    # The fixture has only the texts that the edits name, but Horovod's file always has this call.
+    path.write_text(path.read_text().replace(call, "") + call)
+    horovod_edits.apply(source, horovod_edits.edits("2.14.1", gpu=False))
+    assert call not in path.read_text()
+
+
 def test_gpu_builds_keep_cuda() -> None:
     without, with_gpu = horovod_edits.edits("2.14.1", gpu=False), horovod_edits.edits("2.14.1", gpu=True)
     assert set(without) - set(with_gpu) == {edit for edit in without if "CUDA" in edit.old}
