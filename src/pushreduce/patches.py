@@ -67,9 +67,10 @@ def undo_all() -> None:
 
 
 def _rebind(target: str, old: Callable[..., Any], new: Callable[..., Any]) -> None:
-    """Rebinds a method in its class, and a function in all modules, since `from ... import` copies the binding."""
+    """Rebinds a method in its class, and a function in all modules, under whichever name they have imported it."""
     module, _, path = target.partition(":")
-    class_name, _, name = path.rpartition(".")
+    class_name = path.rpartition(".")[0]
     for owner in [resolve_name(f"{module}:{class_name}")] if class_name else list(sys.modules.values()):
-        if getattr(owner, "__dict__", {}).get(name) is old:
-            setattr(owner, name, new)
+        for name, value in getattr(owner, "__dict__", {}).copy().items():
+            if value is old:
+                setattr(owner, name, new)

@@ -31,13 +31,13 @@ def add_one(original, *arguments):
 
 def test_a_patch_applies_once_and_is_undone_wherever_it_was_imported(library, monkeypatch):
     monkeypatch.setitem(sys.modules, "script", script := ModuleType("script"))
-    script.double = library.double
-    originals = script.double, library.double, library.Model.size
+    script.twice = library.double
+    originals = script.twice, library.double, library.Model.size
     for target in 2 * patches.TARGETS:
         patches.install(target, add_one)
-    assert (script.double(2), library.double(2), library.Model().size()) == (5, 5, 2)
+    assert (script.twice(2), library.double(2), library.Model().size()) == (5, 5, 2)
     patches.undo_all()
-    assert (script.double, library.double, library.Model.size) == originals
+    assert (script.twice, library.double, library.Model.size) == originals
 
 
 def test_undoing_keeps_the_wrapper_that_another_tool_has_added(library):
