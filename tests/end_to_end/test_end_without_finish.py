@@ -20,8 +20,8 @@ from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime import connection
 communicator = connection.connect()
 import torch
-from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
+from pushreduce.engine.worker import build_algorithm
 
 shutdown._EXIT_PATIENCE_SECONDS = 0.5
 rank = communicator.rank
