@@ -160,8 +160,11 @@ parts_that_compute() {
 parts_that_wait() {
   part "parallel tests, 2 ranks" yielding on_ranks 2 tests/parallel --cluster real
   [ "$extent" != fast ] || return 0
-  part "parallel tests, 3 ranks, torch.distributed" on_torch_ranks 3 tests/parallel --cluster real --default-settings
-  part "mailbox tests, 4 ranks" yielding on_ranks 4 tests/mailbox # The multi-host tests cover two ranks.
+  local torch_ranks=2 mailbox_ranks=2
+  [ "$extent" != all ] || torch_ranks=3 mailbox_ranks=4
+  part "parallel tests, $torch_ranks ranks, torch.distributed" on_torch_ranks "$torch_ranks" tests/parallel --cluster real \
+    --default-settings
+  part "mailbox tests, $mailbox_ranks ranks" yielding on_ranks "$mailbox_ranks" tests/mailbox
   if [ "$(id -u)" != 0 ]; then
     skip "multi-host tests" "they need root, for network namespaces"
   elif ! command -v ip >/dev/null || ! command -v tc >/dev/null; then

@@ -231,7 +231,8 @@ def test_a_run_that_is_there_stays_as_it_is(
     assert after == before
 
 
-@pytest.mark.parametrize("num_ranks", [slow(1), 2])
+@pytest.mark.slow
+@pytest.mark.parametrize("num_ranks", [1, 2])
 def test_diverging_run_stops_and_resumes_from_its_last_good_checkpoint(finished_run, num_ranks, tmp_path):
     shutil.copytree(finished_run, tmp_path / "run")
     (good,) = checkpoints(tmp_path / "run")
@@ -260,7 +261,8 @@ main()
 """
 
 
-@pytest.mark.parametrize("num_ranks", [slow(1), 2])
+@pytest.mark.slow
+@pytest.mark.parametrize("num_ranks", [1, 2])
 def test_full_disk_leaves_the_earlier_checkpoint(finished_run, num_ranks, tmp_path):
     """A file-size limit imitates a full disk. Only the files of a checkpoint exceed it."""
     shutil.copytree(finished_run, tmp_path / "run")

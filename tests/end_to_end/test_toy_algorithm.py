@@ -62,6 +62,7 @@ def test_it_is_compared_even_without_being_registered(trained: Path) -> None:
         assert "toy-period 2" in finished.output
 
 
+@pytest.mark.slow
 def test_it_is_planned(tmp_path: Path) -> None:
     cluster = ROOT / "hostfiles" / "ten_gigabit.yaml"
     finished = toy(

@@ -64,7 +64,7 @@ def train_once(tmp_path_factory) -> Callable[[str], Trained]:
         num_ranks, launcher, arguments = RUNS[name]
         cwd = tmp_path_factory.mktemp(name)
         arguments = [*COMMON, *arguments, "--run-dir", "run"]
-        finished = run(num_ranks, arguments, cwd=cwd, launcher=launcher, is_cold=launcher == "horovodrun")
+        finished = run(num_ranks, arguments, cwd=cwd, launcher=launcher, is_cold=name == "two-allreduce")
         assert finished.exit_code == 0, finished.output
         return cwd / "run", num_ranks, finished
 
@@ -182,9 +182,9 @@ def test_checkpoints_were_made_at_their_epochs(trained):
         assert {path.name for path in checkpoint.iterdir()} == expected
 
 
-@pytest.mark.parametrize("num_ranks", [slow(1), 2])
-def test_evaluating_the_model_file_gives_the_summary_s_top1(train_once, num_ranks, tmp_path):
-    directory, _, _ = train_once("two-allreduce")
+@pytest.mark.parametrize(("name", "num_ranks"), [slow("two-allreduce", 1), ("horovodrun-two-lasgd", 2)])
+def test_evaluating_the_model_file_gives_the_summary_s_top1(train_once, name, num_ranks, tmp_path):
+    directory, _, _ = train_once(name)
     as_of_three_ranks = ["--shard-proportions", "1", "2", "1"]
     finished = run(num_ranks, ["--evaluate", str(directory / "model.pt"), *as_of_three_ranks], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output

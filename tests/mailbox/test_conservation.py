@@ -106,6 +106,7 @@ def test_two_peers_then_one(ranks):
     mailbox.free()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tau", [0, 1])
 def test_large_messages(ranks, tau):
     """The messages have 20 MB, far above any eager limit. A counter must still not arrive before its payload."""

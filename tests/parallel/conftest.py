@@ -9,10 +9,11 @@ every rank the list of all results in rank order.
 
 Tests that apply to every algorithm run with its default settings on all clusters. They run with
 `variants.EXTRA_SETTINGS` on simulated clusters of 1 and 3 ranks, and on real ranks unless `--default-settings` is
-given. The comparison with the oracle runs with all settings on all clusters.
+given. Comparisons, which have "equals" in their names, run with all settings on all clusters.
 
-The short run simulates 3 ranks, and also 1 rank for the default settings and for `CENTRAL_FILES`. On real ranks, it has
-the tests that are marked `real`, and `CENTRAL_FILES` with the default settings. All other cases are marked `slow` here.
+The short run simulates 1 and 3 ranks. It has all settings in `CENTRAL_FILES`, and elsewhere the default ones and those
+of `variants.ONE_PER_FAMILY`. On real ranks, it has the tests that are marked `real`, and `CENTRAL_FILES` with the
+default settings. All other cases are marked `slow` here.
 
 A test that neither requests `ranks` nor is marked `real` does not need a launcher, and runs under plain pytest only.
 """
@@ -25,6 +26,7 @@ from typing import Any
 import hypothesis_profiles  # noqa: F401
 import pytest
 import torch
+from variants import ONE_PER_FAMILY
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.communicator import SimulatedCluster
@@ -57,17 +59,19 @@ def pytest_unconfigure(config: pytest.Config) -> None:
         shutdown.shut_down()
 
 
-def pytest_itemcollected(item: pytest.Item) -> None:
-    if "ranks" not in item.fixturenames or item.get_closest_marker("real"):  # type: ignore[attr-defined]
-        return
-    ranks = item.callspec.params["ranks"]  # type: ignore[attr-defined]
-    is_central, is_default = item.path.name in CENTRAL_FILES, not item.get_closest_marker("further_settings")
-    if ranks.real:
-        is_short = is_central and is_default
-    else:
-        is_short = ranks.size == 3 or (ranks.size == 1 and (is_central or is_default))
-    if not is_short:
+def pytest_itemcollected(item: pytest.Function) -> None:
+    if hasattr(item, "callspec") and not item.get_closest_marker("real") and not _is_in_short_run(item):
         item.add_marker(pytest.mark.slow)
+
+
+def _is_in_short_run(item: pytest.Function) -> bool:
+    ranks = item.callspec.params.get("ranks")
+    is_central, is_default = item.path.name in CENTRAL_FILES, not item.get_closest_marker("further_settings")
+    if ranks is not None and ranks.real:
+        return is_central and is_default
+    if ranks is not None and ranks.size not in SIZES_FOR_ALL_SETTINGS:
+        return False
+    return is_central or is_default or any(trial in item.callspec.id for trial in ONE_PER_FAMILY)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

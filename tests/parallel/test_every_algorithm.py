@@ -79,7 +79,7 @@ def test_a_sum_of_losses_counts_as_their_mean(ranks, trial: Trial) -> None:
 
 
 @pytest.mark.parametrize("trial", [*trials(), *schedules()])
-def test_one_rank_is_plain_sgd_bit_for_bit(ranks, trial: Trial) -> None:
+def test_one_rank_equals_plain_sgd_bit_for_bit(ranks, trial: Trial) -> None:
     if ranks.size > 1:
         pytest.skip("needs exactly one rank")
 

@@ -280,6 +280,7 @@ def test_resuming_with_other_settings_keeps_the_residual_or_is_refused():
     SimulatedCluster(2).run(body)
 
 
+@pytest.mark.slow
 @both
 def test_workers_that_round_differently_do_not_diverge(settings):
     """Each worker computes the directions itself. One worker's weights are off by float32 rounding in every step."""

@@ -143,7 +143,10 @@ def test_a_rank_that_waits_in_a_mean_keeps_averaging_with_a_slower_one(seed):
         assert num_messages > 10
 
 
-@pytest.mark.parametrize("trial", [each for each in trials() if each.id.endswith("-0")])
+@pytest.mark.parametrize(
+    "trial",
+    slow_except([each for each in trials() if each.id.endswith("-0")], "lasgd-0", "sgp-0", "adpsgd-0"),
+)
 def test_ranks_that_only_wait_answer_those_that_drain(trial):
     """A rank that drains may need the counters of one that no other rank has overtaken yet."""
 

@@ -183,7 +183,8 @@ def schedules() -> list[Any]:
         defaults = vars(spec.settings())
         for settings in all_settings:
             changed = [f"{key}={value}" for key, value in vars(settings).items() if value != defaults[key]]
-            chosen.append(pytest.param((spec, settings), id="-".join([name, *changed])))
+            title = "-".join([name, *changed])
+            chosen.append(pytest.param((spec, settings), id=title, marks=pytest.mark.further_settings))
     return chosen
 
 

@@ -16,6 +16,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from slow_cases import slow
 from torch import nn
 
 from pushreduce.algorithms.adpsgd.algorithm import ADPSGD
@@ -155,7 +156,7 @@ def assert_same(timeline: Timeline, measured, num_ties: int = 0) -> None:
     assert (timeline.staleness - staleness).total() <= num_ties
 
 
-@pytest.mark.parametrize("num_ranks", [2, 3, 4, 8])
+@pytest.mark.parametrize("num_ranks", [slow(2), 3, slow(4), slow(8)])
 @pytest.mark.parametrize("tau_max", [0, 1, 2, 5])
 @pytest.mark.parametrize("weights_seconds", [0.1, 2.0])
 def test_lasgd(num_ranks: int, tau_max: int, weights_seconds: float) -> None:
@@ -255,7 +256,7 @@ def test_powersgd(
     assert_same(timeline, run_implementation(model, compute, build, shape=(32, 32)))
 
 
-@pytest.mark.parametrize("num_ranks", [2, 3, 4, 8])
+@pytest.mark.parametrize("num_ranks", [slow(2), 3, slow(4), slow(8)])
 def test_allreduce(num_ranks: int) -> None:
     compute = compute_seconds(num_ranks, 0)
     timeline = allreduce_cost_model.allreduce(MODEL, [4 * NUM_PARAMETERS], compute)
@@ -286,7 +287,7 @@ def test_rounded_messages(num_ranks: int) -> None:
         np.testing.assert_allclose(timeline.end_seconds, ends, rtol=1e-9)
 
 
-@pytest.mark.parametrize("compression", ["2bit", "topk:0.25", "lowrank:2"])
+@pytest.mark.parametrize("compression", ["2bit", slow("topk:0.25"), slow("lowrank:2")])
 def test_compressed_messages(compression: str) -> None:
     """The cost models leave out a few bytes of each block, and the matrix is square, as they assume."""
     model = replace(MODEL, link_bits_per_second=8 * 4 * 256 * 256 / (3.0 if "topk" in compression else 30.0))
@@ -347,7 +348,7 @@ def test_a_change_of_a_remote_vector_takes_six_round_trips() -> None:
     assert timeline.end_seconds[0].tolist() == pytest.approx([100.0, 12.0])
 
 
-@pytest.mark.parametrize("num_ranks", [2, 3, 4, 8])
+@pytest.mark.parametrize("num_ranks", [slow(2), 3, slow(4), slow(8)])
 @pytest.mark.parametrize("tau", [0, 1, 2, 3])
 @pytest.mark.parametrize("weights_seconds", [0.1, 2.0])
 def test_pushes(num_ranks: int, tau: int, weights_seconds: float) -> None:
@@ -355,6 +356,7 @@ def test_pushes(num_ranks: int, tau: int, weights_seconds: float) -> None:
     check_pushes(model, num_ranks, SGPSettings(tau=tau))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tau", [0, 1])
 @pytest.mark.parametrize(
     "settings",

@@ -186,6 +186,7 @@ def test_lasgd_among_hosts_equals_the_oracle(drawn, exchange, tau_max, elastic):
     check(results, hosts, expected)
 
 
+@pytest.mark.slow
 @given(
     clusters(),
     EXCHANGES,
@@ -211,6 +212,7 @@ def test_sgp_among_hosts_equals_the_oracle(drawn, exchange, tau, graph, average_
     check(results, hosts, expected)
 
 
+@pytest.mark.slow
 @given(clusters(), st.sampled_from([LASGDSettings(tau_max=2), SGPSettings(tau=1)]))
 def test_constant_gradients_move_the_mean_of_hosts_by_the_mean_step(drawn, chosen):
     cluster, steps, seconds = drawn

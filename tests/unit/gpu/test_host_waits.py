@@ -8,6 +8,7 @@ import pytest
 import torch
 from fake_device import CUDA, is_on_gpu, run_on_fake_gpus
 from gpu_training import new_model, train, weights_of
+from slow_cases import slow
 from small_loop import SETTINGS, build
 from torch import nn
 from torch.utils._pytree import tree_map_only
@@ -42,7 +43,11 @@ VARIANTS = [
     ("easgd", {"communication_period": 1}),
     ("easgd", {"communication_period": 2, "centre_update": "synchronous"}),
 ]
-each_variant = pytest.mark.parametrize(("name", "options"), VARIANTS, ids=str)
+each_variant = pytest.mark.parametrize(
+    ("name", "options"),
+    [slow(name, options) if options else (name, options) for name, options in VARIANTS],
+    ids=str,
+)
 NUM_START_UP_STEPS = 4
 
 
@@ -190,6 +195,7 @@ def test_a_buffer_that_changes_in_every_step_does_not_make_the_host_wait_for_the
         assert queued_seconds[NUM_START_UP_STEPS:] == pytest.approx([0.05] * 5, abs=0.005)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "autocast"), [*((name, "none") for name in algorithms.specs()), ("lasgd", "float16")]
 )

@@ -184,6 +184,7 @@ def test_consensus(size, tau, seed, one_idle_rank):
     assert np.abs(x / w[:, None] - start.mean(axis=0)).max() < 1e-6
 
 
+@pytest.mark.slow
 @given(runs(any_topology))
 def test_without_delays_a_round_is_its_mixing_matrix(run):
     """In particular, a message of a round never affects what is sent in that round, however early it arrives."""

@@ -71,7 +71,7 @@ def test_a_compiler_gets_no_casts_that_it_would_drop() -> None:
     assert calls == [torch.nn.functional.linear]
 
 
-@pytest.mark.parametrize("name", algorithms.specs())
+@pytest.mark.parametrize("name", slow_except(algorithms.specs(), "allreduce", "lasgd", "sgp"))
 def test_autocast_computes_in_bfloat16_and_keeps_float32_parameters(tmp_path: Path, name: str) -> None:
     training = replace(SETTINGS.training, autocast="bfloat16")
 
@@ -87,7 +87,7 @@ def test_autocast_computes_in_bfloat16_and_keeps_float32_parameters(tmp_path: Pa
         assert parameters == {torch.float32}
 
 
-@pytest.mark.parametrize("name", algorithms.specs())
+@pytest.mark.parametrize("name", slow_except(algorithms.specs(), "allreduce", "lasgd", "sgp"))
 def test_an_overflow_on_one_rank_skips_a_step_and_the_ranks_stay_in_sync(tmp_path: Path, name: str) -> None:
     training = replace(SETTINGS.training, autocast="float16")
 
