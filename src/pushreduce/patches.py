@@ -19,6 +19,7 @@ TARGETS = (
     "torch.nn:Module.load_state_dict",
     "torch.nn.utils:clip_grad_norm_",
     "torch.distributed:init_process_group",
+    "torch.distributed:new_group",
     *(f"torch.distributed:{name}" for name in COLLECTIVES),
     "accelerate.accelerator:Accelerator.prepare",
     "accelerate.accelerator:Accelerator.prepare_optimizer",
@@ -43,9 +44,8 @@ def install(target: str, replacement: Callable[..., Any]) -> None:
 
     @functools.wraps(original)
     def patched(*arguments: Any, **keywords: Any) -> Any:
-        if (
-            _installed.get(target) is not patched
-        ):  # It was undone, but another library has kept or wrapped it.
+        # Another library may have kept or wrapped a patch that has since been undone.
+        if _installed.get(target) is not patched:
             return original(*arguments, **keywords)
         return replacement(original, *arguments, **keywords)
 

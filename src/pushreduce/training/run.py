@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Sequence
+from contextlib import nullcontext
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -113,7 +113,7 @@ class Run:
             scaler=self.scaler,
             recorder=self.trace.record if self.trace else None,
         )
-        self.worker = Worker(list(model.parameters()), lambda _: build())
+        self._worker = Worker(list(model.parameters()), lambda _: build())
         self.moving_average: MovingAverage | None = None
         if settings.optimizer.ema_decay is not None:
             self.moving_average = MovingAverage(
@@ -149,11 +149,11 @@ class Run:
     @property
     def algorithm(self) -> Algorithm:
         """The algorithm that the worker runs."""
-        return self.worker.algorithm
+        return self._worker.algorithm
 
     @algorithm.setter
     def algorithm(self, algorithm: Algorithm) -> None:
-        self.worker.algorithm = algorithm
+        self._worker.algorithm = algorithm
 
     def _open_checkpoints(self) -> Checkpoints:
         directory, replica = self.run_directory.checkpoints, self.run_directory.replica
@@ -169,7 +169,7 @@ class Run:
 
     # Checkpoints
 
-    def pause_for_checkpoint(self, record: MetricsRecord) -> bool:
+    def _pause_for_checkpoint(self, record: MetricsRecord) -> bool:
         """Waits for the previous checkpoint and saves a new one. Call it on all ranks, after `worker.finish()`.
 
         If background checkpoints are enabled, the call returns before the files are written. There are two exceptions:
@@ -184,7 +184,8 @@ class Run:
         """
         clock, progress = self.communicator.clock, self.algorithm.progress
         start = clock.now()
-        is_last = self.milestones.ended or progress.stop_requested
+        is_stopping = progress.stop_requested
+        is_last = self.milestones.ended or is_stopping
         record.flush()  # A run that resumes from this checkpoint must find all earlier metrics.
         is_retry = False
         try:
@@ -196,13 +197,18 @@ class Run:
                 prefix = "retrying the checkpoint, because" if is_retry else "training continues, but"
                 logger.warning("%s %s", prefix, error)
         in_background = self.settings.training.background_checkpoints and not (is_last or is_retry)
-        # After a stop request the user is told that the checkpoint is complete, so a failure must be an error.
-        with nullcontext() if progress.stop_requested else self._tolerating_disk_failure():
-            self.save(in_background=in_background)
+        try:
+            self._save_run_state(in_background=in_background)
             if is_last or is_retry:
                 is_hurried = progress.stop_requested and not is_retry
                 seconds = _SHARE_OF_GRACE * self.settings.training.grace_seconds if is_hurried else math.inf
                 self.checkpoints.await_copies(seconds)
+        except CheckpointError as error:
+            # After a stop request the user is told that the checkpoint is complete, so a failure must be an error.
+            if is_stopping or self.settings.training.disk_failure == "stop":
+                raise
+            if self.communicator.rank == 0:
+                logger.warning("training continues, but %s", error)
         pause = record.checkpoint(
             step=self.num_steps,
             samples=progress.samples,
@@ -214,28 +220,17 @@ class Run:
             self.view.checkpoint(pause)
         return is_retry
 
-    def is_stopped_by_disk(self) -> bool:
+    def _is_stopped_by_disk(self) -> bool:
         """Returns whether the run must stop because this rank failed to write its part of the pending checkpoint."""
         return self.checkpoints.has_failed and self.settings.training.disk_failure == "stop"
 
-    @contextmanager
-    def _tolerating_disk_failure(self) -> Iterator[None]:
-        """Turns a failed checkpoint into a warning, unless the run has `--disk-failure stop`."""
-        try:
-            yield
-        except CheckpointError as error:
-            if self.settings.training.disk_failure == "stop":
-                raise
-            if self.communicator.rank == 0:
-                logger.warning("training continues, but %s", error)
-
-    def save(self, *, in_background: bool = False) -> Path:
+    def _save_run_state(self, *, in_background: bool = False) -> Path:
         """Saves a checkpoint and returns its directory. Call it on all ranks, after `worker.finish()`.
 
         See `Checkpoints.save` for `in_background`.
         """
         samples = self.algorithm.progress.samples
-        with self.worker.consensus():
+        with self._worker.consensus():
             consensus = _weights(self.model) if self.communicator.rank == 0 else None
         return self.checkpoints.save(
             self.num_steps,
@@ -261,7 +256,7 @@ class Run:
             in_background=in_background,
         )
 
-    def restore(self) -> int:
+    def _restore_run_state(self) -> int:
         """Loads the newest intact checkpoint and returns its global sample count, or 0 if there is none.
 
         Call it on all ranks.
@@ -326,10 +321,10 @@ class Run:
         if state["cuda_rng"] is not None and self.device.type == "cuda":
             torch.cuda.set_rng_state(state["cuda_rng"], self.device)
 
-    def save_final_model(self) -> None:
+    def _save_final_model(self) -> None:
         """Writes the consensus model's weights, or their moving average, to `model.pt`. Call it on all ranks."""
         average = self.moving_average
-        with self.worker.consensus(), nullcontext() if average is None else average.in_place():
+        with self._worker.consensus(), nullcontext() if average is None else average.in_place():
             if self.settings.training.batch_norm == "reestimate":
                 reestimate_batch_norm(self.model, self.workload, self.communicator)
             agree_with_root(self.communicator, lambda: self._write_model())

@@ -77,20 +77,14 @@ class CountedMessage:
             self.counters = self.mean_counters = torch.empty(num_counters, dtype=message.dtype, device="cpu")
 
     def average_async(
-        self, communicator: Communicator, name: str, rounded: CompressedWeights | None = None
+        self, communicator: Communicator, name: str, compressed: CompressedWeights | None = None
     ) -> Handle:
-        """Starts averaging the values and the counters. If `rounded` is given, it sends the values."""
-        sender = rounded or communicator
+        """Starts averaging the values and the counters. If `compressed` is given, it sends the values."""
+        sender = compressed or communicator
         if not self._is_split:
             return sender.average_async(self._message, name, out=self._result)
         # The counters go first, so that they are not queued behind values that the GPU has yet to compute.
         handles = [communicator.average_async(self.counters, f"{name}.counters", out=self.mean_counters)]
         if len(self.values) > 0:
             handles.append(sender.average_async(self.values, name, out=self.mean_values))
-
-        def complete() -> torch.Tensor:
-            for handle in handles:
-                handle.wait()
-            return self._result
-
-        return CombinedHandle(handles, complete)
+        return CombinedHandle(handles, lambda: self._result)
