@@ -17,6 +17,8 @@ from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
+pytestmark = pytest.mark.timeout(900)  # A hundred examples take a minute on an idle core.
+
 DIMENSION = 3
 GRAPHS = ["exponential", "bipartite-exponential", "ring", "complete", "random"]
 
