@@ -20,6 +20,7 @@ from pushreduce._compat.moved_names import MOVED_NAMES
 _PREFIX = "pushreduce."
 _OLD_MODULES = MOVED_MODULES.keys() | MOVED_NAMES.keys()
 _OLD_PACKAGES = {old.rsplit(".", cut)[0] for old in _OLD_MODULES for cut in range(1, old.count(".") + 1)}
+_OLD_PATHS = _OLD_MODULES | _OLD_PACKAGES
 
 
 def install() -> None:
@@ -39,7 +40,7 @@ class _Finder:
             return None
         name = fullname.removeprefix(_PREFIX)
         is_old_package = name in _OLD_PACKAGES
-        is_old = is_old_package or name in _OLD_MODULES
+        is_old = name in _OLD_PATHS
         if not is_old and name not in patches.PATCHED_MODULES:
             return None
         spec = PathFinder.find_spec(fullname, path, target)
@@ -96,7 +97,7 @@ class _ExtendingLoader:
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
         patches.apply(module)
-        if module.__name__.removeprefix(_PREFIX) in _OLD_MODULES | _OLD_PACKAGES:
+        if module.__name__.removeprefix(_PREFIX) in _OLD_PATHS:
             _add_old_names(module)
 
 
@@ -126,7 +127,7 @@ def _add_old_names(module: ModuleType) -> None:
         if name == "__all__":
             return public_names()
         # The successor may use this name for something else.
-        if f"{old_path}.{name}" in _OLD_MODULES | _OLD_PACKAGES:
+        if f"{old_path}.{name}" in _OLD_PATHS:
             return import_module(f"{module.__name__}.{name}")
         if successor and not name.startswith("__") and hasattr(patches.load_module(successor), name):
             return patches.resolve(f"{successor}:{name}")

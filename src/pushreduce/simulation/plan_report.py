@@ -100,12 +100,11 @@ def describe_choices(choices: Mapping[int, Candidate], predictions: Sequence[Pre
         counts = list(group)
         of_variant = {each.variant: each for each in predictions if each.num_ranks == counts[-1]}
         chosen = of_variant[variant_of(candidate)]
-        # The rule leaves out most arithmetic, which the predictions include.
-        doubt = " Time it against all-reduce first, because the plan predicts no gain." * (
-            chosen.speed_up.value < 1
-        )
+        doubt = ""
         if chosen.variant == baseline():
             doubt = _gain_beyond_the_rule(of_variant)
+        elif chosen.speed_up.value < 1:  # The rule leaves out most arithmetic, which the predictions include.
+            doubt = " Time it against all-reduce first, because the plan predicts no gain."
         yield paragraph_about(candidate, counts[0], chosen, of_variant[baseline()]) + doubt
 
 
