@@ -24,15 +24,11 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-from torch import nn
-from typing_extensions import Unpack
 
 from pushreduce.algorithms.adpsgd.partners import is_passive, partner_of
 from pushreduce.algorithms.adpsgd.settings import ADPSGDSettings
-from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
-from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import Change, LockedVectors
 
 
@@ -53,23 +49,14 @@ class ADPSGD(AsyncAlgorithm):
         FloatingPointError: from `step` or `finish` on one rank, if a partner's weights are not finite.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        settings: ADPSGDSettings | None = None,
-        *,
-        seed: int = 0,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
+    def _set_up_worker(self, settings: ADPSGDSettings | None, seed: int) -> None:
+        super()._set_up_worker(settings, seed)
         self._exchanges = self._new_exchange_loop(self._begin, self._apply)
         self.settings = settings or ADPSGDSettings()
         self._seed = seed
-        self._is_passive = is_passive(communicator.rank)
+        self._is_passive = is_passive(self.communicator.rank)
         self._vectors: LockedVectors | None = None
-        if communicator.size == 1:
+        if self.communicator.size == 1:
             return
         self._sent = self.parameters.new_host_payload()  # s
         self._result = self.parameters.new_host_payload()  # m after the exchange
@@ -77,7 +64,7 @@ class ADPSGD(AsyncAlgorithm):
         if self._is_passive:
             self._agreed = self.parameters.new_host_payload()
             self.parameters.copy_to(self._agreed)
-        self._vectors = communicator.open_vectors(self._agreed)  # m, which is empty on an active rank
+        self._vectors = self.communicator.open_vectors(self._agreed)  # m, which is empty on an active rank
 
     def _take_step(self, num_samples: int) -> Waits[None]:
         self._local_step(num_samples)

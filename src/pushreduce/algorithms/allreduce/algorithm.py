@@ -33,10 +33,9 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
-from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from pushreduce import torch_private
@@ -54,21 +53,17 @@ from pushreduce.algorithms.allreduce.control_messages import (
     with_sample,
 )
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
-from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage, Gathered
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.broadcast import broadcast_tensors
-from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import RankEndedError, UsageError
 from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.compression.compressors import load_states
 from pushreduce.compression.setting import Compression
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 logger = logging.getLogger(__name__)
 
@@ -97,31 +92,21 @@ class AllReduceSGD(Algorithm):
     replicas_are_identical = True
     gather_async: Callable[[str, bytes], Gathered] | None = None
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        settings: AllReduceSettings | None = None,
-        *,
-        seed: int = 0,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
+    def _set_up_worker(self, settings: AllReduceSettings | None, seed: int) -> None:
         self._trainable = self.parameters.parameters
         # All ranks are in the same round, so any difference in learning rates separates the replicas permanently.
-        learning_rate_check = LearningRateCheck(communicator.rank, tolerance=1e-6, patience_steps=1)
-        self._contributions = Contributions(self._trainable, optimizer, learning_rate_check)
+        learning_rate_check = LearningRateCheck(self.communicator.rank, tolerance=1e-6, patience_steps=1)
+        self._contributions = Contributions(self._trainable, self.optimizer, learning_rate_check)
         self._own: list[torch.Tensor | None] = []
         """This rank's own gradients, from when the means replace them in `.grad` until the end of the round."""
         self._compression = (
-            settings.chosen_compression if settings and communicator.size > 1 else Compression()
+            settings.chosen_compression if settings and self.communicator.size > 1 else Compression()
         )
-        self._acts_like_ddp = isinstance(self, EarlyAverage) and communicator.size > 1
+        self._acts_like_ddp = isinstance(self, EarlyAverage) and self.communicator.size > 1
         # Low-rank factors are small, and scripts' stored states hold the bases of a single message.
         overlaps = not (self._acts_like_ddp and self._compression.rank)
         self._buckets = GradientBuckets(
-            communicator,
+            self.communicator,
             self._trainable,
             self._name("gradients"),
             self.stats,
@@ -130,7 +115,7 @@ class AllReduceSGD(Algorithm):
             may_overflow=self.updater.tolerates_non_finite,
             overlaps=overlaps,
         )
-        self._leftovers = LeftoverResiduals(communicator, self._trainable, self._name("residuals"))
+        self._leftovers = LeftoverResiduals(self.communicator, self._trainable, self._name("residuals"))
         self._accumulating = False
         self._loss_divisor = 0  # D of the current step, or 0 if there is none.
         self._round = 0
@@ -147,7 +132,7 @@ class AllReduceSGD(Algorithm):
         if self._acts_like_ddp:
             # The caller has the hooks, because it knows which backward passes only accumulate.
             self._buffers = WatchedBuffers(self.model)
-        elif communicator.size > 1:  # A single rank's gradients are already the mean.
+        elif self.communicator.size > 1:  # A single rank's gradients are already the mean.
             self._hooks = [
                 parameter.register_post_accumulate_grad_hook(
                     lambda _, index=index: self._gradient_ready(index)
@@ -573,10 +558,6 @@ class AllReduceSGD(Algorithm):
     def _sum_of_own(self) -> torch.Tensor:
         """Returns `sum_of` this rank's own gradients, after they have been swapped with the means."""
         return sum_of([own for own in self._own if own is not None] or [torch.zeros(1, device="cpu")])
-
-    @contextmanager
-    def _parameters_averaged(self) -> Iterator[None]:
-        yield  # All workers already hold the same parameters.
 
     @property
     def is_in_flight(self) -> bool:

@@ -120,6 +120,7 @@ class Algorithm(ABC):
         self.number = self._algorithm_group.join()
         """The index of this algorithm among those that this process runs on the communicator."""
         broadcast_differing(communicator, [*model.parameters(), *model.buffers()], "initial")
+        self._set_up_worker(settings, seed)
 
     # -- methods that a training loop calls ------------------------------------------------------------------------
 
@@ -296,11 +297,24 @@ class Algorithm(ABC):
     def _finish(self) -> Waits[None]:
         """Completes all communication. It is a generator that yields wherever it has to wait (see `waiting.py`)."""
 
-    @abstractmethod
-    def _parameters_averaged(self) -> AbstractContextManager[None]:
-        """Temporarily replaces this worker's parameters by the mean over all workers. It is collective."""
-
     # -- methods that an algorithm may override --------------------------------------------------------------------
+
+    def _set_up_worker(self, settings: Any, seed: int) -> None:
+        """Creates the algorithm's own state, at the end of the constructor. It is collective."""
+
+    @contextmanager
+    def _parameters_averaged(self) -> Iterator[None]:
+        """Temporarily replaces this worker's parameters by the mean over all workers. It is collective."""
+        if self.replicas_are_identical:
+            yield
+            return
+        own = self.parameters.new_payload()
+        self.parameters.copy_to(own)
+        self.parameters.copy_from(self.communicator.average(own, self._name("consensus.weights")))
+        try:
+            yield
+        finally:
+            self.parameters.copy_from(own)
 
     def _skip_step(self) -> None:
         """Sends what other ranks wait for in a step for which this rank has no gradient."""

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import Any
 
 import torch
-from torch import nn
-from typing_extensions import Unpack
 
-from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.progress import Progress
 from pushreduce.algorithms.base.waiting import PollSchedule, Wait, Waits
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
@@ -152,15 +151,8 @@ class RoundCounters:
 class LooselyCoupled(Algorithm):
     """An algorithm whose messages do not reach all ranks, so that it exchanges `RoundCounters` beside them."""
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
-        self._counters = RoundCounters(communicator, self.progress, self._name("rounds.tally"))
+    def _set_up_worker(self, settings: Any, seed: int) -> None:
+        self._counters = RoundCounters(self.communicator, self.progress, self._name("rounds.tally"))
 
     def _run_step(self, step: Waits[None], num_samples: int, *, rounds_begun: int) -> None:
         """Runs a step with a gradient and reports it. `rounds_begun` includes this step."""

@@ -24,15 +24,11 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from torch import nn
-from typing_extensions import Unpack
 
-from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.push_sum import PushSum
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
 from pushreduce.algorithms.families.gossip import Gossip
-from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.topology import build_topology
 
 GRAPH_OF_NEIGHBOURS = {
@@ -57,26 +53,17 @@ class DPSGD(Gossip):
         FloatingPointError: from `step` or `finish` on one rank, if it receives weights that are not finite.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        settings: DPSGDSettings | None = None,
-        *,
-        seed: int = 0,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
+    def _set_up_worker(self, settings: DPSGDSettings | None, seed: int) -> None:
+        super()._set_up_worker(settings, seed)
         self.settings = settings = settings or DPSGDSettings()
         self._pushed_round = -1  # The last round whose message has been sent.
         self._c: torch.Tensor | None = None
-        if communicator.size == 1:
+        if self.communicator.size == 1:
             return
         self._push_sum = PushSum(
             self.parameters,
-            communicator,
-            build_topology(GRAPH_OF_NEIGHBOURS[settings.neighbours], communicator.size),
+            self.communicator,
+            build_topology(GRAPH_OF_NEIGHBOURS[settings.neighbours], self.communicator.size),
             wire_dtype="full",
             biased=False,
             num_slot_rounds=settings.num_slot_rounds,

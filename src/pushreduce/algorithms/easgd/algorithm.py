@@ -64,25 +64,16 @@ class AsynchronousEASGD(AsyncAlgorithm):
         ValueError: on all ranks, if the communicator has no remote locks.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        settings: EASGDSettings,
-        *,
-        seed: int = 0,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
+    def _set_up_worker(self, settings: EASGDSettings, seed: int) -> None:
+        super()._set_up_worker(settings, seed)
         self._exchanges = self._new_exchange_loop(self._begin, self._apply)
         self.settings = settings
-        self._alpha = settings.moving_rate / communicator.size
+        self._alpha = settings.moving_rate / self.communicator.size
         self._sent = self.parameters.new_host_payload()  # x_i at the start of a pull
         self._received = self.parameters.new_host_payload()  # e, or the centre after `finish()`
         self.parameters.copy_to(self._received)
-        num_shards = settings.centre_shards or communicator.size
-        self._centre = ShardedVector(communicator, self._received, num_shards)
+        num_shards = settings.centre_shards or self.communicator.size
+        self._centre = ShardedVector(self.communicator, self._received, num_shards)
 
     def _take_step(self, num_samples: int) -> Waits[None]:
         self._local_step(num_samples)

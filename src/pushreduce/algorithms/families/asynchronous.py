@@ -8,8 +8,7 @@ It counts the steps and coordinates `finish()`. An algorithm that runs one excha
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -90,16 +89,6 @@ class AsyncAlgorithm(LooselyCoupled):
         handle.wait()
         counters.end_finish()
         self._steps_begun = 0
-
-    @contextmanager
-    def _parameters_averaged(self) -> Iterator[None]:
-        own = self.parameters.new_payload()
-        self.parameters.copy_to(own)
-        self.parameters.copy_from(self.communicator.average(own, self._name("consensus.weights")))
-        try:
-            yield
-        finally:
-            self.parameters.copy_from(own)
 
     def _state(self) -> dict[str, Any]:
         return {"round": self._num_exchanges}

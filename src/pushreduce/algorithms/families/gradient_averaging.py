@@ -12,13 +12,10 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch import nn
-from typing_extensions import Unpack
 
-from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.control_counters import ControlCounters, check_num_ranks
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
-from pushreduce.communication.interface.communicator import Communicator
 
 
 class GradientAveraging(Algorithm):
@@ -30,17 +27,10 @@ class GradientAveraging(Algorithm):
 
     replicas_are_identical = True
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
-        check_num_ranks(type(self).__name__, communicator.size)
+    def _set_up_worker(self, settings: Any, seed: int) -> None:
+        check_num_ranks(type(self).__name__, self.communicator.size)
         self._round = 0  # The first round that has not been applied.
-        self._learning_rate_check = LearningRateCheck(communicator.rank)
+        self._learning_rate_check = LearningRateCheck(self.communicator.rank)
 
     def _skip_step(self) -> None:
         """Takes part in the round without a gradient, because the other ranks wait for this one."""
@@ -83,10 +73,6 @@ class GradientAveraging(Algorithm):
         device = self.parameters.parameters[0].device.type
         with self._timed("communication_seconds"), torch.autocast(device, enabled=False):
             yield
-
-    @contextmanager
-    def _parameters_averaged(self) -> Iterator[None]:
-        yield  # All workers already hold the same parameters.
 
     def _state(self) -> dict[str, Any]:
         return {"round": self._round}

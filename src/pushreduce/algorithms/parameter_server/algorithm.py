@@ -23,15 +23,11 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch import nn
-from typing_extensions import Unpack
 
-from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.sharded_vector import ShardedVector
 from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
 from pushreduce.algorithms.parameter_server.settings import ParameterServerSettings
-from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.locked_vectors import Change
 
 _UNREACHABLE_STEP = 1 << 40
@@ -52,27 +48,20 @@ class ParameterServer(AsyncAlgorithm):
         FloatingPointError: from `step` or `finish` on one rank, if the servers' parameters are not finite.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        settings: ParameterServerSettings | None = None,
-        *,
-        seed: int = 0,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
+    def _set_up_worker(self, settings: ParameterServerSettings | None, seed: int) -> None:
+        super()._set_up_worker(settings, seed)
         self._exchanges = self._new_exchange_loop(self._begin, self._apply)
         self.settings = settings = settings or ParameterServerSettings()
         self._servers: ShardedVector | None = None
-        if communicator.size == 1:
+        if self.communicator.size == 1:
             return
         self._sent = self.parameters.new_host_payload()  # s
         self._pulled = self.parameters.new_host_payload()  # y after the push in flight
         self._last_pulled = self.parameters.new_host_payload()  # y at the last completed pull
         self.parameters.copy_to(self._last_pulled)
-        self._servers = ShardedVector(communicator, self._last_pulled, settings.servers or communicator.size)
+        self._servers = ShardedVector(
+            self.communicator, self._last_pulled, settings.servers or self.communicator.size
+        )
 
     def _take_step(self, num_samples: int) -> Waits[None]:
         self._local_step(num_samples)

@@ -26,10 +26,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch import nn
-from typing_extensions import Unpack
 
-from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import GradientPayload
 from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage
@@ -42,7 +39,7 @@ from pushreduce.algorithms.pipesgd.payloads import (
     merged_residuals,
 )
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Handle
 from pushreduce.compression.error_feedback import refuse_lost_residuals
 from pushreduce.compression.matrices import matrix_positions
 
@@ -70,19 +67,10 @@ class PipeSGD(GradientAveraging):
     See `Algorithm` for the other arguments.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        settings: PipeSGDSettings | None = None,
-        *,
-        seed: int = 0,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
+    def _set_up_worker(self, settings: PipeSGDSettings | None, seed: int) -> None:
+        super()._set_up_worker(settings, seed)
         self.settings = settings = settings or PipeSGDSettings()
-        is_alone = communicator.size == 1
+        is_alone = self.communicator.size == 1
         self._length = 0 if is_alone else settings.pipeline_steps
         damped_rank = 0 if is_alone else settings.damped_rank or 0
         self._damping = Damping(self.parameters, damped_rank, settings.damped_share, seed)

@@ -34,16 +34,14 @@ from typing import Any
 
 import torch
 from torch import nn
-from typing_extensions import Unpack
 
 from pushreduce import torch_private
-from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions, dense_gradient, own_gradients
 from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage
 from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Handle
 from pushreduce.compression.error_feedback import refuse_lost_residuals
 from pushreduce.compression.matrices import as_gradient_of, matrix_positions
 from pushreduce.compression.power_iteration import PowerIteration
@@ -68,21 +66,12 @@ class PowerSGD(GradientAveraging):
     See `Algorithm` for the other arguments.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        settings: PowerSGDSettings | None = None,
-        *,
-        seed: int = 0,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
+    def _set_up_worker(self, settings: PowerSGDSettings | None, seed: int) -> None:
+        super()._set_up_worker(settings, seed)
         self.settings = settings or PowerSGDSettings()
         self._is_late = self.settings.gradient_rest == "late"
         # No matrix is larger than its factors of full rank, so a single worker compresses nothing.
-        rank = self.settings.matrix_rank if communicator.size > 1 else self.parameters.num_elements
+        rank = self.settings.matrix_rank if self.communicator.size > 1 else self.parameters.num_elements
         self._low_rank = PowerIteration(
             self.parameters.parameters,
             rank,
@@ -94,7 +83,7 @@ class PowerSGD(GradientAveraging):
         indices = {matrix.index for matrix in self._matrices}
         self._uncompressed = [each for i, each in enumerate(self.parameters.parameters) if i not in indices]
         self._in_order = [*self._uncompressed, *(matrix.parameter for matrix in self._matrices)]
-        self._contributions = Contributions(self._in_order, optimizer)
+        self._contributions = Contributions(self._in_order, self.optimizer)
         self._finite_to_send = self.new_finite_check()
         self._in_flight: _InFlight | None = None
 

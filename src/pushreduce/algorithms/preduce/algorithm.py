@@ -23,10 +23,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import torch
-from torch import nn
-from typing_extensions import Unpack
 
-from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.families.asynchronous import AsyncAlgorithm
 from pushreduce.algorithms.preduce.settings import PReduceSettings
@@ -71,34 +68,26 @@ class PReduce(AsyncAlgorithm):
         FloatingPointError: from `step` or `finish` on one rank, if its group's mean is not finite.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        settings: PReduceSettings | None = None,
-        *,
-        seed: int = 0,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
+    def _set_up_worker(self, settings: PReduceSettings | None, seed: int) -> None:
+        super()._set_up_worker(settings, seed)
         self.settings = settings = settings or PReduceSettings()
         self._membership: _Membership | None = None
         # Whether a mean has been applied since the last snapshot. If so, `_mean` holds mean - s.
         self._has_applied = False
         self._forming: FormingGroup | None = None
-        if communicator.size == 1:
+        if self.communicator.size == 1:
             return
-        if settings.group_size > communicator.size:
+        if settings.group_size > self.communicator.size:
             raise ValueError(
-                f"--group-size is {settings.group_size}, and there are {communicator.size} workers: use a smaller group"
+                f"--group-size is {settings.group_size}, and there are {self.communicator.size} workers: "
+                f"use a smaller group"
             )
         self._sent = self.parameters.new_host_payload()  # s
         self._mean = self.parameters.new_host_payload()
-        self._forming = FormingGroup(communicator, settings.group_size)
+        self._forming = FormingGroup(self.communicator, settings.group_size)
         # The ranks that could fill this rank's group may be waiting for it in another algorithm.
         self.trains_alone = True
-        self._vectors: LockedVectors = communicator.open_vectors(self._sent.zero_())
+        self._vectors: LockedVectors = self.communicator.open_vectors(self._sent.zero_())
 
     def _take_step(self, num_samples: int) -> Waits[None]:
         self._local_step(num_samples)

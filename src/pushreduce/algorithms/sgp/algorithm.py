@@ -28,17 +28,13 @@ messages in `finish()`. Methods that may have to wait are generators, so read `y
 from __future__ import annotations
 
 import torch
-from torch import nn
-from typing_extensions import Unpack
 
 from pushreduce import torch_private
-from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.averaged_gradients import AveragedGradients
 from pushreduce.algorithms.components.push_sum import PushSum
 from pushreduce.algorithms.families.gossip import Gossip
 from pushreduce.algorithms.sgp.settings import SGPSettings
-from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.mailbox import Message
 from pushreduce.communication.interface.topology import build_topology
 
@@ -59,32 +55,25 @@ class SGP(Gossip):
         FloatingPointError: from `step` or `finish` on one rank, if weights that it sends or receives are not finite.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        communicator: Communicator,
-        settings: SGPSettings | None = None,
-        *,
-        seed: int = 0,
-        **shared: Unpack[Shared],
-    ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
+    def _set_up_worker(self, settings: SGPSettings | None, seed: int) -> None:
+        super()._set_up_worker(settings, seed)
         self.settings = settings = settings or SGPSettings()
-        if settings.momentum_correction > 0 and not all(g.get("momentum") for g in optimizer.param_groups):
+        if settings.momentum_correction > 0 and not all(
+            g.get("momentum") for g in self.optimizer.param_groups
+        ):
             raise ValueError(
                 "--momentum-correction needs an optimizer with momentum, such as torch.optim.SGD: leave it at 0"
             )
         self._gradients = AveragedGradients(self, self._name("averaged.gradients"))
         self._sending_interval = max(1, settings.tau)
-        if communicator.size == 1:
+        if self.communicator.size == 1:
             return
         self._push_sum = PushSum(
             self.parameters,
-            communicator,
+            self.communicator,
             build_topology(
                 settings.graph,
-                communicator.size,
+                self.communicator.size,
                 num_peers=settings.num_peers,
                 two_peer_rounds=settings.two_peer_rounds,
                 seed=seed,

@@ -41,12 +41,14 @@ def decode(data: bytes) -> Any:
     )
 
 
-def _of_tensor(tensor: torch.Tensor) -> list[Any]:
+def pack_tensor(tensor: torch.Tensor) -> list[Any]:
+    """Converts a tensor to bytes. A pickled tensor would carry its whole storage and load onto the sender's device."""
     dense = tensor.detach().to_dense().cpu().clone(memory_format=torch.contiguous_format)
     return [dense.dtype, list(dense.shape), dense.view(-1).view(torch.uint8).numpy().tobytes()]
 
 
-def _to_tensor(parts: list[Any]) -> torch.Tensor:
+def unpack_tensor(parts: list[Any]) -> torch.Tensor:
+    """Returns the tensor that `pack_tensor` has converted, on the CPU."""
     dtype, shape, data = parts
     if not data:
         return torch.empty(shape, dtype=dtype, device="cpu")
@@ -92,7 +94,7 @@ _EXACT_TYPES: dict[type, tuple[_Convert, _Convert]] = {
     torch.dtype: (str, _to_torch_dtype),
 }
 _BASE_TYPES: dict[type, tuple[_Convert, _Convert]] = {
-    torch.Tensor: (_of_tensor, _to_tensor),
+    torch.Tensor: (pack_tensor, unpack_tensor),
     np.ndarray: (_of_array, _to_array),
     np.generic: (lambda number: _of_array(np.asarray(number)), lambda parts: _to_array(parts)[()]),
     Path: (str, Path),

@@ -9,6 +9,7 @@ import torch
 
 from pushreduce.communication.interface.communicator import dtype_of_sum
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.torch_distributed.codec import pack_tensor, unpack_tensor
 from pushreduce.engine.collectives.coordinator import Coordinator, without_autograd
 
 _LARGE_BYTES = 1 << 18
@@ -41,7 +42,7 @@ def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation:
         with without_autograd():
             mean = communicator.average(tensor.reshape(-1).clone(), "user.mean").view(tensor.shape)
         return mean * communicator.size if operation == "sum" else mean
-    parts = [_unpack(each) for each in coordinator.meet(name, _pack(tensor))]
+    parts = [unpack_tensor(each) for each in coordinator.meet(name, pack_tensor(tensor))]
     result = fold(_COMBINE[operation], [part.to(dtype_of_sum(part.dtype)) for part in parts])
     if operation == "mean":
         result = result / len(parts)
@@ -50,15 +51,15 @@ def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation:
 
 def gather(coordinator: Coordinator, name: str, tensor: torch.Tensor) -> list[torch.Tensor]:
     """Returns every rank's tensor in rank order, on this rank's device. The shapes may differ."""
-    return [_unpack(each).to(tensor.device) for each in coordinator.meet(name, _pack(tensor))]
+    return [unpack_tensor(each).to(tensor.device) for each in coordinator.meet(name, pack_tensor(tensor))]
 
 
 def broadcast(coordinator: Coordinator, name: str, tensor: torch.Tensor, root: int) -> torch.Tensor:
     """Returns a copy of the tensor of rank `root`, on this rank's device."""
     check_root(coordinator, name, root)
-    own = _pack(tensor) if coordinator.communicator.rank == root else None
+    own = pack_tensor(tensor) if coordinator.communicator.rank == root else None
     packed = coordinator.meet(f"{name} of {_describe(tensor)} from rank {root}", own)[root]
-    return _unpack(packed).to(tensor.device)
+    return unpack_tensor(packed).to(tensor.device)
 
 
 def check_root(coordinator: Coordinator, name: str, root: int) -> None:
@@ -66,20 +67,6 @@ def check_root(coordinator: Coordinator, name: str, root: int) -> None:
     size = coordinator.communicator.size
     if not 0 <= root < size:
         raise UsageError(f"{name} names rank {root}, which does not exist: choose one from 0 to {size - 1}")
-
-
-def _pack(tensor: torch.Tensor) -> tuple[torch.dtype, tuple[int, ...], bytes]:
-    """Converts a tensor to bytes. A pickled tensor would carry its whole storage and load onto the sender's device."""
-    dense = tensor.detach().to_dense().cpu().clone(memory_format=torch.contiguous_format)
-    data = dense.view(-1).view(torch.uint8).numpy().tobytes() if dense.numel() > 0 else b""
-    return dense.dtype, tuple(dense.shape), data
-
-
-def _unpack(packed: tuple[torch.dtype, tuple[int, ...], bytes]) -> torch.Tensor:
-    dtype, shape, data = packed
-    if not data:
-        return torch.empty(shape, dtype=dtype, device="cpu")
-    return torch.frombuffer(bytearray(data), dtype=dtype).view(shape).clone()
 
 
 def _describe(tensor: torch.Tensor) -> str:
