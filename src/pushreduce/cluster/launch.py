@@ -23,7 +23,7 @@ from types import FrameType
 
 import psutil
 
-from pushreduce.cluster import hostfile
+from pushreduce.cluster import ALLOW_ROOT, hostfile
 from pushreduce.cluster.horovod_build.toolchain import require_cache
 from pushreduce.cluster.hostfile import Host
 from pushreduce.communication.mpi.startup.mpi_settings import launcher_is_open_mpi
@@ -220,11 +220,7 @@ def why_unreachable(host: Host) -> str | None:
 
 def environment_of_launcher() -> dict[str, str]:
     """Returns this process's environment, with the variables that allow Open MPI to run as root if needed."""
-    environment = dict(os.environ)
-    if os.getuid() == 0:
-        for prefix in ("OMPI", "PRTE"):
-            environment |= {f"{prefix}_ALLOW_RUN_AS_ROOT": "1", f"{prefix}_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-    return environment
+    return os.environ | (ALLOW_ROOT if os.getuid() == 0 else {})
 
 
 class Launcher:

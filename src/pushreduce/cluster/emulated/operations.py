@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 
+from pushreduce.cluster import ALLOW_ROOT
 from pushreduce.cluster.emulated import links, namespaces, plan, secure_shell
 from pushreduce.cluster.emulated.plan import Cluster, UserError
 
@@ -64,11 +65,8 @@ def run(cluster: Cluster, host: str, command: list[str]) -> int:
     Signals are forwarded to the command. However it ends, no process that carries this run's mark is left.
     """
     mark = f"{os.getpid()}.{time.time_ns()}"
-    environment = {**secure_shell.environment(cluster), plan.MARK: mark}
-    # This code always runs as root, which Open MPI refuses unless these variables are set.
-    for family in ("OMPI", "PRTE"):
-        for name in (f"{family}_ALLOW_RUN_AS_ROOT", f"{family}_ALLOW_RUN_AS_ROOT_CONFIRM"):
-            environment.setdefault(name, "1")
+    # This code always runs as root.
+    environment = {**ALLOW_ROOT, **secure_shell.environment(cluster), plan.MARK: mark}
     inside = plan.enter_command(namespaces.holder_pid(cluster, host), command, os.getcwd())
     # On a terminal, the command stays in the foreground process group, so that it can read input and gets Ctrl-C.
     has_terminal = sys.stdin is not None and sys.stdin.isatty()

@@ -11,6 +11,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
+from pushreduce.cluster import ALLOW_ROOT
 from pushreduce.cluster.horovod_build import cuda_toolkit, toolchain, wheel
 from pushreduce.cluster.horovod_build.cuda_toolkit import CudaToolkit
 from pushreduce.cluster.horovod_build.edits import HOROVOD_VERSION, cxx_standard
@@ -195,8 +196,7 @@ def _run_self_test(mpi: MPIInstallation) -> None:
         "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
     }
     if os.getuid() == 0:
-        for family in ("OMPI", "PRTE"):
-            variables[f"{family}_ALLOW_RUN_AS_ROOT"] = variables[f"{family}_ALLOW_RUN_AS_ROOT_CONFIRM"] = "1"
+        variables |= ALLOW_ROOT
     # `timeout` sends SIGTERM, which lets mpirun stop its ranks. The timeout of subprocess would send SIGKILL.
     limit = ["timeout", "--foreground", str(_SELF_TEST_SECONDS)]
     command = [*limit, "mpirun", "-np", "2", sys.executable, "-m", _SELF_TEST]
