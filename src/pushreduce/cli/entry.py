@@ -24,14 +24,12 @@ CLOSED_PIPE = 128 + signal.SIGPIPE
 
 def run(main: Callable[[], object]) -> None:
     """Runs `main` and exits with the code that it returns, or with 0. A closed output pipe causes no traceback."""
-    code: object = 0
     try:
         try:
             with explain_missing_extras():
                 code = main()
         except MissingExtraError as error:
-            print(f"error: {error}", file=sys.stderr)
-            code = BAD_INPUT
+            fail(str(error))
         finally:
             sys.stdout.flush()  # At interpreter exit, a failed flush could not be handled.
             # At exit, the garbage collector would spend a second on the objects that torch has imported.

@@ -16,7 +16,7 @@ import shlex
 import sys
 from pathlib import Path
 
-from pushreduce.cli.entry import fail
+from pushreduce.cli.entry import clean_exit, fail
 from pushreduce.cluster.launch import (
     Launcher,
     mpirun_command,
@@ -27,7 +27,6 @@ from pushreduce.cluster.launch import (
     unreachable,
 )
 from pushreduce.settings.command_line import Parser
-from pushreduce.settings.error_text import in_one_line
 
 
 def build_parser() -> Parser:
@@ -61,13 +60,11 @@ def main() -> None:
     arguments = build_parser().parse_args()
     if not arguments.program:
         fail("no program to start; for example: pushreduce launch -np 4 pushreduce train")
-    try:
+    with clean_exit("error"):
         hosts = read_hosts(arguments.hostfile, arguments.num_ranks)
         num_ranks = number_of_ranks(hosts, arguments.num_ranks)
         is_open_mpi = mpirun_is_open_mpi()
         command = mpirun_command(is_open_mpi, hosts, num_ranks, arguments.program)
-    except (ValueError, OSError) as error:
-        fail(in_one_line(error))
     if arguments.dry_run:
         print(shlex.join(command))
         return
