@@ -16,14 +16,16 @@ import argparse
 import os
 import sys
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 from pushreduce import workloads
 from pushreduce.communication.mpi import connection
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.settings.command_line import Parser
-from pushreduce.settings.section import SettingsError
+from pushreduce.settings import section
+from pushreduce.settings.command_line import Parser, add_options, with_values
+from pushreduce.settings.section import Section, SettingsError
 from pushreduce.training.settings.run import Settings, check, run_settings
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings
@@ -61,29 +63,29 @@ def main() -> None:
     shutdown.shut_down()
 
 
+@dataclass(frozen=True)
+class _Options(Section):
+    budget_seconds: float = 60.0
+    """The time to spend on measuring."""
+    step_seconds: float | None = None
+    """The mean compute time of a step. If it is given, no step is measured."""
+    step_jitter: float | None = None
+    """Its standard deviation relative to the mean. (default: 0)"""
+
+    INTERVALS: ClassVar = {
+        "budget_seconds": f"[{SMALLEST_BUDGET_SECONDS:g}, 1e6]",
+        "step_seconds": "(0, 1e6]",
+        "step_jitter": "[0, 10]",
+    }
+
+
 def build_parser() -> Parser:
     """Returns the argument parser of the command."""
     parser = Parser("pushreduce calibrate", description=__doc__)
     parser.add_argument(
         "--output", type=Path, required=True, metavar="FILE.yaml", help="The cluster file to write."
     )
-    parser.add_argument(
-        "--budget-seconds",
-        type=float,
-        default=60.0,
-        metavar="X",
-        help="The time to spend on measuring. (default: %(default)s)",
-    )
-    given = parser.add_argument_group("Giving the compute time of a step")
-    given.add_argument(
-        "--step-seconds", type=float, metavar="X", help="The mean compute time. No step is measured."
-    )
-    given.add_argument(
-        "--step-jitter",
-        type=float,
-        metavar="X",
-        help="Its standard deviation relative to the mean. (default: 0)",
-    )
+    add_options(parser, _Options())
     measured = parser.add_argument_group(
         "Measuring the compute time of a step, with options of `pushreduce train`"
     )
@@ -105,10 +107,7 @@ def parse(words: list[str]) -> argparse.Namespace:
     arguments = build_parser().parse_or_raise(words)
     if arguments.output.suffix not in (".yaml", ".yml"):
         raise SettingsError(f"--output {arguments.output}: give a name that ends in .yaml")
-    if not SMALLEST_BUDGET_SECONDS <= arguments.budget_seconds <= 1e6:
-        raise SettingsError(
-            f"--budget-seconds is {arguments.budget_seconds}: give {SMALLEST_BUDGET_SECONDS:g} or more"
-        )
+    section.check(with_values(_Options(), vars(arguments)))
     names = ("model", "dataset", "data_dir", "image_size", "num_loader_workers", "batch_size_per_rank")
     chosen = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     if arguments.step_seconds is None:
@@ -123,11 +122,7 @@ def parse(words: list[str]) -> argparse.Namespace:
         raise SettingsError(
             f"--{option} has no effect with --step-seconds, because no step is measured then: remove one"
         )
-    if not 0 < arguments.step_seconds <= 1e6:
-        raise SettingsError(f"--step-seconds is {arguments.step_seconds}: it must lie above 0")
     arguments.step_jitter = arguments.step_jitter or 0.0
-    if not 0 <= arguments.step_jitter <= 10:
-        raise SettingsError(f"--step-jitter is {arguments.step_jitter}: it must lie in [0, 10]")
     return arguments
 
 

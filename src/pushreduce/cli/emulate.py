@@ -30,12 +30,14 @@ import os
 import shutil
 import signal
 import sys
+from dataclasses import dataclass, field
+from typing import Literal
 
 from pushreduce.cli.entry import fail
 from pushreduce.cluster.emulated import delay, links, namespaces, operations, plan, secure_shell
 from pushreduce.cluster.emulated.namespaces import SystemRefusalError
 from pushreduce.cluster.emulated.plan import Cluster, UserError
-from pushreduce.settings.command_line import Parser
+from pushreduce.settings.command_line import Parser, add_options
 
 _MAX_OUTAGE_SECONDS = 86400
 _PROGRAMS = {"ip": "iproute2", "tc": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
@@ -60,6 +62,30 @@ def main() -> None:
         fail(str(error), 1)
 
 
+@dataclass(frozen=True)
+class _UpOptions:
+    hosts: int = 8
+    """The number of hosts."""
+    rate: str = field(default="100mbit", metadata={"metavar": "RATE"})
+    """The bandwidth of each link in each direction, or "unlimited"."""
+    delay: str = field(default="0", metadata={"metavar": "MS"})
+    """The round-trip time between any two hosts."""
+    jitter: str = field(default="0", metadata={"metavar": "MS"})
+    """The most by which a round trip is shorter or longer, at random."""
+    ranks_per_host: int = 1
+    """The slots of each host in the hostfiles."""
+    stretch: float = field(default=1.0, metadata={"metavar": "K"})
+    """Slow down links and emulated steps by this factor, so that one machine keeps up with many hosts."""
+    fair_links: bool = False
+    """Share each link evenly among peers, with small buffers. By default a link has one deep queue."""
+    private_disks: str | None = field(default=None, metadata={"type": os.path.realpath, "metavar": "DIR"})
+    """Give each host its own disk at this path. From outside, the disks are DIR/node0 and so on.
+    They are kept when the cluster is removed.
+    """
+    ssh: Literal["auto", "sshd", "stand-in"] = "auto"
+    """The ssh between hosts. By default it is sshd if that is installed, and a stand-in otherwise."""
+
+
 def build_parser() -> Parser:
     """Returns the argument parser of the command, which has a subparser for each action."""
     parser = Parser("pushreduce emulate", description=__doc__)
@@ -70,62 +96,13 @@ def build_parser() -> Parser:
     )
 
     up_parser = actions.add_parser("up", parents=[named], help="Build a cluster.")
-    up_parser.add_argument(
-        "--hosts", type=int, default=8, metavar="N", help="The number of hosts. (default: %(default)s)"
-    )
-    up_parser.add_argument(
-        "--rate",
-        default="100mbit",
-        help='The bandwidth of each link in each direction, or "unlimited". (default: %(default)s)',
-    )
-    up_parser.add_argument(
-        "--delay", default="0", metavar="MS", help="The round-trip time between any two hosts. (default: 0)"
-    )
-    up_parser.add_argument(
-        "--jitter",
-        default="0",
-        metavar="MS",
-        help="The most by which a round trip is shorter or longer, at random. (default: 0)",
-    )
-    up_parser.add_argument(
-        "--ranks-per-host",
-        type=int,
-        default=1,
-        metavar="N",
-        help="The slots of each host in the hostfiles. (default: %(default)s)",
-    )
+    add_options(up_parser, _UpOptions())
     up_parser.add_argument(
         "--slow-host",
         action="append",
         default=[],
         metavar="HOST:FACTOR",
         help="Make emulated steps on this host take FACTOR times as long. The option may be repeated.",
-    )
-    up_parser.add_argument(
-        "--stretch",
-        type=float,
-        default=1.0,
-        metavar="K",
-        help="Slow down links and emulated steps by this factor, so that one machine keeps up with many hosts. "
-        "(default: 1)",
-    )
-    up_parser.add_argument(
-        "--fair-links",
-        action="store_true",
-        help="Share each link evenly among peers, with small buffers. By default a link has one deep queue.",
-    )
-    up_parser.add_argument(
-        "--private-disks",
-        type=os.path.realpath,
-        metavar="DIRECTORY",
-        help="Give each host its own disk at this path. From outside, the disks are DIRECTORY/node0 and so on. "
-        "They are kept when the cluster is removed.",
-    )
-    up_parser.add_argument(
-        "--ssh",
-        choices=["auto", "sshd", "stand-in"],
-        default="auto",
-        help="The ssh between hosts. By default it is sshd if that is installed, and a stand-in otherwise.",
     )
     up_parser.set_defaults(action=up)
 
@@ -243,12 +220,9 @@ def run(arguments: argparse.Namespace) -> int:
     if not command:
         raise UserError("no command: write `pushreduce emulate run -- COMMAND`")
     cluster = namespaces.find(arguments.name)
-    if not 0 <= arguments.host < cluster.num_hosts:
-        raise UserError(
-            f"--host {arguments.host}: cluster {cluster.name} has hosts 0 to {cluster.num_hosts - 1}"
-        )
+    (host,) = links.chosen_hosts(cluster, [arguments.host])
     namespaces.check_delay_lines(cluster)
-    return operations.run(cluster, cluster.hosts[arguments.host], command)
+    return operations.run(cluster, host, command)
 
 
 def change(arguments: argparse.Namespace) -> int:

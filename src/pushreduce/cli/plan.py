@@ -25,10 +25,10 @@ decide what else is worth a trial.
 from __future__ import annotations
 
 import argparse
-import math
 import sys
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import ClassVar, Literal
 
 from pushreduce.algorithms.auto.candidates import family_of
 from pushreduce.cli.entry import clean_exit
@@ -40,7 +40,8 @@ from pushreduce.communication.simulated.cluster.model import (
     load_cluster_model,
 )
 from pushreduce.compression.setting import compression_named
-from pushreduce.settings.command_line import Parser
+from pushreduce.settings.command_line import Parser, add_options, with_values
+from pushreduce.settings.section import Section, check
 from pushreduce.simulation.accuracy import TOLERANCE, Accuracies
 from pushreduce.simulation.plan_report import parameter_bytes_of, report_plan
 from pushreduce.simulation.planning import BYTES_PER_ELEMENT, rank_counts
@@ -53,6 +54,38 @@ NUM_EQUAL_PARAMETERS = 160
 def milliseconds(text: str) -> float:
     """Reads a time that may end with its unit, such as 50ms."""
     return float(text.lower().removesuffix("ms"))
+
+
+@dataclass(frozen=True)
+class _Options(Section):
+    step_seconds: float | None = None
+    """The compute time of a step. It overrides step_seconds, which the cluster file may then omit."""
+    round_trip_ms: float | None = field(default=None, metadata={"type": milliseconds, "metavar": "MS"})
+    """The round-trip time between two hosts. It overrides that of the cluster file, which may then omit it."""
+    device: str | None = field(default=None, metadata={"choices": tuple(TYPICAL_MACHINES), "metavar": None})
+    """Charge each algorithm's arithmetic at the typical speed of this device. The default is the speed in the
+    cluster file, or else that of a GPU.
+    """
+    backend: Literal["mpi", "torch"] | None = None
+    """The backend that you will train on: mpi under mpirun, or torch under torchrun. The default is that of
+    the cluster file, or else mpi.
+    """
+    max_workers: int = MAX_RANKS
+    """The largest number of ranks to predict."""
+    optimizer: Literal["sgd", "adam", "adamw", "muon"] = "sgd"
+    """The optimizer that you will train with, on which the validated settings depend."""
+    learning_rate: float = 1e-3
+    """The peak learning rate. Adam has other validated settings up to 2.5e-4."""
+    shards: Literal["iid", "dirichlet"] = "iid"
+    """Whether the workers' data are IID, or non-IID with few classes each."""
+    tolerance: float = field(default=TOLERANCE, metadata={"metavar": "POINTS"})
+    """Mark the algorithms that lost more top-1 accuracy than this against all-reduce SGD."""
+    seed: int = 0
+    """The seed of compute times and other random draws."""
+    output: Path = field(default=Path("plan.png"), metadata={"metavar": "FILE"})
+    """The plot to write."""
+
+    INTERVALS: ClassVar = {"learning_rate": "(0, inf)", "tolerance": "[0, 100]", "seed": "[0, inf)"}
 
 
 def build_parser() -> Parser:
@@ -69,84 +102,13 @@ def build_parser() -> Parser:
     size.add_argument("--model", metavar="NAME", help="A torchvision classifier, such as resnet50.")
     size.add_argument("--model-bytes", type=float, metavar="BYTES", help="The total size of the weights.")
     parser.add_argument(
-        "--step-seconds",
-        type=float,
-        metavar="X",
-        help="The compute time of a step. It overrides step_seconds, which the cluster file may then omit.",
-    )
-    parser.add_argument(
-        "--round-trip-ms",
-        type=milliseconds,
-        metavar="MS",
-        help="The round-trip time between two hosts. It overrides that of the cluster file, which may then omit it.",
-    )
-    parser.add_argument(
         "--compression",
         nargs="+",
         default=(),
         metavar="FORMAT",
         help="Also predict the algorithms with these values of the training option, such as 2bit or topk:0.03.",
     )
-    parser.add_argument(
-        "--device",
-        choices=tuple(TYPICAL_MACHINES),
-        help="Charge each algorithm's arithmetic at the typical speed of this device. The default is the speed in the "
-        "cluster file, or else that of a GPU.",
-    )
-    parser.add_argument(
-        "--backend",
-        choices=("mpi", "torch"),
-        help="The backend that you will train on: mpi under mpirun, or torch under torchrun. The default is that of "
-        "the cluster file, or else mpi.",
-    )
-    parser.add_argument(
-        "--max-workers",
-        type=int,
-        default=MAX_RANKS,
-        metavar="N",
-        help="The largest number of ranks to predict. (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--optimizer",
-        choices=("sgd", "adam", "adamw", "muon"),
-        default="sgd",
-        help="The optimizer that you will train with, on which the validated settings depend. (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--learning-rate",
-        type=float,
-        default=1e-3,
-        metavar="X",
-        help="The peak learning rate. Adam has other validated settings up to 2.5e-4. (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--shards",
-        choices=("iid", "dirichlet"),
-        default="iid",
-        help="Whether the workers' data are IID, or non-IID with few classes each. (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--tolerance",
-        type=float,
-        default=TOLERANCE,
-        metavar="POINTS",
-        help="Mark the algorithms that lost more top-1 accuracy than this against all-reduce SGD. "
-        "(default: %(default)s)",
-    )
-    parser.add_argument(
-        "--seed",
-        type=int,
-        default=0,
-        metavar="N",
-        help="The seed of compute times and other random draws. (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--output",
-        type=Path,
-        default=Path("plan.png"),
-        metavar="FILE",
-        help="The plot to write. (default: %(default)s)",
-    )
+    add_options(parser, _Options())
     return parser
 
 
@@ -169,12 +131,7 @@ def plan(arguments: argparse.Namespace) -> None:
         raise ValueError(
             f"--max-workers {arguments.max_workers}: give a number from {possible[0]} to {MAX_RANKS}"
         )
-    if not 0 < arguments.learning_rate < math.inf:
-        raise ValueError(f"--learning-rate {arguments.learning_rate:g}: give a number above 0")
-    if arguments.seed < 0:
-        raise ValueError(f"--seed {arguments.seed}: give 0 or more")
-    if not 0 <= arguments.tolerance <= 100:
-        raise ValueError(f"--tolerance {arguments.tolerance:g}: give points of top-1 accuracy from 0 to 100")
+    check(with_values(_Options(), vars(arguments)))
     if not arguments.output.parent.is_dir():
         raise ValueError(
             f"{arguments.output.parent} is not a directory: create it or choose another --output"

@@ -10,17 +10,16 @@ virtual. Neither MPI nor Horovod is needed.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import sys
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 from pushreduce.cli.entry import fail
-from pushreduce.settings.command_line import Parser, from_word
-from pushreduce.settings.section import SettingsError
+from pushreduce.settings.command_line import Parser, add_options
+from pushreduce.settings.section import Section, SettingsError, check
 from pushreduce.training.settings import command_line
 from pushreduce.training.settings.run import Settings
 from pushreduce.training.settings.training import EmulationSettings
@@ -32,6 +31,21 @@ _DEFAULT_LINK_BITS_PER_SECOND = 10e9
 _DEFAULT_LATENCY_SECONDS = 50e-6
 
 
+@dataclass(frozen=True)
+class _Options(Section):
+    num_workers: int | None = None
+    """The number of ranks. The default is that of the cluster file."""
+    ranks_per_host: int | None = field(default=None, metadata={"metavar": "R"})
+    """The number of ranks that share a host's link. The default is that of the cluster file, or 1."""
+    cluster: Path | None = field(default=None, metadata={"metavar": "FILE"})
+    """A cluster file from `pushreduce calibrate`. It gives the bandwidth, latency and overheads, and the
+    step time unless --emulated-step-seconds does. With --resume, the default is the run's own cluster.
+    Otherwise it has links of 10 Gbit/s, a latency of 50 us and no overheads.
+    """
+
+    INTERVALS: ClassVar = {"num_workers": "[1, inf)", "ranks_per_host": "[1, inf)"}
+
+
 def build_parser() -> Parser:
     """Returns the parser of the options before `--`."""
     parser = Parser(
@@ -39,26 +53,7 @@ def build_parser() -> Parser:
         usage="%(prog)s [--num-workers N] [--ranks-per-host R] [--cluster FILE] -- [TRAINING OPTIONS]",
         description=__doc__,
     )
-    parser.add_argument(
-        "--num-workers",
-        type=_positive,
-        metavar="N",
-        help="The number of ranks. The default is that of the cluster file.",
-    )
-    parser.add_argument(
-        "--ranks-per-host",
-        type=_positive,
-        metavar="R",
-        help="The number of ranks that share a host's link. The default is that of the cluster file, or 1.",
-    )
-    parser.add_argument(
-        "--cluster",
-        type=Path,
-        metavar="FILE",
-        help="A cluster file from `pushreduce calibrate`. It gives the bandwidth, latency and overheads, and the "
-        "step time unless --emulated-step-seconds does. With --resume, the default is the run's own cluster. "
-        "Otherwise it has links of 10 Gbit/s, a latency of 50 us and no overheads.",
-    )
+    add_options(parser, _Options())
     return parser
 
 
@@ -86,7 +81,9 @@ def main(argv: list[str] | None = None) -> None:
 
 def _parse(arguments: list[str]) -> tuple[Settings, ClusterModel]:
     split = arguments.index("--") if "--" in arguments else len(arguments)
-    own, others = build_parser().parse_known_args(arguments[:split])
+    given, others = build_parser().parse_known_args(arguments[:split])
+    own = _Options(**vars(given))
+    check(own)
     if others:
         raise SettingsError(
             f"unknown option {others[0]}: training options come after `--`; see `pushreduce simulate --help`"
@@ -111,14 +108,7 @@ def _parse(arguments: list[str]) -> tuple[Settings, ClusterModel]:
     return settings, model
 
 
-def _positive(text: str) -> int:
-    number: int = from_word(int, text)
-    if number < 1:
-        raise argparse.ArgumentTypeError(f"{number} is less than 1")
-    return number
-
-
-def _cluster_model(own: argparse.Namespace, settings: Settings) -> ClusterModel:
+def _cluster_model(own: _Options, settings: Settings) -> ClusterModel:
     from pushreduce.communication.simulated.cluster.model import ClusterModel, load_cluster_model
 
     if own.cluster is not None:

@@ -10,12 +10,30 @@ delayed or lost. The exit code is 2 if there is no such graph.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from typing import ClassVar
+
 from pushreduce.cli.entry import clean_exit
 from pushreduce.communication.interface.topology import GRAPHS, build_topology
-from pushreduce.settings.command_line import Parser
+from pushreduce.settings.command_line import Parser, add_options, with_values
+from pushreduce.settings.section import Section, check
 from pushreduce.simulation.mixing import consensus_errors, second_singular_value
 
 MAX_SIZE = 4096  # For more ranks, a matrix takes gigabytes and a product takes minutes.
+
+
+@dataclass(frozen=True)
+class _Options(Section):
+    num_peers: int = 1
+    """The number of peers per round of the exponential graph, 1 or 2."""
+    two_peer_rounds: int = 0
+    """The number of initial rounds with 2 peers."""
+    seed: int = 0
+    """The seed of the random graph."""
+    rounds: int | None = None
+    """The number of rounds to show. The default is 2 log2(SIZE) plus --two-peer-rounds."""
+
+    INTERVALS: ClassVar = {"rounds": "[0, inf)"}
 
 
 def build_parser() -> Parser:
@@ -23,33 +41,7 @@ def build_parser() -> Parser:
     parser = Parser("pushreduce topology", description=__doc__, allow_abbrev=True)
     parser.add_argument("graph", metavar="GRAPH", help=f"One of {', '.join(GRAPHS)}.")
     parser.add_argument("size", type=int, metavar="SIZE", help="The number of ranks.")
-    parser.add_argument(
-        "--num-peers",
-        type=int,
-        default=1,
-        metavar="N",
-        help="The number of peers per round of the exponential graph, 1 or 2. (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--two-peer-rounds",
-        type=int,
-        default=0,
-        metavar="N",
-        help="The number of initial rounds with 2 peers. (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--seed",
-        type=int,
-        default=0,
-        metavar="N",
-        help="The seed of the random graph. (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--rounds",
-        type=int,
-        metavar="N",
-        help="The number of rounds to show. The default is 2 log2(SIZE) plus --two-peer-rounds.",
-    )
+    add_options(parser, _Options())
     return parser
 
 
@@ -60,8 +52,7 @@ def main() -> None:
         size = arguments.size
         if size > MAX_SIZE:
             raise ValueError(f"{size} ranks are too many for dense mixing matrices: give at most {MAX_SIZE}")
-        if arguments.rounds is not None and arguments.rounds < 0:
-            raise ValueError(f"--rounds {arguments.rounds}: give 0 or more")
+        check(with_values(_Options(), vars(arguments)))
         topology = build_topology(
             arguments.graph,
             size,

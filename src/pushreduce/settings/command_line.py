@@ -176,6 +176,24 @@ def add_settings(parser: Parser, settings: Any, *, title: str = "", positional: 
             group.add_argument(option(name), default=argparse.SUPPRESS, help=text, **how)
 
 
+def add_options(parser: Parser, defaults: Any) -> None:
+    """Like `add_settings`, but for a command's own options, which no file can set.
+
+    The parsed arguments therefore include the defaults, and there is no `None` or `--no-...` to undo a value. A field's
+    metadata holds further arguments of `add_argument`.
+    """
+    annotations = get_type_hints(type(defaults))
+    for item in fields(defaults):
+        kind, _ = without_none(annotations[item.name])
+        how: dict[str, Any] = {"action": "store_true"} if kind is bool else _how_to_read(kind)
+        how |= {
+            "default": getattr(defaults, item.name),
+            **item.metadata,
+            "help": help_of(defaults, item.name),
+        }
+        parser.add_argument(option(item.name), **how)
+
+
 def _how_to_read(annotation: Any) -> dict[str, Any]:
     """Returns the arguments of `add_argument` for a field of this type."""
     inner, _ = without_none(annotation)
