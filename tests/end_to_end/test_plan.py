@@ -35,7 +35,7 @@ EXAMPLE = ROOT / "hostfiles" / "ten_gigabit.yaml"
         ("--cluster {example} --model-bytes 1e6 --output no/plan.png", ["no is not a directory"]),
         ("--cluster {example} --model-bytes 1e6 --output plan.pdf", ["plan.pdf", ".png"]),
         ("--cluster {example} --model-bytes 1e6 --compression 3bit", ["--compression is '3bit'", "2bit"]),
-        ("--cluster {example} --model-bytes 1e6 --seed -1", ["--seed -1", "0 or more"]),
+        ("--cluster {example} --model-bytes 1e6 --seed -1", ["--seed is -1", "[0, inf)"]),
     ],
 )
 def test_mistakes(arguments: str, words: list[str], tmp_path: Path, monkeypatch, capfd) -> None:

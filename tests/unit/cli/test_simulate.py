@@ -64,7 +64,7 @@ BAD_INPUT = {
     "without the two dashes": ("--num-workers 2 --algorithm sgp", ("--algorithm", "after `--`")),
     "no-number": ("", ["--num-workers", "--cluster"]),
     "number": ("--num-workers many", ["--num-workers", "whole number", "many"]),
-    "no workers": ("--num-workers 0", ["--num-workers", "less than 1"]),
+    "no workers": ("--num-workers 0", ["--num-workers is 0", "[1, inf)"]),
     "unknown": ("--workers 3", ["--workers"]),
     "hosts": ("--num-workers 6 --ranks-per-host 4", ["6 ranks", "hosts of 4"]),
     "no-cluster": ("--cluster nowhere.yaml", ["nowhere.yaml"]),
