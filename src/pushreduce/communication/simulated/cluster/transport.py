@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from pushreduce.communication.simulated.cluster.model import ClusterModel
-from pushreduce.communication.simulated.cluster.network import Network
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.communication.simulated.scheduler import Scheduler
 
@@ -44,12 +43,22 @@ def simulated_cluster(
 
 
 class ClusterTransport:
-    """The `Transport` of one run on the cluster that `model` describes."""
+    """The `Transport` of one run on the cluster that `model` describes.
+
+    Whenever Horovod's background thread is idle, it negotiates everything that all ranks have posted, fuses operations
+    of the same kind, and runs the results one after another.
+
+    A ring all-reduce is modelled as one flow from each host to the next, with all bytes that cross that link, followed
+    by the remaining time of a ring on idle links. Rings and messages therefore slow each other down. The model is
+    optimistic if a ring is delayed at several hosts in turn, because a real ring would then finish later than its
+    slowest flow.
+    """
 
     def __init__(self, model: ClusterModel, scheduler: Scheduler) -> None:
         self._model, self._scheduler = model, scheduler
         self._network = model.new_network(model.num_ranks, lambda: scheduler.now, scheduler.at)
-        self._horovod = _HorovodQueue(model, self._network, scheduler)
+        self._posted: list[_Operation] = []
+        self._negotiated: list[_Operation] = []  # The first one is running.
 
     def collective(
         self,
@@ -60,77 +69,43 @@ class ClusterTransport:
         show_end: Callable[[int], None],
     ) -> None:
         """Charges a broadcast like an all-reduce, and a call that bypasses Horovod like one without negotiation."""
-        scheduler = self._scheduler
-        show_all = partial(_show_end_to_all, scheduler, len(members), show_end)
+
+        def show_all() -> None:
+            for member in range(len(members)):  # The scheduler runs these in random order.
+                self._after(0.0, partial(show_end, member))
+
         if len(members) == 1:  # A single rank only copies.
-            scheduler.at(scheduler.now, show_all)
+            self._after(0.0, show_all)
         elif horovod_kind is not None and not horovod_kind.startswith(_HOROVODS_KINDS):
             self._send_directly(members, num_bytes, show_all)
         elif horovod_kind is not None:
-            self._horovod.add(_Operation(members, horovod_kind, num_bytes, [show_all]))
+            self._posted.append(_Operation(members, horovod_kind, num_bytes, [show_all]))
+            # Negotiate in a separate event, so that it includes everything that this rank posts at the same instant.
+            self._after(0.0, self._negotiate)
         else:
-            costs = _costs(self._model, members, num_bytes)
-            scheduler.at(scheduler.now + costs.message_seconds, show_all)
+            self._after(self._seen_by(members).average_message_seconds(num_bytes, len(members)), show_all)
 
     def _send_directly(self, members: Sequence[int], num_bytes: int, done: Callable[[], None]) -> None:
         """Runs a stage of a compressed average, which loads each link like an all-reduce of `num_bytes`."""
-        model, scheduler, size = _seen_by(self._model, members), self._scheduler, len(members)
+        model, size = self._seen_by(members), len(members)
         sent_bytes = 2 * (size - 1) / size * num_bytes
         seconds = model.direct_seconds(sent_bytes, size) + model.direct_latency_seconds(2, size) / 2
-        hosts = sorted({self._model.host_of(rank) for rank in members})
-        link_bytes = model.direct_link_bytes(sent_bytes, size)
-        _run_flows(model, self._network, scheduler, _Costs(seconds, hosts, link_bytes), done)
+        self._run_flows(self._hosts_of(members), model.direct_link_bytes(sent_bytes, size), seconds, done)
 
     def put(self, source: int, target: int, num_bytes: int, on_arrival: Callable[[], None]) -> None:
         """Charges the put's overhead, followed by a transfer and a flush if the ranks are on different hosts."""
-        model, scheduler = self._model, self._scheduler
+        model = self._model
         hosts = model.host_of(source), model.host_of(target)
-        handed_over = scheduler.now + model.hand_over_seconds(num_bytes)
-
-        def flush() -> None:
-            scheduler.at(scheduler.now + model.flush_seconds, on_arrival)
-
-        landed = on_arrival if hosts[0] == hosts[1] else flush
-        scheduler.at(handed_over, partial(self._network.transfer, *hosts, num_bytes, landed))
+        landed = on_arrival if hosts[0] == hosts[1] else partial(self._after, model.flush_seconds, on_arrival)
+        self._after(
+            model.hand_over_seconds(num_bytes), partial(self._network.transfer, *hosts, num_bytes, landed)
+        )
 
     def put_counter(self, source: int, target: int, on_arrival: Callable[[], None]) -> None:
         """Charges one latency if the ranks are on different hosts."""
         is_remote = self._model.host_of(source) != self._model.host_of(target)
         latency = self._model.latency_seconds if is_remote else 0.0
-        self._scheduler.at(self._scheduler.now + latency, on_arrival)
-
-
-@dataclass
-class _Operation:
-    """An operation that all of its members have posted to Horovod."""
-
-    members: Sequence[int]
-    kind: str
-    num_bytes: int
-    show_ends: list[Callable[[], None]]
-
-
-class _HorovodQueue:
-    """A model of Horovod's background thread.
-
-    Whenever the thread is idle, it negotiates everything that all ranks have posted, fuses operations of the same kind,
-    and runs the results one after another.
-
-    A ring all-reduce is modelled as one flow from each host to the next, with all bytes that cross that link, followed
-    by the remaining time of a ring on idle links. Rings and messages therefore slow each other down. The model is
-    optimistic if a ring is delayed at several hosts in turn, because a real ring would then finish later than its
-    slowest flow.
-    """
-
-    def __init__(self, model: ClusterModel, network: Network, scheduler: Scheduler) -> None:
-        self._model, self._network, self._scheduler = model, network, scheduler
-        self._posted: list[_Operation] = []
-        self._negotiated: list[_Operation] = []  # The first one is running.
-
-    def add(self, operation: _Operation) -> None:
-        self._posted.append(operation)
-        # Negotiate in a separate event, so that it includes everything that this rank posts at the same instant.
-        self._scheduler.at(self._scheduler.now, self._negotiate)
+        self._after(latency, on_arrival)
 
     def _negotiate(self) -> None:
         if self._negotiated or not self._posted:
@@ -145,15 +120,21 @@ class _HorovodQueue:
                 fused[key] = operation
         self._negotiated, self._posted = list(fused.values()), []
         seconds = max(
-            _seen_by(self._model, each.members).negotiation_seconds(len(each.members))
-            for each in self._negotiated
+            self._seen_by(each.members).negotiation_seconds(len(each.members)) for each in self._negotiated
         )
-        self._scheduler.at(self._scheduler.now + seconds, self._begin)
+        self._after(seconds, self._begin)
 
     def _begin(self) -> None:
-        operation = self._negotiated[0]
-        costs = _costs(self._model, operation.members, operation.num_bytes)
-        _run_flows(self._model, self._network, self._scheduler, costs, self._end)
+        """Runs the first of the negotiated operations."""
+        members, num_bytes = self._negotiated[0].members, self._negotiated[0].num_bytes
+        model, hosts = self._seen_by(members), self._hosts_of(members)
+        ring_size = len(hosts) if model.averages_hosts_first else len(members)
+        num_full, rest = divmod(num_bytes, model.segment_bytes)
+        ring_bytes = rest if rest >= model.ring_from_bytes else 0
+        if model.segment_bytes >= model.ring_from_bytes:
+            ring_bytes += num_full * model.segment_bytes
+        link_bytes = 2 * (ring_size - 1) / ring_size * ring_bytes if len(hosts) > 1 else 0.0
+        self._run_flows(hosts, link_bytes, model.average_message_seconds(num_bytes, len(members)), self._end)
 
     def _end(self) -> None:
         for show_all in self._negotiated.pop(0).show_ends:
@@ -163,58 +144,43 @@ class _HorovodQueue:
         else:
             self._negotiate()
 
+    def _run_flows(
+        self, hosts: list[int], link_bytes: float, seconds: float, done: Callable[[], None]
+    ) -> None:
+        """Sends a flow of `link_bytes` from each host to the next, and calls `done` after them and the rest of
+        `seconds`, which is the operation's time on idle links without Horovod's negotiation.
+        """
+        if not link_bytes:
+            self._after(seconds, done)
+            return
+        link_seconds = self._model.latency_seconds + 8 * link_bytes / self._model.link_bits_per_second
+        num_flows = len(hosts)
 
-def _run_flows(
-    model: ClusterModel, network: Network, scheduler: Scheduler, costs: _Costs, done: Callable[[], None]
-) -> None:
-    """Sends one flow from each host to the next, and calls `done` after them and the rest of the time on idle links."""
-    if not costs.link_bytes:
-        scheduler.at(scheduler.now + costs.message_seconds, done)
-        return
-    link_seconds = model.latency_seconds + 8 * costs.link_bytes / model.link_bits_per_second
-    num_flows = len(costs.hosts)
+        def arrived() -> None:
+            nonlocal num_flows
+            num_flows -= 1
+            if not num_flows:
+                self._after(max(0.0, seconds - link_seconds), done)
 
-    def arrived() -> None:
-        nonlocal num_flows
-        num_flows -= 1
-        if not num_flows:
-            scheduler.at(scheduler.now + max(0.0, costs.message_seconds - link_seconds), done)
+        for source, target in zip(hosts, [*hosts[1:], hosts[0]], strict=True):
+            self._network.transfer(source, target, link_bytes, arrived)
 
-    for source, target in zip(costs.hosts, [*costs.hosts[1:], costs.hosts[0]], strict=True):
-        network.transfer(source, target, costs.link_bytes, arrived)
+    def _seen_by(self, members: Sequence[int]) -> ClusterModel:
+        """Returns the cluster of `members`. If they are host leaders, each has a link to itself."""
+        return self._model.leaders() if len(self._hosts_of(members)) == len(members) else self._model
 
+    def _hosts_of(self, members: Sequence[int]) -> list[int]:
+        return sorted({self._model.host_of(rank) for rank in members})
 
-def _show_end_to_all(scheduler: Scheduler, size: int, show_end: Callable[[int], None]) -> None:
-    for member in range(size):  # The scheduler runs these in random order.
-        scheduler.at(scheduler.now, partial(show_end, member))
-
-
-@dataclass(frozen=True)
-class _Costs:
-    """The costs of a collective operation between two or more ranks."""
-
-    message_seconds: float
-    """The time on idle links, without Horovod's negotiation."""
-    hosts: Sequence[int]
-    link_bytes: float
-    """The bytes that each of `hosts` sends to the next, if the operation uses a ring."""
+    def _after(self, seconds: float, action: Callable[[], None]) -> None:
+        self._scheduler.at(self._scheduler.now + seconds, action)
 
 
-def _seen_by(model: ClusterModel, members: Sequence[int]) -> ClusterModel:
-    """Returns the cluster of `members`. If they are host leaders, each has a link to itself."""
-    return model.leaders() if len({model.host_of(rank) for rank in members}) == len(members) else model
+@dataclass
+class _Operation:
+    """An operation that all of its members have posted to Horovod."""
 
-
-def _costs(model: ClusterModel, members: Sequence[int], num_bytes: int) -> _Costs:
-    size, hosts = len(members), sorted({model.host_of(rank) for rank in members})
-    model = _seen_by(model, members)
-    ring_size = len(hosts) if model.averages_hosts_first else size
-    num_full, rest = divmod(num_bytes, model.segment_bytes)
-    ring_bytes = rest if rest >= model.ring_from_bytes else 0
-    if model.segment_bytes >= model.ring_from_bytes:
-        ring_bytes += num_full * model.segment_bytes
-    return _Costs(
-        model.average_message_seconds(num_bytes, size),
-        hosts,
-        2 * (ring_size - 1) / ring_size * ring_bytes if len(hosts) > 1 else 0.0,
-    )
+    members: Sequence[int]
+    kind: str
+    num_bytes: int
+    show_ends: list[Callable[[], None]]
