@@ -20,6 +20,7 @@ would not work. A slot skips the rounds in which its place has no sender.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -30,6 +31,7 @@ from pushreduce.communication.interface.topology import Topology
 
 Bytes = NDArray[np.uint8]
 
+ALIGNMENT_BYTES = 64
 HEADER_BYTES = 64
 TRAILER_BYTES = 64
 _MAGIC = 0x5055534852454455  # marks both ends of a message, together with its round
@@ -39,6 +41,13 @@ _HEADER = np.dtype([("magic", "<i8"), ("round", "<i8"), ("source", "<i8"), ("wei
 def num_message_bytes(num_payload_bytes: int) -> int:
     """Returns the size of a whole message. It is a multiple of 64 bytes, so payloads are aligned like torch tensors."""
     return HEADER_BYTES + -(-num_payload_bytes // 64) * 64 + TRAILER_BYTES
+
+
+def aligned(num_bytes: int) -> Bytes:
+    """Allocates a zeroed message buffer with the same alignment as the slots."""
+    memory = np.zeros(num_bytes + ALIGNMENT_BYTES, np.uint8)
+    start = -memory.ctypes.data % ALIGNMENT_BYTES
+    return memory[start : start + num_bytes]
 
 
 class MailboxError(RuntimeError):
@@ -99,6 +108,8 @@ class Mailbox(ABC):
         self._own_round = -1
         self._outgoing: Bytes | None = None
         self._outgoing_to: tuple[int, tuple[int, ...]] = -1, ()
+        self._num_buffers = 0
+        self._free_buffers: deque[Bytes] = deque()  # A subclass appends each send buffer that has been sent.
         self._open = True
         self.before_free: Callable[[], object] = lambda: None
         """Stops another thread that uses this mailbox. A backend also frees the mailbox when it shuts down."""
@@ -159,6 +170,18 @@ class Mailbox(ABC):
             return True  # The slot has never been used.
         return self._read_granted(to, round_number % self.num_slot_rounds) >= round_number + 1
 
+    def _take_buffer(self, slots: list[tuple[int, tuple[int, int]]]) -> Bytes:
+        """Waits for a buffer that no transfer is reading, and returns it as uint8 [num_message_bytes]."""
+        if not self._free_buffers:
+            if self._num_buffers < self.num_slot_rounds:
+                self._num_buffers += 1
+                return aligned(self.num_message_bytes)
+            self._wait_for_transfers(lambda: bool(self._free_buffers))
+        return self._free_buffers.popleft()
+
+    def _wait_for_transfers(self, predicate: Callable[[], bool]) -> None:
+        self._wait_until(predicate, float("inf"))
+
     # -- receiving -------------------------------------------------------------------------------------------------
 
     def receive(self, own_round: int, apply: Apply) -> None:
@@ -217,6 +240,7 @@ class Mailbox(ABC):
             self.before_free()
             self._open = False
             self._free()
+            self._free_buffers.clear()  # Release them even if this object stays referenced.
 
     def _check_open(self) -> None:
         if not self._open:
@@ -270,10 +294,6 @@ class Mailbox(ABC):
     @abstractmethod
     def _slot_memory(self, s: int, p: int) -> Bytes:
         """Returns one of this rank's slots, as uint8 [num_message_bytes]."""
-
-    @abstractmethod
-    def _take_buffer(self, slots: list[tuple[int, tuple[int, int]]]) -> Bytes:
-        """Waits for a buffer that no transfer is reading, and returns it as uint8 [num_message_bytes]."""
 
     @abstractmethod
     def _put(self, buffer: Bytes, round_number: int, slots: list[tuple[int, tuple[int, int]]]) -> None:

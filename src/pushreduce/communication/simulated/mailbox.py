@@ -68,20 +68,12 @@ class SimulatedMailbox(Mailbox):
         self._applied = np.full(shape, -1)  # the last round whose payload was delivered
         self._grants_in_flight: defaultdict[tuple[int, int], deque[int]] = defaultdict(deque)
         self._skips: list[tuple[int, int, tuple[int, int]]] = []  # (round, to, slot), awaiting a grant
-        # Use as many buffers as real ranks have, so that `outgoing` blocks at the same point.
-        self._buffers: list[Bytes] = [
-            np.zeros(self.num_message_bytes, np.uint8) for _ in range(num_slot_rounds)
-        ]
 
     def connect(self, mailboxes: Mapping[int, SimulatedMailbox]) -> None:
         """Connects this mailbox to those of all ranks, which are given by rank."""
         self._mailboxes = mailboxes
 
     # -- sending ---------------------------------------------------------------------------------------------------
-
-    def _take_buffer(self, slots: list[tuple[int, tuple[int, int]]]) -> Bytes:
-        self._wait_until(lambda: bool(self._buffers), float("inf"))
-        return self._buffers.pop()
 
     def _put(self, buffer: Bytes, round_number: int, slots: list[tuple[int, tuple[int, int]]]) -> None:
         snapshot = buffer.copy()
@@ -94,7 +86,7 @@ class SimulatedMailbox(Mailbox):
             land = partial(self._land, buffer, snapshot, in_flight, round_number, to, slot)
             self._transport_put(self.rank, to, self.num_message_bytes, land)
         if not slots:
-            self._buffers.append(buffer)
+            self._free_buffers.append(buffer)
 
     def _land(
         self,
@@ -113,7 +105,7 @@ class SimulatedMailbox(Mailbox):
         self._publish(round_number + 1, to, slot)
         in_flight.remove(to)
         if not in_flight:
-            self._buffers.append(buffer)
+            self._free_buffers.append(buffer)
 
     def _publish_empty(self, round_number: int, to: int, slot: tuple[int, int]) -> None:
         self._skips.append((round_number, to, slot))

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import threading
-from collections import deque
 from functools import partial
 from typing import Any
 
@@ -17,7 +16,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from pushreduce.communication.interface.mailbox import Bytes, Mailbox
+from pushreduce.communication.interface.mailbox import Bytes, Mailbox, aligned
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed import links
@@ -45,14 +44,14 @@ class PointToPointMailbox(Mailbox):
         )
         assert topology.size == ranks.size
         self._ranks = ranks.Dup()
-        self._slots = self._allocate(num_slot_rounds, self.num_places)
+        shape = (num_slot_rounds, self.num_places, self.num_message_bytes)
+        self._slots = aligned(math.prod(shape)).reshape(shape)
         self._arrived = np.zeros((num_slot_rounds, self.num_places), np.int64)
         self._granted = np.zeros((ranks.size, num_slot_rounds), np.int64)
         self._lock = threading.Lock()
         self._offered: dict[tuple[int, int, int], Any] = {}  # gloo's posted receives, by sender and slot
         self._skipped: list[tuple[int, int, tuple[int, int]]] = []  # empty messages without a grant
-        self._num_buffers = self._num_first_rounds_offered = 0
-        self._free_buffers: deque[Bytes] = deque()
+        self._num_first_rounds_offered = 0
         self._receives = links.Waiters(self._arrived.size)
         self._sends = links.Waiters(num_slot_rounds)
         self._ranks.listen(self._handle_message)
@@ -60,18 +59,7 @@ class PointToPointMailbox(Mailbox):
         ranks.barrier()  # No rank may send before all of them can receive.
         shutdown.before_shut_down(self.free)
 
-    def _allocate(self, *shape: int) -> Bytes:
-        """Returns zeroed memory for messages. torch aligns it to 64 bytes."""
-        return torch.zeros((*shape, self.num_message_bytes), dtype=torch.uint8, device="cpu").numpy()
-
     # -- sending ---------------------------------------------------------------------------------------------------
-
-    def _take_buffer(self, slots: _Slots) -> Bytes:
-        if not self._free_buffers and self._num_buffers < self.num_slot_rounds:
-            self._num_buffers += 1
-            return self._allocate()
-        self._wait_until(lambda: bool(self._free_buffers), math.inf)
-        return self._free_buffers.popleft()
 
     def _put(self, buffer: Bytes, round_number: int, slots: _Slots) -> None:
         self._offer_unused_slots()
@@ -165,6 +153,5 @@ class PointToPointMailbox(Mailbox):
         self._ranks.barrier()  # After this, no rank needs the connections.
         self._ranks.Free()
         self._offered.clear()
-        self._free_buffers.clear()
         self._outgoing = None
         del self._group, self._slots

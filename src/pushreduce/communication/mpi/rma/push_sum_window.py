@@ -1,6 +1,6 @@
 """The PushSum mailbox over one-sided MPI. A message costs the receiver's main thread nothing until it is applied.
 
-This module has the main thread's part: the send buffers and the synchronisation between ranks. `interface/mailbox.py`
+This module has the main thread's part: starting the puts and synchronising the ranks. `interface/mailbox.py`
 assigns slots, `window_memory.py` lays them out, `publisher.py` flushes and publishes messages, and `checks.py`
 tests the MPI library. If all ranks are on one host, a message is written directly into its slot and published at once,
 without a send buffer, put or flush.
@@ -14,7 +14,7 @@ keeps the helper thread from publishing.
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections.abc import Callable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,7 +23,7 @@ from pushreduce.communication.interface.mailbox import Bytes, Mailbox, MailboxEr
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma.publisher import PendingCounter, Publisher, Put
-from pushreduce.communication.mpi.rma.window_memory import WindowMemory, aligned
+from pushreduce.communication.mpi.rma.window_memory import WindowMemory
 
 _Slots = list[tuple[int, tuple[int, int]]]
 
@@ -74,8 +74,6 @@ class PushSumWindow(Mailbox):
             self._communicator.Free()
             raise
         self._clear()
-        self._num_buffers = 0
-        self._free_buffers: deque[Bytes] = deque()
         self._publisher = Publisher(self._memory, self._is_granted, self._free_buffers.append)
 
     @property
@@ -103,18 +101,15 @@ class PushSumWindow(Mailbox):
     def _take_buffer(self, slots: _Slots) -> Bytes:
         if self._memory.is_shared and slots:
             return self._memory.slot_at(*slots[0])
-        if not self._free_buffers:
-            if self._num_buffers < self.num_slot_rounds:
-                self._num_buffers += 1
-                return aligned(self.num_message_bytes)
+        return super()._take_buffer(slots)
 
-            def is_free() -> bool:
-                self._check_failure()
-                self._communicator.Iprobe()  # Let MPI progress the messages that hold the buffers.
-                return bool(self._free_buffers)
+    def _wait_for_transfers(self, predicate: Callable[[], bool]) -> None:
+        def poll() -> bool:
+            self._check_failure()
+            self._communicator.Iprobe()  # Let MPI progress this rank's messages and other ranks' flushes.
+            return predicate()
 
-            self._wait_until(is_free, math.inf)
-        return self._free_buffers.popleft()
+        self._wait_until(poll, math.inf)
 
     def _put(self, buffer: Bytes, round_number: int, slots: _Slots) -> None:
         self._check_failure()
@@ -159,7 +154,6 @@ class PushSumWindow(Mailbox):
         self._publisher.close()
         self._outgoing = None  # It may be a view of the window.
         self._memory.free()
-        self._free_buffers.clear()  # Release them even if this object stays referenced.
         self._communicator.Free()
 
     def _quiesce(self) -> None:
@@ -168,23 +162,17 @@ class PushSumWindow(Mailbox):
         The order matters, because other ranks may need this rank's pending empty messages to reach the barrier. An
         empty message that is still pending afterwards, because the program ends early, is never sent.
         """
-        self._complete(self._communicator.Ibarrier())
-
-        def is_idle() -> bool:
-            self._check_failure()
-            self._communicator.Iprobe()  # Let MPI progress, because another rank may be flushing.
-            return self._publisher.is_idle()
-
-        self._wait_until(is_idle, math.inf)
+        self._barrier()
+        self._wait_for_transfers(self._publisher.is_idle)
 
     def _clear(self) -> None:
         """Clears all counters and slots on all ranks. It is collective, and this rank may have nothing in flight."""
-        self._complete(self._communicator.Ibarrier())  # After this, no rank has anything in flight.
+        self._barrier()  # After this, no rank has anything in flight.
         self._memory.clear()
-        self._complete(self._communicator.Ibarrier())
+        self._barrier()
 
-    def _complete(self, request: MPI.Request) -> None:
-        self._wait_until(request.Test, math.inf)
+    def _barrier(self) -> None:
+        self._wait_until(self._communicator.Ibarrier().Test, math.inf)
 
     def _check_failure(self) -> None:
         if self._publisher.failure is not None:

@@ -18,11 +18,10 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
-from pushreduce.communication.interface.mailbox import HEADER_BYTES, TRAILER_BYTES, Bytes
+from pushreduce.communication.interface.mailbox import ALIGNMENT_BYTES, HEADER_BYTES, TRAILER_BYTES, Bytes
 from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma.windows import make_windows
 
-_ALIGNMENT_BYTES = 64
 _COUNTER = MPI.INT64_T
 _MIN_PART_BYTES, _MAX_PARTS = 65536, 64
 
@@ -57,13 +56,13 @@ class WindowMemory:
         num_slots = num_slot_rounds * num_places
         self._slots, self._counters, self.is_shared = make_windows(
             communicator,
-            num_slots * num_message_bytes + _ALIGNMENT_BYTES,
+            num_slots * num_message_bytes + ALIGNMENT_BYTES,
             num_slots + communicator.size * num_slot_rounds,
             shared=shared,
         )
         # MPI aligns only to 8 or 16 bytes, so the offset differs between ranks.
         memory = np.asarray(self._slots.tomemory())
-        start = -memory.ctypes.data % _ALIGNMENT_BYTES
+        start = -memory.ctypes.data % ALIGNMENT_BYTES
         self._starts = np.empty(communicator.size, np.int64)
         communicator.Allgather(np.array([start], np.int64), self._starts)
         self._memory = self._slots_in(memory, communicator.rank)
@@ -131,7 +130,7 @@ class WindowMemory:
             self._set_ranges([slice(0, num_bytes), slice(end - num_bytes, end)])
 
     def _set_ranges(self, ranges: list[slice]) -> None:
-        least = -(-self._num_message_bytes // (_MAX_PARTS * _ALIGNMENT_BYTES)) * _ALIGNMENT_BYTES
+        least = -(-self._num_message_bytes // (_MAX_PARTS * ALIGNMENT_BYTES)) * ALIGNMENT_BYTES
         step = max(_MIN_PART_BYTES, least)
         self.parts = [
             slice(start, min(start + step, each.stop))
@@ -190,10 +189,3 @@ class WindowMemory:
         for window in (self._counters, self._slots):
             window.Unlock_all()
             window.Free()
-
-
-def aligned(num_bytes: int) -> Bytes:
-    """Allocates a zeroed message buffer with the same alignment as the slots."""
-    memory = np.zeros(num_bytes + _ALIGNMENT_BYTES, np.uint8)
-    start = -memory.ctypes.data % _ALIGNMENT_BYTES
-    return memory[start : start + num_bytes]
