@@ -13,6 +13,7 @@ import math
 import mmap
 import os
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -36,31 +37,18 @@ def make_windows(
     in_host = communicator.Split_type(MPI.COMM_TYPE_SHARED, key=communicator.rank)
     num_ranks_here = in_host.size
     in_host.Free()
-    if problem := _first_problem(communicator, _check_space(num_ranks_here, num_bytes + 8 * num_counters)):
-        raise OutOfWindowMemoryError(problem)
-    is_shared = shared and num_ranks_here == communicator.size  # All ranks get the same result.
-    if is_shared:
-        windows, problem = _try_windows(communicator, sizes, MPI.Win.Allocate_shared)
-        is_shared = not problem
-    if not is_shared:
-        windows, problem = _try_windows(communicator, sizes, MPI.Win.Allocate)
-    if problem:
-        raise ValueError(problem)
-    _commit_or_raise(communicator, num_ranks_here, windows)
-    return windows[0], windows[1], is_shared
-
-
-def _commit_or_raise(communicator: MPI.Intracomm, num_ranks_here: int, windows: Sequence[MPI.Win]) -> None:
-    """Commits the windows' memory now, because the system may have promised the same memory to other processes.
-
-    It raises OutOfWindowMemoryError on all ranks if that fails on any of them.
-    """
+    _agree(communicator, _check_space(num_ranks_here, num_bytes + 8 * num_counters), OutOfWindowMemoryError)
+    windows: list[MPI.Win] = []
+    if shared and num_ranks_here == communicator.size:  # All ranks get the same result.
+        with suppress(ValueError):  # Ordinary windows may still work.
+            windows = _allocate(communicator, sizes, MPI.Win.Allocate_shared)
+    is_shared = bool(windows)
+    windows = windows or _allocate(communicator, sizes, MPI.Win.Allocate)
+    # Commit the memory now, because the system may have promised the same memory to other processes.
     is_committed = num_ranks_here == 1 or all(map(_commit_pages, windows))
     problem = "" if is_committed else _no_space_message("part of it is already promised to other processes")
-    if problem := _first_problem(communicator, problem):
-        for window in windows:
-            window.Free()
-        raise OutOfWindowMemoryError(problem)
+    _agree(communicator, problem, OutOfWindowMemoryError, windows)
+    return windows[0], windows[1], is_shared
 
 
 def _commit_pages(window: MPI.Win) -> bool:
@@ -73,11 +61,11 @@ def _commit_pages(window: MPI.Win) -> bool:
     return result == 0 or ctypes.get_errno() not in (errno.EFAULT, errno.ENOMEM)
 
 
-def _try_windows(
+def _allocate(
     communicator: MPI.Intracomm, sizes: Iterable[tuple[int, int]], make: Callable[..., MPI.Win]
-) -> tuple[list[MPI.Win], str]:
-    """Creates a window for each (bytes, displacement unit), and returns them with the problem of any rank, or ""."""
-    windows = []
+) -> list[MPI.Win]:
+    """Creates a window for each (bytes, displacement unit), or raises ValueError on all ranks."""
+    windows: list[MPI.Win] = []
     info = MPI.Info.Create()
     info.Set("alloc_shared_noncontig", "true")  # Give each rank's memory its own pages.
     for num_bytes, unit in sizes:
@@ -89,14 +77,10 @@ def _try_windows(
         else:
             if window.model != MPI.WIN_UNIFIED:
                 problem = "its windows use the separate memory model instead of MPI_WIN_UNIFIED"
+        _agree(communicator, problem, ValueError, [*windows, info])
         windows.append(window)
-        if problem := _first_problem(communicator, problem):
-            for earlier in windows[:-1]:
-                earlier.Free()
-            windows = [MPI.WIN_NULL] * 2
-            break
     info.Free()
-    return windows, problem
+    return windows
 
 
 def _check_space(num_ranks: int, num_bytes: int) -> str:
@@ -125,9 +109,17 @@ def free_bytes(directory: Path) -> float:
     return status.f_bavail * status.f_frsize if status.f_blocks else math.inf
 
 
-def _first_problem(communicator: MPI.Intracomm, problem: str) -> str:
-    """Returns the problem of the lowest rank that has one, or "", on all ranks."""
+def _agree(
+    communicator: MPI.Intracomm,
+    problem: str,
+    error: type[ValueError],
+    held: Sequence[MPI.Win | MPI.Info] = (),
+) -> None:
+    """If any rank has a problem, frees `held` and raises the lowest such rank's problem on all ranks."""
     problems = np.empty(communicator.size, f"S{_MAX_PROBLEM_BYTES}")
     own = np.array([problem.encode()], problems.dtype)
     communicator.Allgather([own, MPI.BYTE], [problems, MPI.BYTE])
-    return next(filter(None, problems), b"").decode(errors="replace")
+    if first := next(filter(None, problems), b""):
+        for each in held:
+            each.Free()
+        raise error(first.decode(errors="replace"))
