@@ -13,7 +13,7 @@ import pickle
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, NoReturn, cast
+from typing import Any, cast
 
 import horovod.torch as hvd
 import numpy as np
@@ -22,13 +22,7 @@ from horovod.common.exceptions import HorovodInternalError
 from horovod.torch.mpi_ops import _allreduce_async, _broadcast_async
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
-from pushreduce.communication.interface.communicator import (
-    Clock,
-    Communicator,
-    Handle,
-    HostSplit,
-    dtype_of_sum,
-)
+from pushreduce.communication.interface.communicator import Handle, HostSplit, dtype_of_sum
 from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.errors import RankEndedError
 from pushreduce.communication.interface.locked_vectors import LockedVectors
@@ -45,10 +39,10 @@ from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABL
 from pushreduce.communication.runtime import waiting
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.communication.runtime.waiting import SingleRankHandle, WallClock
+from pushreduce.communication.runtime.waiting import RealCommunicator, SingleRankHandle
 
 
-class HorovodMPI(Communicator):
+class HorovodMPI(RealCommunicator):
     """The communicator over Horovod and MPI. Create it once per process, after `connection.start()`.
 
     Args:
@@ -63,9 +57,7 @@ class HorovodMPI(Communicator):
         else:
             self._ranks, self._process_set = leaders, host_leaders.process_set or hvd.global_process_set
             self.local_rank, self.local_size = 0, 1
-        self.rank, self.size = self._ranks.rank, self._ranks.size
-        self.clock: Clock = WallClock()
-        self._outstanding: set[str] = set()
+        super().__init__(self._ranks.rank, self._ranks.size)
         builds = _allgather(self._ranks, (hvd.rank(), hvd.nccl_built()))
         self._messages = NamedMessages(MPIByteChannel(self._ranks), self.rank, self.size)
         self._transfers = Transfers([rank for rank, has_nccl in builds if not has_nccl], self._messages.poll)
@@ -128,10 +120,6 @@ class HorovodMPI(Communicator):
     def barrier(self) -> None:
         _complete(self._ranks.Ibarrier())
 
-    @property
-    def stood_still_seconds(self) -> float:  # type: ignore[override]
-        return waiting.stalled_seconds
-
     def wait_until(self, predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
         return waiting.wait_until(_while_horovod_runs(predicate), timeout_seconds)
 
@@ -171,17 +159,6 @@ class HorovodMPI(Communicator):
             leaders=HorovodMPI(between) if in_host.rank == 0 else None,
             host_of_rank=[leaders.index(leader) for leader in leader_of_rank],
         )
-
-    def at_end(self, left_undone: Callable[[], str]) -> None:
-        shutdown.at_end(left_undone)
-
-    def abort(self, message: str, exit_code: int = 1) -> NoReturn:
-        shutdown.abort(message, exit_code)
-
-    def _claim(self, name: str) -> None:
-        if name in self._outstanding:
-            raise RuntimeError(f"'{name}' is already in flight: wait for it before you start it again")
-        self._outstanding.add(name)
 
     def _start(
         self,

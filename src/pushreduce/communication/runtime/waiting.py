@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import NoReturn
 
+import torch
+
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
 from pushreduce.communication.runtime.health import shutdown
-
-if TYPE_CHECKING:
-    import torch
 
 _SHORTEST_PAUSE_SECONDS = 20e-6
 _LONGEST_PAUSE_SECONDS = 1e-3  # This is Horovod's cycle time, so faster polling finds nothing new.
@@ -45,6 +45,30 @@ class SingleRankHandle:
 
     def wait(self) -> torch.Tensor:
         return self._mean
+
+
+class RealCommunicator(Communicator):
+    """What the communicators of both real backends share: the clock, the names in flight, and the end of the job."""
+
+    def __init__(self, rank: int, size: int) -> None:
+        self.rank, self.size = rank, size
+        self.clock = WallClock()
+        self._outstanding: set[str] = set()
+
+    @property
+    def stood_still_seconds(self) -> float:  # type: ignore[override]
+        return stalled_seconds
+
+    def at_end(self, left_undone: Callable[[], str]) -> None:
+        shutdown.at_end(left_undone)
+
+    def abort(self, message: str, exit_code: int = 1) -> NoReturn:
+        shutdown.abort(message, exit_code)
+
+    def _claim(self, name: str) -> None:
+        if name in self._outstanding:
+            raise RuntimeError(f"'{name}' is already in flight: wait for it before you start it again")
+        self._outstanding.add(name)
 
 
 def wait_until(

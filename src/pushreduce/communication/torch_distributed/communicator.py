@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 
 import torch
 
-from pushreduce.communication.interface.communicator import Clock, Communicator, Handle, HostSplit
+from pushreduce.communication.interface.communicator import Handle, HostSplit
 from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.errors import NoLockedVectorsError
 from pushreduce.communication.interface.mailbox import Mailbox
@@ -19,9 +19,8 @@ from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.runtime import waiting
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
-from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.status_channel import StatusChannel
-from pushreduce.communication.runtime.waiting import SingleRankHandle, WallClock
+from pushreduce.communication.runtime.waiting import RealCommunicator, SingleRankHandle
 from pushreduce.communication.torch_distributed import codec, links
 from pushreduce.communication.torch_distributed.links import Links
 from pushreduce.communication.torch_distributed.mailbox import PointToPointMailbox
@@ -40,7 +39,7 @@ def time_limit_seconds() -> int:
     return int(value) if value.isdecimal() else _DEFAULT_TIME_LIMIT_SECONDS
 
 
-class TorchDistributed(Communicator):
+class TorchDistributed(RealCommunicator):
     """The communicator over gloo and NCCL. The constructor is collective.
 
     Args:
@@ -53,12 +52,10 @@ class TorchDistributed(Communicator):
 
     def __init__(self, ranks: Ranks, machines: Sequence[str], local: tuple[int, int]) -> None:
         self._ranks, self._machines = ranks, list(machines)
-        self.rank, self.size = ranks.rank, ranks.size
+        super().__init__(ranks.rank, ranks.size)
         self.local_rank, self.local_size = local
-        self.clock: Clock = WallClock()
         if ranks.size > 1:
             self._scheduler = Scheduler(ranks)
-        self._outstanding: set[str] = set()
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
         if self.size == 1:
@@ -89,10 +86,6 @@ class TorchDistributed(Communicator):
 
     def barrier(self) -> None:
         self._ranks.barrier()
-
-    @property
-    def stood_still_seconds(self) -> float:  # type: ignore[override]
-        return waiting.stalled_seconds
 
     def wait_until(self, predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
         return links.wait_until(predicate, timeout_seconds)
@@ -126,18 +119,8 @@ class TorchDistributed(Communicator):
             host_of_rank=[hosts.index(each) for each in self._machines],
         )
 
-    def at_end(self, left_undone: Callable[[], str]) -> None:
-        shutdown.at_end(left_undone)
-
-    def abort(self, message: str, exit_code: int = 1) -> NoReturn:
-        shutdown.abort(message, exit_code)
-
     def _post(self, operation: Operation, result: torch.Tensor) -> _Handle:
-        if operation.name in self._outstanding:
-            raise RuntimeError(
-                f"'{operation.name}' is already in flight: wait for it before you start it again"
-            )
-        self._outstanding.add(operation.name)
+        self._claim(operation.name)
         self._scheduler.post(operation)
         return _Handle(self, operation, result)
 
