@@ -17,8 +17,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from experiments.harness.table_files import write_rows, write_table
+from pushreduce._compat.adapters.message_patterns import Message, arrival_seconds, ring_allreduce
 from pushreduce.communication.interface.topology import build_topology
-from pushreduce.communication.simulated.cluster.collectives import Message, arrival_seconds, ring_allreduce
 
 HERE = Path(__file__).parent
 DEBIANS_PYTHON = "/usr/bin/python3"

@@ -160,6 +160,7 @@ MOVED_MODULES: dict[str, str] = {
     "communication.runtime.startup_checks": "communication.runtime.consistency",
     "communication.simulated.averages": "communication.simulated.exchange",
     "communication.simulated.cluster.average_queue": "communication.simulated.cluster.queues",
+    "communication.simulated.cluster.collectives": "_compat.adapters.message_patterns",
     "communication.simulated.cluster.event_queue": "communication.simulated.cluster.queues",
     "communication.simulated.cluster.shorthands": "communication.simulated.cluster.model",
     "communication.simulated.side_channel": "communication.simulated.exchange",

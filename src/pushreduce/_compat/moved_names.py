@@ -69,12 +69,14 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "communication.base": {"_compat.adapters.communicator": "Communicator"},
     "communication.contract.rounding": {"communication.torch_distributed.direct_average": "part_of"},
     "communication.horovod_mpi": {"communication.mpi.horovod_mpi": "MeanOfOne=SingleRankHandle"},
+    "communication.mpi.horovod_mpi": {"communication.runtime.waiting": "WallClock"},
     "communication.mpi.rma.mailbox_check": {
         "communication.mpi.rma.checks": "find_problem=find_mailbox_problem"
     },
     "communication.mpi.rma.vector_check": {
         "communication.mpi.rma.checks": "find_problem=find_vector_problem"
     },
+    "communication.mpi.rma.window_memory": {"communication.interface.mailbox": "aligned"},
     "communication.mpi.startup.visible_gpus": {
         "communication.mpi.connection": "restore=restore_visible_gpus"
     },

@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
+from pushreduce._compat.adapters.message_patterns import arrival_seconds, ring_allreduce
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
 from pushreduce.algorithms.lasgd.algorithm import LASGD
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.algorithms.sgp.algorithm import SGP
 from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.communication.interface.topology import build_topology
-from pushreduce.communication.simulated.cluster.collectives import arrival_seconds, ring_allreduce
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
