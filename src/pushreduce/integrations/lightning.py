@@ -21,8 +21,8 @@ from torch import nn
 from pushreduce.settings.error_text import explain_missing_extras
 
 with explain_missing_extras():
-    from lightning.fabric.plugins import CheckpointIO, ClusterEnvironment
-    from lightning.fabric.plugins.environments import LightningEnvironment
+    from lightning.fabric.plugins import CheckpointIO
+    from lightning.fabric.plugins.environments import LightningEnvironment, TorchElasticEnvironment
     from lightning.fabric.utilities.rank_zero import rank_zero_only
     from lightning.pytorch.accelerators import CUDAAccelerator
     from lightning.pytorch.callbacks import Callback
@@ -38,36 +38,14 @@ from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
 
 
-class _Ranks(ClusterEnvironment):
+class _Ranks(TorchElasticEnvironment):
     """Describes the running ranks to Lightning, each as a node with one device."""
-
-    @property
-    def creates_processes_externally(self) -> bool:
-        return True
-
-    @property
-    def main_address(self) -> str:
-        raise NotImplementedError  # Lightning needs it only to start a process group.
-
-    @property
-    def main_port(self) -> int:
-        raise NotImplementedError
-
-    @staticmethod
-    def detect() -> bool:
-        return False
 
     def world_size(self) -> int:
         return process.size()
 
-    def set_world_size(self, size: int) -> None:
-        pass
-
     def global_rank(self) -> int:
         return process.rank()
-
-    def set_global_rank(self, rank: int) -> None:
-        pass
 
     def local_rank(self) -> int:
         return process.local_rank()
