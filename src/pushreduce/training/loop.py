@@ -98,10 +98,9 @@ class TrainingLoop(Run):
                         self._step()
                         if self.stop_signal() is not None or self._is_stopped_by_disk():
                             self.algorithm.request_stop()
-                    with self._aborting_if_non_finite():
-                        self._losses.fetch_all()
+                    self._losses.fetch_all()
                 own = self._own_parameters() if "evaluate" in self.milestones.next_actions else None
-                with self._counting_wall_time(), self._aborting_if_non_finite():
+                with self._counting_wall_time():
                     self._worker.finish()
                 self._abort_if_diverged()
                 if progress.stop_requested:
@@ -116,6 +115,9 @@ class TrainingLoop(Run):
             self._save_final_model()
             self.record.close()
             return True
+        except FloatingPointError as error:
+            # A loss, or weights that the algorithm holds, received or was about to send, are not finite.
+            self._abort(f"{error}: lower --base-lr, or add --warmup-epochs or --max-grad-norm")
         except OSError as error:  # Only this rank has met the full disk or the unreadable file.
             self._abort(
                 f"{error.filename or self.run_directory.path}: {error.strerror or error}; fix the problem, then "
@@ -144,11 +146,7 @@ class TrainingLoop(Run):
             for group in self.optimizer.param_groups:
                 group["lr"] = learning_rate
             loss, num_samples = self._forward_backward()
-        with (
-            self._aborting_if_non_finite(),
-            phase("algorithm_step"),
-            self._measuring_last_update(samples_before),
-        ):
+        with phase("algorithm_step"), self._measuring_last_update(samples_before):
             self._worker.step(num_samples, loss_divisor=self.samples_per_step)
         if self.moving_average is not None:
             self.moving_average.update()
@@ -171,8 +169,7 @@ class TrainingLoop(Run):
         self._times.end_step(partial(self._add_times, facts))
         self._losses.add(loss, facts)
         if self._losses.are_due:
-            with self._aborting_if_non_finite():
-                self._losses.fetch()
+            self._losses.fetch()
 
     def _add_times(self, facts: StepFacts, times: Times) -> None:
         facts.update(cast(StepFacts, times))
@@ -239,18 +236,7 @@ class TrainingLoop(Run):
                 "finite even at the smallest loss scale: use --autocast bfloat16"
             )
         if not self.algorithm.parameters.are_finite():
-            self._abort_diverged(f"the parameters are not finite after step {self.num_steps}")
-
-    @contextmanager
-    def _aborting_if_non_finite(self) -> Iterator[None]:
-        """Aborts the run if a loss, or the weights that the algorithm received or was about to send, are not finite."""
-        try:
-            yield
-        except FloatingPointError as error:
-            self._abort_diverged(str(error))
-
-    def _abort_diverged(self, reason: str) -> NoReturn:
-        self._abort(f"{reason}: lower --base-lr, or add --warmup-epochs or --max-grad-norm")
+            raise FloatingPointError(f"the parameters are not finite after step {self.num_steps}")
 
     def _abort(self, message: str) -> NoReturn:
         """Terminates all ranks because of an error that only this rank has seen. Existing files stay as they are."""
