@@ -109,8 +109,6 @@ class MetricsRecord:
             elif path.exists() and path.stat().st_size > 0:
                 raise ValueError(f"{path} holds the metrics of another run: remove it, or change --run-dir")
             self._file = AppendOnlyFile(path, on_failure=on_failure)
-        # Records are encoded in batches, because once per step would run with cold CPU caches.
-        self._pending: list[Record] = []
         self._last_flush = time.monotonic()
         # The file may exist but be empty if an earlier run was killed before it wrote anything.
         if path is not None and path.stat().st_size == 0:
@@ -204,24 +202,18 @@ class MetricsRecord:
         """Passes all lines to the operating system. Call it before saving a checkpoint."""
         self._last_flush = time.monotonic()
         if self._file is not None:
-            self._encode_pending(self._file)
             self._file.flush()
 
     def close(self) -> None:
         """Writes all lines and closes the file, or raises OSError. It is safe to call this again."""
         if self._file is not None:
-            self._encode_pending(self._file)
             self._file.close()
-
-    def _encode_pending(self, file: AppendOnlyFile) -> None:
-        file.write("".join(f"{_encode(record)}\n" for record in self._pending).encode("ascii"))
-        self._pending.clear()
 
     def _append(self, record: Record) -> Record:
         # JSON has no NaN and no infinity.
         record = {key: _finite(value) for key, value in record.items()}
         if self._file is not None:
-            self._pending.append(record)
+            self._file.write(f"{_encode(record)}\n".encode("ascii"))
         return record
 
 

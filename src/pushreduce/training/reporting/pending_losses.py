@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import TypedDict
 
 import torch
 
-from pushreduce.communication.interface.host_copy import HostCopy
+from pushreduce.communication.interface.host_copy import LateReads
 
+# The batches also speed up recording and display, because code that runs once per step finds the CPU caches cold.
 _INTERVAL_SECONDS = 0.1
 _MAX_STEPS = 8
 """A non-finite loss is detected within this many steps, and always before anything is saved. On an accelerator it can
@@ -55,7 +57,7 @@ class PendingLosses:
         self._show = show
         self._losses: list[torch.Tensor] = []
         self._facts: list[StepFacts] = []
-        self._in_flight: tuple[HostCopy, list[StepFacts]] | None = None
+        self._reads = LateReads()
 
     def add(self, loss: torch.Tensor, facts: StepFacts) -> None:
         """Queues a step and its loss, which is a detached scalar tensor. It does not wait for the device."""
@@ -78,13 +80,11 @@ class PendingLosses:
         Raises:
             FloatingPointError: A loss is not finite. The steps before it have been passed on.
         """
-        self._pass_on()
-        if not self._facts:
-            return
-        self._in_flight = HostCopy(torch.stack(self._losses)), self._facts
-        self._losses, self._facts = [], []
-        if not self._in_flight[0].is_in_flight:
-            self._pass_on()
+        self._reads.read_all()
+        if self._facts:
+            losses, pending = torch.stack(self._losses), self._facts
+            self._losses, self._facts = [], []
+            self._reads.add(losses, partial(self._pass_on, pending))
 
     def fetch_all(self) -> None:
         """Waits for the device and passes on all queued steps.
@@ -93,13 +93,10 @@ class PendingLosses:
             FloatingPointError: See `fetch`.
         """
         self.fetch()
-        self._pass_on()
+        self._reads.read_all()
 
-    def _pass_on(self) -> None:
-        if self._in_flight is None:
-            return
-        (losses, pending), self._in_flight = self._in_flight, None
-        for loss, facts in zip(losses.wait().tolist(), pending, strict=True):
+    def _pass_on(self, pending: list[StepFacts], losses: list[float]) -> None:
+        for loss, facts in zip(losses, pending, strict=True):
             if not math.isfinite(loss):
                 raise FloatingPointError(f"the loss is {loss} at step {facts['step']}")
             self._show(loss, facts)

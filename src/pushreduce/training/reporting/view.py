@@ -30,8 +30,6 @@ logger = logging.getLogger(__name__)
 
 CONSENSUS_DISTANCE_LIMIT = 4.0
 """The consensus distance, in updates, above which a run warns. See experiments/fashion_mnist for the evidence."""
-# Steps are displayed in batches, because code that runs once per step finds the CPU caches cold.
-_INTERVAL_SECONDS = 0.1
 _NUM_RECENT_STEPS = 10
 
 _PARTS = tuple(f"{phase}_seconds" for phase in PHASES)
@@ -55,7 +53,6 @@ class RunView:
         on_failure: OnFailure | None = None,
     ) -> None:
         self._settings, self._run_metadata = settings, run_metadata
-        self._pending: list[dict[str, Any]] = []
         self._recent_rates: deque[float] = deque(maxlen=_NUM_RECENT_STEPS)
         self._may_warn = not algorithms.spec(settings.algorithm).has_outer_step(settings.of_algorithm)
         self._bar = ProgressBar(num_samples, run_metadata, initial_samples=resumed_from_samples)
@@ -67,15 +64,13 @@ class RunView:
         )
 
     def step(self, record: dict[str, Any]) -> None:
-        """Buffers a step, and displays the buffered steps if the interval has elapsed."""
-        self._pending.append(record)
+        """Adds a step. The progress bar and TensorBoard each decide when to display it."""
         self._recent_rates.append(record["learning_rate"])
-        if record["wall_seconds"] - self._pending[0]["wall_seconds"] >= _INTERVAL_SECONDS:
-            self._show_steps()
+        self._bar.step(record)
+        self._tensorboard.step(record)
 
     def evaluation(self, record: dict[str, Any], samples: Samples | None) -> None:
         """Displays an evaluation and a few samples with the consensus model's predictions."""
-        self._show_steps()
         self._bar.evaluation(record)
         metrics, loss = self._run_metadata.metrics, record["validation_loss"]
         distance = record["consensus_distance_updates"] or 0.0  # None if it was not measured.
@@ -103,11 +98,9 @@ class RunView:
 
     def checkpoint(self, record: dict[str, Any]) -> None:
         """Displays how long training paused for a checkpoint."""
-        self._show_steps()
         self._tensorboard.checkpoint(record)
 
     def close(self, final_metrics: dict[str, Any]) -> None:
-        self._show_steps()
         self._bar.close()
         # TensorBoard's hyperparameter table shows the first metrics by default, so put the important ones first.
         foremost = (self._run_metadata.headline.name, "validation_loss", "wall_seconds")
@@ -118,12 +111,6 @@ class RunView:
             name: final_metrics[name] for name in names if isinstance(final_metrics[name], (int, float))
         }
         self._tensorboard.close(asdict(self._settings), numbers)
-
-    def _show_steps(self) -> None:
-        for record in self._pending:
-            self._bar.step(record)
-            self._tensorboard.step(record)
-        self._pending.clear()
 
 
 class _Smoothed:
