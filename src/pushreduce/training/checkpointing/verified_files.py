@@ -99,17 +99,23 @@ def load_state(path: Path) -> dict[str, Any]:
 
 def find_file_damage(path: Path, record: dict[str, Any]) -> str | None:
     """Returns how the file at `path` differs from the `record` that `save_state` returned, or None if it matches."""
-    digest = hashlib.sha256()
     try:
         num_bytes = path.stat().st_size
         if num_bytes != record["num_bytes"]:
             return f"{path} has {num_bytes} bytes instead of {record['num_bytes']}"
-        with open(path, "rb") as file:
-            while block := file.read(1 << 20):
-                digest.update(block)
+        digest = digest_of_start(path, num_bytes)
     except OSError as error:
         return f"{path} cannot be read ({error.strerror})"
-    return None if digest.hexdigest() == record["sha256"] else f"{path} has been altered (SHA-256 differs)"
+    return None if digest == record["sha256"] else f"{path} has been altered (SHA-256 differs)"
+
+
+def digest_of_start(path: Path, num_bytes: int) -> str:
+    """Returns the SHA-256 of the first `num_bytes` of a file."""
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while block := file.read(min(1 << 20, num_bytes - file.tell())):
+            digest.update(block)
+    return digest.hexdigest()
 
 
 def write_sealed_json(path: Path, content: dict[str, Any]) -> None:

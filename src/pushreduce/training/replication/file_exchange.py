@@ -7,7 +7,6 @@ A message is the length of a JSON header, that header, and raw bytes.
 from __future__ import annotations
 
 import errno
-import hashlib
 import itertools
 import json
 import os
@@ -20,6 +19,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, BinaryIO
 
 from pushreduce.communication.interface.side_channel import ByteChannel
+from pushreduce.training.checkpointing.verified_files import digest_of_start
 
 MIN_CHUNK_BYTES, MAX_CHUNK_BYTES = 1 << 16, 1 << 22
 _DELAY_SECONDS, _URGENT_DELAY_SECONDS = 0.01, 0.25
@@ -52,15 +52,6 @@ def list_files(directory: Path, folders: Sequence[str]) -> Listing:
                     status = path.stat()
                     listing[path.relative_to(directory).as_posix()] = [status.st_size, status.st_mtime_ns]
     return listing
-
-
-def digest_of_start(path: Path, num_bytes: int) -> str:
-    """Returns the SHA-256 of the first `num_bytes` of a file."""
-    digest = hashlib.sha256()
-    with path.open("rb") as file:
-        while block := file.read(min(1 << 20, num_bytes - file.tell())):
-            digest.update(block)
-    return digest.hexdigest()
 
 
 def open_first(directory: Path, names: Sequence[str]) -> BinaryIO:
