@@ -130,14 +130,7 @@ def _draw_counts(
     missing_columns = class_counts - counts.sum(axis=0)
     assert missing_rows.min() >= 0
     assert missing_columns.min() >= 0
-    row = column = 0
-    while row < len(missing_rows) and column < len(missing_columns):
-        placed = min(missing_rows[row], missing_columns[column])
-        counts[row, column] += placed
-        missing_rows[row] -= placed
-        missing_columns[column] -= placed
-        if missing_rows[row] == 0:
-            row += 1
-        else:
-            column += 1
+    # The free places of the ranks are filled in order with the remaining samples of the classes.
+    ranks, classes = (np.repeat(np.arange(len(each)), each) for each in (missing_rows, missing_columns))
+    np.add.at(counts, (ranks, classes), 1)
     return counts
