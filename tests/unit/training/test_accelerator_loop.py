@@ -125,7 +125,7 @@ class SlowCopy:
 
 
 def test_losses_are_copied_from_an_accelerator_asynchronously(monkeypatch) -> None:
-    monkeypatch.setattr(pending_losses, "HostCopy", SlowCopy)
+    monkeypatch.setattr("pushreduce.communication.interface.host_copy.HostCopy", SlowCopy)
     fetched = []
     pending = PendingLosses(lambda loss, facts: fetched.append(facts["step"]))
 
