@@ -26,6 +26,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine import process, trainers
 from pushreduce.engine.automatic_choice import AutomaticChoice, Chosen
 from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.guards import saved_state
 from pushreduce.engine.guards.parameters import layout_of, refuse_sharded
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.keywords import (
@@ -236,17 +237,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.wrapped.zero_grad(set_to_none)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Raises an error, because the layout of the communication buffer is fixed when this optimizer is created.
-
-        Raises:
-            ValueError: Always. Add all groups to the optimizer before you wrap it.
-        """
+        """Adds a group to the wrapped optimizer. All ranks must add the same groups."""
         if "_worker" in vars(self):  # Otherwise the caller is torch's constructor.
-            raise UsageError(
-                "add_param_group() was called on a DistributedOptimizer, so the new parameters would not be "
-                "synchronised: add all groups before wrapping the optimizer, or call finish() and close() and create "
-                "a new DistributedOptimizer"
-            )
+            self.wrapped.add_param_group(param_group)
 
     def __getattr__(self, name: str) -> Any:
         """Forwards all other public methods and attributes to the wrapped optimizer."""
@@ -376,7 +369,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return self._state_dict(with_own=False)
 
     def _state_dict(self, *, with_own: bool) -> dict[str, Any]:
-        part = self._worker.state_dict(self.name, with_own=with_own)
+        part = saved_state.save(self._worker, self.name, with_own=with_own)
         if self._automatic is not None and self._automatic.is_final:
             part[_CHOSEN] = self._automatic.chosen._asdict()
         return {**self.wrapped.state_dict(), STATE_KEY: part}
@@ -400,7 +393,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self._automatic.resume(self._worker, Chosen(**part[_CHOSEN]))
             else:  # It belongs to an algorithm that auto has not chosen.
                 part = {**part, "algorithm": None, "own": None}
-        self._worker.load_state_dict(self.name, part)
+        saved_state.load(self._worker, self.name, part)
         self.wrapped.load_state_dict({key: each for key, each in state_dict.items() if key != STATE_KEY})
 
     # These hooks are registered on the wrapped optimizer, which does the saving and loading.

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.guards import saved_state
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.process import own_communicator
 from pushreduce.settings.format_version import check_format
@@ -20,11 +21,11 @@ def consensus(worker: GuardedWorker) -> AbstractContextManager[None]:
 
 
 def save(worker: GuardedWorker, algorithm_name: str, *, with_own: bool) -> dict[str, Any]:
-    return worker.state_dict(algorithm_name, with_own=with_own)
+    return saved_state.save(worker, algorithm_name, with_own=with_own)
 
 
 def load(worker: GuardedWorker, algorithm_name: str, part: dict[str, Any] | None) -> None:
-    worker.load_state_dict(algorithm_name, part)
+    saved_state.load(worker, algorithm_name, part)
 
 
 def load_state_dict(

@@ -7,24 +7,22 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any
 
 import torch
 from torch import nn
 
 from pushreduce import torch_private
-from pushreduce.algorithms.base.algorithm import Algorithm, migrate_algorithm_state
+from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.agreement import build_on_all
-from pushreduce.communication.interface.broadcast import broadcast_tensors
-from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.flat import FlatParameters
-from pushreduce.engine.collectives.coordinator import RESTART, Coordinator, without_autograd
+from pushreduce.engine.collectives.coordinator import RESTART, Coordinator
 from pushreduce.engine.collectives.sync_batchnorm import synchronise_batchnorm
 from pushreduce.engine.guards import ddp
 from pushreduce.engine.guards.backward_hook import BackwardHook
 from pushreduce.engine.guards.clipping import DeferredClipping
+from pushreduce.engine.guards.consensus import visit
 from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.parameters import refuse_sharded, warn_of_uncovered
 from pushreduce.engine.guards.replaced_weights import replaced_weights_of
@@ -37,7 +35,6 @@ from pushreduce.engine.guards.restart import (
 )
 from pushreduce.engine.guards.updates import Updates
 from pushreduce.engine.worker import Worker
-from pushreduce.settings.format_version import check_format, with_format
 
 
 class GuardedWorker(Worker):
@@ -325,131 +322,8 @@ class GuardedWorker(Worker):
             self.coordinator.meet("consensus()", drains=[each.algorithm.number for each in workers])
         with ExitStack() as stack:
             for each in workers:
-                stack.enter_context(each._visit())
+                stack.enter_context(visit(each))
             yield
-
-    @contextmanager
-    def _visit(self) -> Iterator[None]:
-        algorithm, flat = self.algorithm, self.algorithm.parameters
-        own_model = ExitStack()
-        with without_autograd():
-            if algorithm.replicas_are_identical:
-                self._make_replicas_equal()
-            self._enter_with_equal_buffers(own_model)
-            checksum = None if algorithm.replicas_are_identical else flat.checksum()
-            versions = self._versions()
-        self.is_in_consensus = True
-        start = algorithm.communicator.clock.now()
-        try:
-            yield
-        finally:
-            self.is_in_consensus = False
-            self.consensus_seconds += algorithm.communicator.clock.now() - start
-            with without_autograd():
-                if not self.is_closed:
-                    flat.reclaim()
-                # Identical replicas keep their parameters anyway, but a loaded model's buffers must stay, too.
-                is_written = self._versions() != versions if checksum is None else flat.checksum() != checksum
-                tensors = [*flat.buffers, *algorithm.model.buffers()] if is_written else []
-                written = [tensor.clone() for tensor in tensors]
-                own_model.close()
-                for tensor, value in zip(tensors, written, strict=True):
-                    tensor.copy_(value)
-            if is_written and checksum is not None and not self.has_loaded_state:
-                warnings.warn(
-                    "parameters were changed inside consensus(), so training continues from them, as it would under "
-                    "DDP: if they were meant only for an evaluation, restore them before the block ends",
-                    stacklevel=1,
-                )
-
-    def _make_replicas_equal(self) -> None:
-        algorithm = self.algorithm
-        flat, communicator = algorithm.parameters, algorithm.communicator
-        if self.drift is not None and len(set(communicator.allgather(flat.checksum()))) > 1:
-            self.drift.check_now()
-            payload = flat.new_payload()
-            flat.copy_to(payload)
-            flat.copy_from(communicator.average(payload, f"replicas.{algorithm.number}", out=payload))
-            self.drift.check_now()
-
-    def _enter_with_equal_buffers(self, stack: ExitStack) -> None:
-        """Enters the consensus with equal buffers on all ranks.
-
-        The algorithm pools the floating-point buffers, and the others come from rank 0. All-reduce SGD takes all from
-        rank 0.
-        """
-        algorithm = self.algorithm
-        saved = algorithm.model.state_dict().keys()
-        of_rank_0 = [
-            buffer
-            for name, buffer in algorithm.model.named_buffers()
-            if name in saved and (self.early_average is not None or not buffer.is_floating_point())
-        ]
-        own = [buffer.clone() for buffer in of_rank_0]
-        stack.enter_context(algorithm.consensus_after_finish())
-        for buffer, value in zip(of_rank_0, own, strict=True):
-            buffer.data.copy_(value)
-        broadcast_tensors(algorithm.communicator, of_rank_0, "consensus.rank_0")
-
-    def _versions(self) -> int:
-        return sum(torch_private.version_of(parameter) for parameter in self.parameters)
-
-    # -- the algorithm's part of the optimizer's state -------------------------------------------------------------
-
-    def state_dict(self, algorithm_name: str, *, with_own: bool) -> dict[str, Any]:
-        """Returns the algorithm's part of the state. It does not communicate.
-
-        Args:
-            with_own: Whether to include this rank's own state, which is possible only if no messages are in flight.
-        """
-        algorithm = self.algorithm
-        with self.coordinator.lock:
-            algorithm.refuse_unreported_non_finite()
-        for each in self.updates.master_weights:
-            each.before_saving()
-        if self.loaded is not None:
-            samples, own, common = self.loaded
-        else:
-            samples, common = algorithm.progress.samples, algorithm.common_state()
-            own = algorithm.state_dict() if with_own and not algorithm.is_in_flight else None
-        return with_format(
-            {
-                "algorithm": algorithm_name,
-                "samples": algorithm.progress.samples if samples is None else samples,
-                "own": own if with_own else None,
-                "rank": algorithm.communicator.rank,
-                "size": algorithm.communicator.size,
-                **({"common": common} if common else {}),
-            }
-        )
-
-    def load_state_dict(self, algorithm_name: str, part: dict[str, Any] | None) -> None:
-        """Loads a result of `state_dict`, or None for the state of a plain optimizer. It takes effect at the next step.
-
-        Raises:
-            ValueError: If `part` holds a rank's own state for a different algorithm, or is from a later release.
-        """
-        part = part or {"samples": 0, "own": None}
-        check_format(part, "the optimizer's state")
-        algorithm, own = self.algorithm, part["own"]
-        place = algorithm.communicator.rank, algorithm.communicator.size
-        if own is not None and part["algorithm"] != algorithm_name:
-            raise UsageError(
-                f"a rank's own state of {part['algorithm']} does not fit {algorithm_name}: load a state that was saved "
-                "inside consensus()"
-            )
-        # Before the first step, the own state holds only copies of initial weights, which the script may yet replace.
-        if part["samples"] == 0 or (part.get("rank", place[0]), part.get("size", place[1])) != place:
-            own = None
-        if own is not None:
-            own = migrate_algorithm_state(own)
-        # These may be the live tensors of this algorithm, which the restart resets first.
-        common = {name: each.clone() for name, each in part.get("common", {}).items()}
-        self.loaded = LoadedState(part["samples"], own, common)
-        if not algorithm.is_in_flight:
-            algorithm.progress.agreed_samples = part["samples"]
-        for each in self.updates.master_weights:
-            each.after_loading()
 
 
 def workers_of(coordinator: Coordinator) -> list[GuardedWorker]:

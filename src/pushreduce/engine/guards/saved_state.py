@@ -1,0 +1,72 @@
+"""Saves and loads the algorithm's part of an optimizer's state."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from pushreduce.algorithms.base.algorithm import migrate_algorithm_state
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.guards.restart import (
+    LoadedState,
+)
+from pushreduce.settings.format_version import check_format, with_format
+
+if TYPE_CHECKING:
+    from pushreduce.engine.guards.worker import GuardedWorker
+
+
+def save(worker: GuardedWorker, algorithm_name: str, *, with_own: bool) -> dict[str, Any]:
+    """Returns the algorithm's part of the state. It does not communicate.
+
+    Args:
+        with_own: Whether to include this rank's own state, which is possible only if no messages are in flight.
+    """
+    algorithm = worker.algorithm
+    with worker.coordinator.lock:
+        algorithm.refuse_unreported_non_finite()
+    for each in worker.updates.master_weights:
+        each.before_saving()
+    if worker.loaded is not None:
+        samples, own, common = worker.loaded
+    else:
+        samples, common = algorithm.progress.samples, algorithm.common_state()
+        own = algorithm.state_dict() if with_own and not algorithm.is_in_flight else None
+    return with_format(
+        {
+            "algorithm": algorithm_name,
+            "samples": algorithm.progress.samples if samples is None else samples,
+            "own": own if with_own else None,
+            "rank": algorithm.communicator.rank,
+            "size": algorithm.communicator.size,
+            **({"common": common} if common else {}),
+        }
+    )
+
+
+def load(worker: GuardedWorker, algorithm_name: str, part: dict[str, Any] | None) -> None:
+    """Loads a result of `save`, or None for the state of a plain optimizer. It takes effect at the next step.
+
+    Raises:
+        ValueError: If `part` holds a rank's own state for a different algorithm, or is from a later release.
+    """
+    part = part or {"samples": 0, "own": None}
+    check_format(part, "the optimizer's state")
+    algorithm, own = worker.algorithm, part["own"]
+    place = algorithm.communicator.rank, algorithm.communicator.size
+    if own is not None and part["algorithm"] != algorithm_name:
+        raise UsageError(
+            f"a rank's own state of {part['algorithm']} does not fit {algorithm_name}: load a state that was saved "
+            "inside consensus()"
+        )
+    # Before the first step, the own state holds only copies of initial weights, which the script may yet replace.
+    if part["samples"] == 0 or (part.get("rank", place[0]), part.get("size", place[1])) != place:
+        own = None
+    if own is not None:
+        own = migrate_algorithm_state(own)
+    # These may be the live tensors of this algorithm, which the restart resets first.
+    common = {name: each.clone() for name, each in part.get("common", {}).items()}
+    worker.loaded = LoadedState(part["samples"], own, common)
+    if not algorithm.is_in_flight:
+        algorithm.progress.agreed_samples = part["samples"]
+    for each in worker.updates.master_weights:
+        each.after_loading()
