@@ -500,6 +500,8 @@ def test_invalid_uses_are_refused(ranks):
                 "closure",
             ),
         ):
+            with pytest.raises(ValueError, match=message):
+                attempt()
         if communicator.size > 1:
             with pytest.raises(ValueError, match="differ between ranks"):
                 build(communicator, "lasgd", {"tau_max": communicator.rank})
