@@ -484,10 +484,6 @@ def test_invalid_uses_are_refused(ranks):
     def body(communicator):
         model, optimizer = build(communicator)
         for attempt, message in (
-            (
-                lambda: optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))]}),
-                "would not be synchronised",
-            ),
             (lambda: DistributedOptimizer(optimizer, model, communicator=communicator), "already"),
             (
                 lambda: DistributedOptimizer(optimizer.wrapped, nn.Linear(1, 1), communicator=communicator),

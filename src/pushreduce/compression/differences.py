@@ -10,6 +10,8 @@ residual is kept apart from the weights, because gradients should not be taken a
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
+
 import torch
 
 from pushreduce.communication.interface.communicator import Communicator, Handle
@@ -17,6 +19,9 @@ from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.compression.compressors import CombinedHandle, compressor_for
 from pushreduce.compression.error_feedback import Tensors
 from pushreduce.compression.setting import Compression
+from pushreduce.compression.weight_decay import remove_decay
+
+_PIECE_ELEMENTS = 1 << 22
 
 
 class CompressedWeights:
@@ -27,6 +32,7 @@ class CompressedWeights:
         common: the memory for c [num_elements]. An algorithm may overwrite it with a better prediction of the next
             weights, as long as that is the same on all ranks.
         late_reads: if it is given, it reports an overflow on a GPU a step later, without waiting for the device.
+        decaying: the indices of the matrices whose weight decay is sent apart (`weight_decay.py`).
     """
 
     def __init__(
@@ -39,6 +45,7 @@ class CompressedWeights:
         seed: int = 0,
         late_reads: LateReads | None = None,
         counts_senders: bool = False,
+        decaying: Sequence[int] = (),
     ) -> None:
         self._communicator, self._late_reads, self.common = communicator, late_reads, common
         self._may_not_fit = compression.name == "float16"
@@ -51,12 +58,20 @@ class CompressedWeights:
         """
         self.abstains = False
         """Whether this rank's next compressed message holds zeros, so that its residual stays as it is."""
+        self.unchanged: Collection[int] = ()
+        """The indices of the parameters for which this rank abstains in any case."""
+        self.num_steps = 1
+        """The largest number of steps that the next difference can hold."""
+        self.leaves_out_decay = False
+        """Whether the algorithm calls `add_decay` itself."""
+        self.decaying = decaying
+        self._decay = common.new_zeros(len(decaying))
 
     def num_bytes(self, message: torch.Tensor) -> int:
         """Returns the number of bytes that the next all-reduce of `message` sends."""
         if self.full_precision:
             return message.nbytes
-        return message[len(self.common) :].nbytes + self.compressor.num_bytes
+        return message[len(self.common) :].nbytes + self._decay.nbytes + self.compressor.num_bytes
 
     def average_async(self, message: torch.Tensor, name: str, *, out: torch.Tensor) -> Handle:
         """Works like `Communicator.average_async`. The message starts with the fragment, and the rest stays exact.
@@ -71,15 +86,38 @@ class CompressedWeights:
             handles.append(self._communicator.average_async(tail, f"{name}.behind", out=out[num_elements:]))
         mean = torch.sub(message[:num_elements], self.common, out=out[:num_elements])
         values = {} if self.abstains else self.compressor.views(mean)
+        values = {index: each for index, each in values.items() if index not in self.unchanged}
+        if self.decaying:
+            self._remove_decay(values)
+            handles.append(self._communicator.average_async(self._decay, f"{name}.decay", out=self._decay))
         handles.append(self.compressor.average_async(values, name, out=mean))
 
         def complete() -> torch.Tensor:
             if self._may_not_fit:
                 self._check_fits(mean.sum().isfinite())
+            if not self.leaves_out_decay:
+                self.add_decay(mean, self.common)
             mean.copy_(self.common.add_(mean))
             return out
 
         return CombinedHandle(handles, complete)
+
+    def _remove_decay(self, changes: Tensors) -> None:
+        weights, zero = self.compressor.views(self.common), self._decay.new_zeros(())
+        factors = [
+            remove_decay(changes[index], weights[index], self.num_steps) if index in changes else zero
+            for index in self.decaying
+        ]
+        self._decay = torch.stack(factors)
+
+    def add_decay(self, change: torch.Tensor, weights: torch.Tensor, sign: int = 1) -> None:
+        """Adds the last mean's decay of `weights`, which was c, to `change`. Both are [num_elements]."""
+        if self.decaying:
+            changes, before = self.compressor.views(change), self.compressor.views(weights)
+            for index, factor in zip(self.decaying, self._decay, strict=True):
+                if not factor.is_cpu or factor != 0:
+                    # Unlike a fused operation, these two round in the same way on all hardware.
+                    changes[index].add_(before[index] * factor, alpha=sign)
 
     def _flush(self, message: torch.Tensor, name: str, out: torch.Tensor) -> Handle:
         """Averages the weights plus the residual without compression, so that no residual remains."""
@@ -88,7 +126,9 @@ class CompressedWeights:
         handle = self._communicator.average_async(out, name, out=out)
 
         def complete() -> torch.Tensor:
-            self.common.copy_(handle.wait()[: len(self.common)])
+            mean = handle.wait()[: len(self.common)]
+            undo_rounding(mean, self.common, self._communicator.size)
+            self.common.copy_(mean)
             return out
 
         return CombinedHandle([handle], complete)
@@ -98,6 +138,14 @@ class CompressedWeights:
             _refuse_overflow(bool(fits))
         else:
             self._late_reads.add(fits, _refuse_overflow)
+
+
+def undo_rounding(mean: torch.Tensor, before: torch.Tensor, num_ranks: int) -> None:
+    """Resets the elements of `mean` that differ from `before` by no more than a mean of equal values can."""
+    if num_ranks > 2:  # Doubling and halving are exact.
+        tolerance = max(1.0, num_ranks / 4) * torch.finfo(mean.dtype).eps
+        for new, old in zip(mean.split(_PIECE_ELEMENTS), before.split(_PIECE_ELEMENTS), strict=True):
+            torch.where((new - old).div_(old).abs_() <= tolerance, old, new, out=new)
 
 
 def _refuse_overflow(fits: bool) -> None:

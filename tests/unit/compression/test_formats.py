@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from pushreduce.algorithms.oracles.compressed import decoded
 from pushreduce.communication.interface import wire_format
 from pushreduce.communication.interface.compressed_average import checksum
 from pushreduce.compression.formats import format_named, quantised
@@ -44,7 +45,7 @@ def rotation():
 @pytest.mark.parametrize("name", QUANTISED)
 def test_quantisation_takes_the_nearest_levels_and_the_best_scale(name, monkeypatch):
     monkeypatch.setattr(wire_format, "_CPU_TILE_ELEMENTS", 512)
-    bits, values = int(name[0]), normal(1500) ** 3
+    bits, values = int(name[0]), normal(1500) ** 3 + 1e-6
     basis = rotation() if "hadamard" in name else np.eye(256)
     expected = []
     for block in np.pad(values.numpy(), (0, 36)).reshape(-1, 256):
@@ -94,8 +95,19 @@ def test_the_error_is_smaller_than_the_values_whatever_they_are(name):
     assert not received(name, torch.zeros(300)).any()
 
 
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("share", [0.002, 0.5, 0.98])
+def test_zeros_arrive_as_zeros_and_the_other_values_as_in_the_oracle(name, share):
+    is_zero = torch.rand(5000, generator=torch.Generator().manual_seed(1)) < share
+    values = normal(5000).masked_fill(is_zero, 0.0)
+    result = received(name, values)
+    assert not result[is_zero].any()
+    assert (result - values).norm() < (0.5 if name[0] in "248" else 0.95) * values.norm()
+    np.testing.assert_allclose(result, decoded(values.numpy(), name), rtol=1e-9)
+
+
 def test_a_rotation_spreads_outliers():
-    values = normal(1 << 14) ** 3
+    values = normal(1 << 14) ** 3 + 1e-6
     plain, rotated = (
         (received(name, values) - values).norm() / values.norm() for name in ("2bit", "2bit:hadamard")
     )

@@ -375,7 +375,7 @@ class AllReduceSGD(Algorithm):
         self._own = []
         facts: dict[str, Any] = {}
         if self._buckets.compressors and self._round == 0:
-            facts["pieces"] = self._compressed_pieces()
+            facts = {"pieces": self._compressed_pieces(), "keeps_zeros": True}
         if self._loss_divisor > 0 and num_samples > 0:
             facts["loss_divisor"] = self._loss_divisor
         self._record(

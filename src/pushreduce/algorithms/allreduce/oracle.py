@@ -104,7 +104,7 @@ class _Wire:
         ]
         for piece in first.get("pieces", []):
             elements = np.concatenate([np.arange(a, a + prod(shape)) for a, _, *shape in piece])
-            compressed = CompressedMean(compression, [each[1:] for each in piece], num_workers, seed)
+            compressed = CompressedMean(compression, [each[1:] for each in piece], num_workers, seed, first)
             self._pieces.append((elements, compressed.mean))
 
     def mean(self, gradients: Vector, samples: Vector, loss_divisor: int) -> Vector:

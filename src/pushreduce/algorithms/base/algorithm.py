@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from statistics import geometric_mean
 from typing import Any, TypedDict, TypeVar
 
 import torch
@@ -405,7 +406,14 @@ class Algorithm(ABC):
 
     @property
     def _learning_rate(self) -> float:
-        return float(self.optimizer.param_groups[0]["lr"])
+        """The learning rate of the first parameter group that trains, or 0 if none does."""
+        return next(filter(None, (float(group["lr"]) for group in self.optimizer.param_groups)), 0.0)
+
+    @property
+    def _compared_learning_rate(self) -> float:
+        """One number by which ranks compare all groups' rates. In a geometric mean, low rates count as much as high."""
+        rates = [rate for group in self.optimizer.param_groups if (rate := float(group["lr"])) > 0]
+        return geometric_mean(rates) if len(set(rates)) > 1 else max(rates, default=0.0)
 
     @property
     def _step_number(self) -> int:

@@ -159,7 +159,7 @@ class LooselyCoupled(Algorithm):
         self._counters.begin_step(rounds_begun, num_samples)
         self._run(step)
         self._num_steps += 1
-        self._counters.end_step(self._num_steps, self._stop_wanted, self._learning_rate)
+        self._counters.end_step(self._num_steps, self._stop_wanted, self._compared_learning_rate)
 
     def withdraw_stop(self) -> None:
         super().withdraw_stop()

@@ -24,7 +24,7 @@ from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage, check_num_ranks
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.compressors import Compressor, load_states, states_of
+from pushreduce.compression.compressors import CombinedHandle, Compressor, load_states, states_of
 from pushreduce.compression.differences import CompressedWeights
 from pushreduce.compression.setting import Compression, compression_named
 
@@ -36,6 +36,7 @@ class Fragment:
         self.first, self.num_elements = first, message.numel() - ControlCounters.LENGTH
         self.compressed: CompressedWeights | None = None
         """Sends the fragment if it is compressed."""
+        self.sent_at_step = 0
         self.message, self.result = message, result
         """The message and its mean, which may share memory. Each holds the weights followed by the control counters."""
         self.counted = CountedMessage(message, ControlCounters.LENGTH, result)
@@ -72,7 +73,8 @@ class WeightAveraging(Algorithm):
         {"event": "apply", "round": t}
 
     With compression, r says whether the round is compressed, and a fragment's first "post" has "parameters", a list of
-    [index, *shape] for the parameters in the fragment.
+    [index, *shape] for the parameters in the fragment. It also has "decaying" and "keeps_zeros", and any "post" may
+    have "unchanged" (see `CompressedMean` in `oracles/compressed.py`).
 
     Args:
         num_fragments: see `FlatParameters.fragment_ends`.
@@ -140,8 +142,10 @@ class WeightAveraging(Algorithm):
                     seed=seed,
                     late_reads=self._late_reads,
                     counts_senders=counts_senders,
+                    decaying=self._decaying_in(layout) if "bit" in compression.name else (),
                 )
                 fragment.compressed.full_precision = not keeps_residual
+        self._reset_common()
         self._in_flight: deque[_InFlight] = deque()
         self._round = 0  # The first round that has not been applied.
         self._mean_learning_rate = 0.0  # The latest mean over the ranks that are still training.
@@ -161,6 +165,16 @@ class WeightAveraging(Algorithm):
                 )
             begin += each.numel()
         return layout
+
+    def _decaying_in(self, layout: dict[int, torch.Tensor]) -> list[int]:
+        """Returns the indices of the matrices that have weight decay. In a single column, any change looks like it."""
+        groups, parameters = self.optimizer.param_groups, self.parameters.parameters
+        decaying = {each for group in groups if group.get("weight_decay") for each in group["params"]}
+        return [
+            i
+            for i, each in layout.items()
+            if parameters[i] in decaying and each.dim() == 2 and each.shape[1] > 1
+        ]
 
     @abstractmethod
     def _after_local_step(self) -> None:
@@ -196,7 +210,10 @@ class WeightAveraging(Algorithm):
         with self._timed("communication_seconds"):
             if not self._is_own_mean:
                 self._take_snapshot(fragment)
-            learning_rate = 0.0 if finishing else self._learning_rate
+            if fragment.compressed is not None:
+                fragment.compressed.num_steps = self._num_steps - fragment.sent_at_step
+            fragment.sent_at_step = self._num_steps
+            learning_rate = 0.0 if finishing else self._compared_learning_rate
             samples = self.progress.own_samples - sum(each.own_samples for each in self._in_flight)
             counters = ControlCounters(samples, int(finishing), int(self._stop_wanted), learning_rate)
             counters.write_to(fragment.counted.counters)
@@ -204,21 +221,33 @@ class WeightAveraging(Algorithm):
             num_bytes = fragment.compressed.num_bytes(message) if fragment.compressed else message.nbytes
             name = self._name(f"weights.{index}")
             handle = fragment.counted.average_async(self.communicator, name, fragment.compressed)
+            if others := self._send_beside(fragment, name, finishing=finishing):
+                handle = CombinedHandle([handle, *others], handle.wait)
         self._in_flight.append(_InFlight(handle, samples, learning_rate))
         end = fragment.first + fragment.num_elements
         compressed = fragment.compressed is not None and not fragment.compressed.full_precision
         facts: dict[str, Any] = {"learning_rate": learning_rate, "rounded": compressed}
+        if fragment.compressed is not None and fragment.compressed.unchanged:
+            facts["unchanged"] = list(fragment.compressed.unchanged)
         if number == index:
             facts |= self._describe(fragment)
         self._record("post", round=number, first=fragment.first, end=end, **facts)
         self.stats.messages += 1
         self.stats.bytes_sent += num_bytes
 
+    def _send_beside(self, fragment: Fragment, name: str, *, finishing: bool) -> list[Handle]:
+        """Starts any further all-reduces that must be done before `_apply_mean`."""
+        return []
+
     def _describe(self, fragment: Fragment) -> dict[str, Any]:
         """Returns the further entries of a fragment's first "post" event."""
-        if not self._is_compressed:
+        if fragment.compressed is None:
             return {}
-        return {"parameters": [[i, *each.shape] for i, each in self._layout_of(fragment).items()]}
+        return {
+            "parameters": [[i, *each.shape] for i, each in self._layout_of(fragment).items()],
+            "decaying": list(fragment.compressed.decaying),
+            "keeps_zeros": True,
+        }
 
     def _synchronise(self) -> bool:
         """Waits for the oldest mean and applies it. Returns whether all ranks were finishing and need no more."""
@@ -278,9 +307,28 @@ class WeightAveraging(Algorithm):
                 yield Wait(self._in_flight[0].handle.done)
             num_all_finishing = num_all_finishing + 1 if self._synchronise() else 0
 
+    def _end_at_common(self) -> None:
+        """Removes the rounding errors by which compressed workers differ after `_finish`, if they adopt the mean."""
+        for fragment in self._fragments:
+            if fragment.compressed is not None:
+                self.parameters.copy_from(fragment.compressed.common, fragment.first)
+
+    def _reset_common(self) -> None:
+        """Takes the weights as the last mean. The next message is uncompressed, or the subclass sets it again."""
+        for fragment in self._fragments:
+            if fragment.compressed is not None:
+                self.parameters.copy_to(fragment.compressed.common, fragment.first)
+
+    def _workers_are_equal(self) -> bool:
+        """Returns whether the consensus needs no average, which would send more than many compressed rounds do."""
+        return self._is_compressed and len(set(self.communicator.allgather(self.parameters.checksum()))) == 1
+
     @contextmanager
     def _parameters_averaged(self) -> Iterator[None]:
         assert not self._in_flight  # The payloads' memory must be free.
+        if self._workers_are_equal():
+            yield
+            return
         for index, fragment in enumerate(self._fragments):
             self.parameters.copy_to(fragment.sent, fragment.first)
             out = fragment.mean if fragment.result is not fragment.message else None
@@ -304,6 +352,13 @@ class WeightAveraging(Algorithm):
     def _restore(self, state: dict[str, Any]) -> None:
         self._round = state["round"]
         load_states(self._compressors, state)
+        self._reset_common()
+        for fragment in self._fragments:
+            fragment.sent_at_step = state["num_steps"]
+
+    def begin_at(self, samples: int) -> None:
+        super().begin_at(samples)
+        self._reset_common()
 
     @property
     def _compressors(self) -> list[Compressor]:

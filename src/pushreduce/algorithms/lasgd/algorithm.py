@@ -36,6 +36,7 @@ from torch import nn
 from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Shared
+from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.families.weight_averaging import Fragment, WeightAveraging
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.interface.communicator import Communicator
@@ -122,6 +123,11 @@ class LASGD(WeightAveraging):
         """Runs lines 4.3 and 4.5: takes the snapshot s, starts its all-reduce, and resets tau."""
         super()._send(finishing=finishing)
         self._tau = 0
+
+    def _finish(self) -> Waits[None]:
+        yield from super()._finish()
+        self._end_at_common()
+        self._reset_common()  # A resumed run knows only the weights, which may have fewer bits.
 
     # -- gradient_point < 1 ----------------------------------------------------------------------------------------
 

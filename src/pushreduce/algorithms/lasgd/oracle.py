@@ -73,8 +73,8 @@ def replay(
     centre, num_complete = start, 0  # z_(num_complete - 1)
     snapshots: dict[int, Vector] = {}  # s by rank, for round num_complete
     own_share = 1.0 if len(workers) == 1 else settings.point_for(len(workers), nesterov_momentum)
-    layout = next((event["parameters"] for event in events[0] if "parameters" in event), None)
-    wire = layout and CompressedMean(compression, layout, len(workers), seed)
+    first = next((event for event in events[0] if "parameters" in event), None)
+    wire = CompressedMean(compression, first["parameters"], len(workers), seed, first) if first else None
 
     def advance(rank: int, event: Event) -> bool:
         """Applies `event`, or returns False if it cannot happen yet."""
@@ -99,7 +99,12 @@ def replay(
                 if len(snapshots) == len(workers):
                     sent = np.stack([snapshots[rank] for rank in range(len(workers))])
                     if is_compressed and wire:
-                        centre = centre + wire.mean(sent - centre, np.ones(len(workers)))
+                        changes = sent - centre
+                        centre = (
+                            centre
+                            + wire.take_decay(changes, centre)
+                            + wire.mean(changes, np.ones(len(workers)))
+                        )
                     elif wire:
                         centre = sent.mean(axis=0) + wire.flush()
                     elif is_compressed:

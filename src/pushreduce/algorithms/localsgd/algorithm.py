@@ -31,24 +31,32 @@ outer step may cover fewer than H local steps.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Sequence
+from itertools import compress
 from typing import Any
 
 import torch
 from torch import nn
 from typing_extensions import Unpack
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import AveragedGradients
 from pushreduce.algorithms.components.control_counters import ControlCounters
 from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
 from pushreduce.algorithms.families.weight_averaging import Fragment, WeightAveraging
+from pushreduce.algorithms.localsgd.group_rates import GroupRates
 from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
-from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.compression.compressors import load_states
+from pushreduce.compression.differences import undo_rounding
+
+_NUM_COMPARED = 509
+_MAX_REPLICA_DISTANCE = 2.0**-10
+"""The relative distance from which the workers' copies of y are made equal again. Rounding to bfloat16 does more."""
 
 
 class LocalSGD(WeightAveraging):
@@ -103,6 +111,16 @@ class LocalSGD(WeightAveraging):
         self._isotropic = self._find_isotropic()
         # Whether a local step has followed each fragment's last message.
         self._has_progress = dict.fromkeys(self._fragments, False)
+        self._sizes: dict[Fragment, dict[int, int]] = {}  # The elements of each parameter, by its index.
+        self._mean_rates: list[float] = []  # The latest means over the ranks that are still training.
+        self._group_rates: dict[Fragment, GroupRates] = {}
+        for fragment in self._fragments:
+            self._sizes[fragment] = {i: each.numel() for i, each in self._layout_of(fragment).items()}
+            if settings.outer == "slowmo" and len(optimizer.param_groups) > 1:
+                parameters = [self.parameters.parameters[index] for index in self._sizes[fragment]]
+                self._group_rates[fragment] = GroupRates(optimizer, parameters)
+            if fragment.compressed is not None:
+                fragment.compressed.leaves_out_decay = settings.outer == "isoloco"
         self._begin_blocks(0)
 
     def _find_isotropic(self) -> dict[Fragment, list[torch.Tensor]]:
@@ -128,7 +146,8 @@ class LocalSGD(WeightAveraging):
             [view.storage_offset() - fragment.mean.storage_offset(), *view.shape]
             for view in self._isotropic[fragment]
         ]
-        return super()._describe(fragment) | ({"isotropic": places} if places else {})
+        sizes = {} if self.settings.outer == "none" else {"sizes": list(self._sizes[fragment].values())}
+        return super()._describe(fragment) | sizes | ({"isotropic": places} if places else {})
 
     def _step(self, num_samples: int) -> None:
         if self._num_averaged_steps < self.settings.averaged_steps:
@@ -172,12 +191,43 @@ class LocalSGD(WeightAveraging):
             fragment.compressed.abstains = not self._has_progress[fragment]
             if self.settings.outer == "sparseloco" and self._has_progress[fragment]:
                 fragment.compressed.compressor.feedback.decay(self.settings.outer_momentum)  # (7)
+            fragment.compressed.unchanged = (
+                self._unchanged_in(fragment) if self._has_progress[fragment] else []
+            )
         self._has_progress[fragment] = False
+
+    def _unchanged_in(self, fragment: Fragment) -> list[int]:
+        """Returns the parameters that are still at y. Their residuals must wait, or a frozen layer would move.
+
+        Comparing waits for a GPU, so it is done only for parameters that the last step did not train.
+        """
+        groups, sizes = self.optimizer.param_groups, self._sizes[fragment]
+        trained = {
+            each for group in groups if group["lr"] for each in group["params"] if each.grad is not None
+        }
+        outer = self._by_parameter(fragment, self._outer_weights[fragment.first :])
+        are_equal = {
+            index: (sent == y.to(parameter.dtype)).all()
+            for index, sent, y in zip(sizes, self._by_parameter(fragment, fragment.sent), outer, strict=True)
+            if (parameter := self.parameters.parameters[index]) not in trained
+        }
+        return list(compress(are_equal, torch.stack(list(are_equal.values())).tolist())) if are_equal else []
+
+    def _by_parameter(self, fragment: Fragment, values: torch.Tensor) -> Sequence[torch.Tensor]:
+        return values[: fragment.num_elements].split(list(self._sizes[fragment].values()))
+
+    def _send_beside(self, fragment: Fragment, name: str, *, finishing: bool) -> list[Handle]:
+        rates = self._group_rates.get(fragment)
+        return [rates.send(self.communicator, f"{name}.rates", is_training=not finishing)] if rates else []
 
     # -- applying a mean -------------------------------------------------------------------------------------------
 
     def _apply_mean(self, fragment: Fragment) -> None:
         first, mean = fragment.first, fragment.mean
+        if self.settings.outer != "none" and not self._is_compressed:
+            undo_rounding(mean, self._outer_weights[first:][: len(mean)], self.communicator.size)
+        if fragment in self._group_rates:
+            self._mean_rates = self._group_rates[fragment].receive() or self._mean_rates
         if self._have_moved(fragment):  # Otherwise momentum alone would move the mean at every finish().
             if self._keeps_sent:
                 distances = torch.dist(mean, fragment.sent).view(1)
@@ -212,21 +262,47 @@ class LocalSGD(WeightAveraging):
         own = slice(fragment.first, fragment.first + fragment.num_elements)
         weights, momentum = self._outer_weights[own], self._outer_momentum[own]
         gamma = self._mean_learning_rate if settings.outer == "slowmo" else 1.0
-        if gamma == 0.0:  # The learning-rate schedule has ended.
+        if fragment in self._group_rates:
+            gamma = self._group_rates[fragment].rescale(
+                self._by_parameter(fragment, momentum), self._mean_rates
+            )
+        if (
+            gamma == 0.0
+        ):  # The schedule has ended, or no rate is known yet. The block's progress still counts.
+            weights.lerp_(fragment.mean, settings.outer_lr)
             return
         gradient = torch.sub(weights, fragment.mean, out=fragment.mean).div_(gamma)  # (4)
         if settings.outer == "sparseloco":
             weights.sub_(gradient, alpha=settings.outer_lr)  # (8)
             return
         for matrix in self._isotropic[fragment]:
+            # An entry that has never changed, such as a pruned weight, must not take a share of the others' change.
+            offset = momentum.storage_offset() + matrix.storage_offset() - gradient.storage_offset()
+            is_still = matrix.logical_or(
+                momentum.as_strided(matrix.size(), matrix.stride(), offset)
+            ).logical_not_()
             make_isotropic(matrix)
+            matrix.masked_fill_(is_still, 0.0)
+        if fragment.compressed is not None and fragment.compressed.leaves_out_decay:
+            fragment.compressed.add_decay(gradient, weights, sign=-1)
+        have_changed = self._have_changed(fragment, gradient)
         if not is_late_part:
             momentum.mul_(settings.outer_momentum)
         momentum.add_(gradient)  # (5)
         step = gradient if is_late_part else momentum
         if settings.outer != "slowmo":
             step = gradient.add_(step, alpha=settings.outer_momentum)
+        if have_changed is not None:  # Momentum alone must not move a layer that has been frozen.
+            step = gradient.copy_(step)
+            torch_private.foreach_mul_(self._by_parameter(fragment, step), have_changed.unbind())
         weights.sub_(step, alpha=settings.outer_lr * gamma)  # (6)
+
+    def _have_changed(self, fragment: Fragment, gradient: torch.Tensor) -> torch.Tensor | None:
+        """Returns whether each parameter has an outer gradient, or None if all are known to have one."""
+        parts = self._by_parameter(fragment, gradient)
+        if gradient.is_cpu and all(part[-1] != 0 or part.any() for part in parts):
+            return None
+        return torch.stack(torch_private.foreach_norm(parts, math.inf)) != 0
 
     def _have_moved(self, fragment: Fragment) -> bool:
         """Returns whether any rank has taken a step since this fragment was last averaged."""
@@ -240,12 +316,12 @@ class LocalSGD(WeightAveraging):
         self._samples_before = {fragment.first: agreed_samples for fragment in self._fragments}
         if self.settings.outer != "none":
             self.parameters.copy_to(self._outer_weights)
-            self._predict_outer_weights()
+        self._reset_common()
 
     def _predict_outer_weights(self) -> None:
         """Makes compressed messages hold the difference from y, so that even the first need not be sent in full."""
         for fragment in self._fragments:
-            if self._keeps_residual and fragment.compressed is not None:
+            if self.settings.outer != "none" and fragment.compressed is not None:
                 fragment.compressed.common.copy_(
                     self._outer_weights[fragment.first :][: fragment.num_elements]
                 )
@@ -255,7 +331,7 @@ class LocalSGD(WeightAveraging):
     def _averaged_step(self, num_samples: int, *, finishing: bool = False) -> Waits[bool]:
         """Takes a warm-up step of SGD-AR, with no gradient for 0 samples. Returns whether all ranks were finishing."""
         own = ControlCounters(self.progress.own_samples, int(finishing), int(self._stop_wanted))
-        own.learning_rate = 0.0 if finishing else self._learning_rate
+        own.learning_rate = 0.0 if finishing else self._compared_learning_rate
         with self._timed("communication_seconds"):
             # A single rank's gradient is already the exact mean.
             gradients = self._gradients.start(num_samples) if self.communicator.size > 1 else None
@@ -290,17 +366,33 @@ class LocalSGD(WeightAveraging):
                 return
         yield from super()._finish()
         self._first_round, self._num_local_steps = self._round, 0
-        if self._keeps_residual:
+        if self.settings.outer != "none":
             self.parameters.copy_from(self._outer_weights)  # Staleness leaves rounding errors.
+        else:
+            self._end_at_common()
+            self._reset_common()
 
-    @contextmanager
-    def _parameters_averaged(self) -> Iterator[None]:
-        # The workers normally hold the same weights, and averaging those would send more than many blocks do.
-        are_equal = (
-            self._keeps_residual and len(set(self.communicator.allgather(self.parameters.checksum()))) == 1
-        )
-        with nullcontext() if are_equal else super()._parameters_averaged():
-            yield
+    def _workers_are_equal(self) -> bool:
+        """Every worker computes y for itself, and different hardware rounds differently, above all in IsoLoCo.
+
+        Such differences are left alone until they have added up, and are then removed from y itself.
+        """
+        if self.settings.outer == "none" or self._num_averaged_steps < self.settings.averaged_steps:
+            return super()._workers_are_equal()
+        flat, communicator = self.parameters, self.communicator
+        if len(set(communicator.allgather(flat.checksum()))) == 1:
+            return True
+        parts = self._outer_weights.split([len(buffer) for buffer in flat.buffers])
+        pieces = (pair for both in zip(flat.buffers, parts, strict=True) for pair in in_cpu_pieces(*both))
+        if not all(communicator.allgather(all(torch.equal(x, y.to(x.dtype)) for x, y in pieces))):
+            return False
+        sample = self._outer_weights[:: flat.num_elements // _NUM_COMPARED + 1].cpu().double()
+        mean = communicator.average(sample.clone(), self._name("replicas.sample"))
+        if any(communicator.allgather(bool(sample.dist(mean) > _MAX_REPLICA_DISTANCE * mean.norm()))):
+            communicator.broadcast(self._outer_weights, self._name("replicas"))
+            flat.copy_from(self._outer_weights)
+            self._predict_outer_weights()
+        return True
 
     def _state(self) -> dict[str, Any]:
         outer = {"outer_weights": self._outer_weights, "outer_momentum": self._outer_momentum}
@@ -309,6 +401,11 @@ class LocalSGD(WeightAveraging):
             "num_averaged_steps": self._num_averaged_steps,
             "outer": self.settings.outer,
             **outer,
+            **(
+                {"rate_ratios": [each.ratios for each in self._group_rates.values()]}
+                if self._group_rates
+                else {}
+            ),
         }
 
     def _restore(self, state: dict[str, Any]) -> None:
@@ -328,6 +425,8 @@ class LocalSGD(WeightAveraging):
                 own.copy_(saved)
         if (state.get("outer", self.settings.outer) == "slowmo") != (self.settings.outer == "slowmo"):
             self._outer_momentum.zero_()  # Only SlowMo's is divided by the learning rate.
+        for rates, ratios in zip(self._group_rates.values(), state.get("rate_ratios", ()), strict=False):
+            rates.ratios = list(ratios) if len(ratios) == len(rates.ratios) else rates.ratios
         self._predict_outer_weights()
 
     def common_state(self) -> dict[str, torch.Tensor]:

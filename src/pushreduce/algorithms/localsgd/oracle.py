@@ -11,6 +11,10 @@ It must share no code with `algorithm.py`. The trace has one list of events per 
 The warm-up steps, which average the gradients, come before all other events. With compression, r says whether the round
 is compressed, and a fragment's first "post" has "parameters" (see `CompressedMean`). With IsoLoCo it has "isotropic",
 a list of [a, m, n] for each hidden matrix [m, n], which starts at element a of the fragment.
+
+With an outer optimizer, that event also has "sizes", the number of elements of each parameter. A parameter without any
+outer gradient then stays where it is, and so does an entry of a hidden matrix that has never had one. Earlier releases
+moved both, and wrote no "sizes".
 """
 
 from __future__ import annotations
@@ -92,7 +96,11 @@ def replay(
                 if any(a < other.end and other.first < b for other in worker.sent.values()):
                     reject(worker.rank, event, "some of these elements are still outstanding")
                 worker.sent[t] = _Sent(
-                    a, b, worker.x[a:b].copy(), worker.last_step > worker.last_post.get(a, -1)
+                    a,
+                    b,
+                    worker.x[a:b].copy(),
+                    worker.last_step > worker.last_post.get(a, -1),
+                    event.get("unchanged", []),
                 )
                 worker.last_post[a] = worker.last_step
                 worker.num_posted += 1
@@ -148,6 +156,7 @@ class _Sent:
     end: int
     values: Vector
     has_progress: bool
+    unchanged: list[int]
 
 
 @dataclass
@@ -173,6 +182,8 @@ class _Outer:
     def __init__(self, settings: LocalSGDSettings, y: Vector, num_samples: int, seed: int) -> None:
         self._seed = seed
         self._wires: dict[int, CompressedMean] = {}  # By the fragment's first element.
+        self._sizes: dict[int, list[int]] = {}
+        self._learning_rate = 0.0
         self._isotropic: dict[int, list[list[int]]] = {}
         self._settings, self._y, self._u = settings, y, np.zeros_like(y)
         self._samples_before = np.full(len(y), num_samples)
@@ -187,28 +198,31 @@ class _Outer:
         y, u = self._y[a:b], self._u[a:b]
         post, compression = posts[0][1], self._settings.chosen_compression
         if "parameters" in post:
-            self._wires[a] = CompressedMean(compression.name, post["parameters"], len(sent), self._seed)
+            self._wires[a] = CompressedMean(compression.name, post["parameters"], len(sent), self._seed, post)
         matrices = self._isotropic.setdefault(a, post.get("isotropic", []))
         wire, outer = self._wires.get(a), self._settings.outer
+        sizes = self._sizes.setdefault(a, post.get("sizes", []))
+        changes, unchanged = np.stack([each.values - y for each in sent]), [each.unchanged for each in sent]
+        decay = wire.take_decay(changes, y) if wire and post["rounded"] else 0.0
         if wire and (self._settings.always_compress or outer in ("isoloco", "sparseloco")):
-            changes = np.stack([each.values - y for each in sent])
             sends = np.array([each.has_progress for each in sent], dtype=float)
             is_sparse = outer == "sparseloco"
             z = y + (
-                wire.among_senders(changes, sends, self._settings.outer_momentum)
+                wire.among_senders(changes, sends, self._settings.outer_momentum, unchanged)
                 if is_sparse
-                else wire.mean(changes, sends)
+                else wire.mean(changes, sends, unchanged)
             )
         elif post["rounded"] and wire:
-            z = y + wire.mean(np.stack([each.values - y for each in sent]), np.ones(len(sent)))
+            z = y + wire.mean(changes, np.ones(len(sent)))
         elif post["rounded"]:
-            distances = np.stack([each.values - y for each in sent])
-            distance, residuals = rounded_mean(distances, compression.name)
+            distance, residuals = rounded_mean(changes, compression.name)
             z = y + distance
             for each, residual in zip(sent, residuals, strict=True):
                 each.values -= residual
         else:
-            z = np.mean([each.values for each in sent], axis=0) + (wire.flush() if wire else 0.0)
+            z = y + changes.mean(axis=0) + (wire.flush() if wire else 0.0)
+        if outer != "isoloco":  # IsoLoCo adds the decay after making the rest isotropic.
+            z, decay = z + decay, 0.0
         if self._settings.outer == "none":
             y[:] = self.results[number] = z
             return
@@ -221,10 +235,16 @@ class _Outer:
             d = (y - z) / gamma
             for first, rows, columns in matrices:
                 matrix = d[first : first + rows * columns].reshape(rows, columns)
-                matrix[:] = _isotropic(matrix)
+                has_moved = (matrix != 0) | (u[first : first + rows * columns].reshape(rows, columns) != 0)
+                matrix[:] = _isotropic(matrix) * (has_moved if sizes else 1.0)
+            d -= decay
             u[:] = self._settings.outer_momentum * u + d
             step = u if self._settings.outer == "slowmo" else d + self._settings.outer_momentum * u
+            if sizes:
+                step = step * np.repeat([each.any() for each in np.split(d, np.cumsum(sizes)[:-1])], sizes)
             y -= self._settings.outer_lr * gamma * (d if outer == "sparseloco" else step)
+        elif sizes and gamma == 0:
+            y -= self._settings.outer_lr * (y - z)
         elif wire and gamma > 0:
             u += (y - z) / gamma
             gain = 1.0 if self._settings.outer == "slowmo" else 1.0 + self._settings.outer_momentum

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from functools import reduce
+from functools import partial, reduce
+from itertools import product
 from math import prod
+from typing import Any
 
 import numpy as np
 
-from pushreduce.algorithms.oracles.global_view import Vector, orthonormal, rounded
+from pushreduce.algorithms.oracles.global_view import Event, Vector, orthonormal, rounded
 
+_ROUNDING = 1e-13
 _BLOCK, _SPARSE_BLOCK = 256, 4096
 _CHUNK_BYTES, _CHUNK_ELEMENTS = 2 * 1024 * 1024, 1 << 22
 """The limits of a chunk. Each chunk is split among the workers, and a part's owner keeps the error of its mean."""
@@ -27,11 +30,23 @@ class CompressedMean:
         compression: the standard spelling of a format other than "none".
         parameters: [index, *shape] for each parameter, in the order of their elements.
         seed: the initial Q of parameter i is drawn from `default_rng([seed, i])`.
+        facts: the event that describes the messages. Its "keeps_zeros" says that blocks with a zero have levels of
+            their own, and "decaying" lists the matrices whose decay is sent apart. Earlier releases had neither.
     """
 
     def __init__(
-        self, compression: str, parameters: Sequence[Sequence[int]], num_workers: int, seed: int
+        self,
+        compression: str,
+        parameters: Sequence[Sequence[int]],
+        num_workers: int,
+        seed: int,
+        facts: Event | None = None,
     ) -> None:
+        self._keeps_zeros, self._decaying = (
+            (facts or {}).get("keeps_zeros", False),
+            (facts or {}).get("decaying", ()),
+        )
+        self._places: dict[int, tuple[slice, int]] = {}  # The elements and the number of rows, by index.
         self._compression, self._matrices = compression, []
         kind, _, rank = compression.partition(":")
         self._is_low_rank, first = kind == "lowrank", 0
@@ -39,35 +54,64 @@ class CompressedMean:
             rows, columns = prod(shape[:1]), prod(shape[1:])
             if self._is_low_rank and int(rank) * (rows + columns) < rows * columns:
                 self._matrices.append(Projected([index, first, rows, columns], int(rank), seed, num_workers))
+            self._places[index] = slice(first, first + rows * columns), rows
             first += rows * columns
         self._residuals: Vector = np.zeros((num_workers, first))
         self._weights = np.zeros(num_workers)  # The latest positive weights, which the residuals include.
 
-    def mean(self, values: Vector, weights: Vector) -> Vector:
+    def take_decay(self, changes: Vector, weights: Vector) -> Vector:
+        """Subtracts each worker's decay of `weights` [d] from its `changes` [n, d], and returns the mean decay [d].
+
+        A matrix's factor is the largest by which a whole row has shrunk. Nothing remains of such a row's change.
+        """
+        decay = np.zeros_like(weights)
+        for (own, rows), worker in product(map(self._places.__getitem__, self._decaying), changes):
+            change, before = worker[own].reshape(rows, -1), weights[own].reshape(rows, -1)
+            ratios = _ratio(change, before)
+            is_even = before.all(axis=1) & (np.ptp(ratios, axis=1) < _ROUNDING) & (ratios[:, 0] < _ROUNDING)
+            if is_even.any():
+                factor = ratios[is_even, 0].max()
+                change -= factor * before
+                change[is_even & (ratios[:, 0] > factor - _ROUNDING)] = 0.0
+                decay[own] += factor * weights[own] / len(changes)
+        return decay
+
+    def _sent_elements(self, weights: Vector, unchanged: Sequence[Sequence[int]]) -> Any:
+        is_sent = np.repeat((weights > 0)[:, None], self._residuals.shape[1], axis=1)
+        for worker, indices in enumerate(unchanged):
+            for index in indices:
+                is_sent[worker, self._places[index][0]] = False
+        return is_sent
+
+    def mean(self, values: Vector, weights: Vector, unchanged: Sequence[Sequence[int]] = ()) -> Vector:
         """Returns the compressed mean of weights_i (values_i + residual_i), for `values` [n, d] and `weights` [n].
 
-        A worker with weight 0 sends zeros and keeps its residual.
+        A worker with weight 0 sends zeros and keeps its residual. So does any worker for its `unchanged` parameters.
         """
-        is_sending = weights > 0
+        is_sending, is_sent = weights > 0, self._sent_elements(weights, unchanged)
         if self._is_low_rank:
             sent = values.copy()
             for matrix in self._matrices if is_sending.any() else ():
-                sent[:, matrix.own] = matrix.send(0, values[:, matrix.own], weights)
-            return weights @ sent / len(weights)
+                sent[:, matrix.own] = matrix.send(
+                    0, values[:, matrix.own], weights * is_sent[:, matrix.own.start]
+                )
+            return weights @ (is_sent * sent) / len(weights)
         for worker in np.flatnonzero(is_sending):
             self._residuals[worker] *= weights[worker] / (self._weights[worker] or weights[worker])
             self._weights[worker] = weights[worker]
-        messages = weights[:, None] * values + is_sending[:, None] * self._residuals
-        mean, errors = compressed_mean(messages, self._compression)
-        self._residuals = errors + ~is_sending[:, None] * self._residuals
+        messages = weights[:, None] * values + is_sent * self._residuals
+        mean, errors = compressed_mean(messages, self._compression, self._keeps_zeros)
+        self._residuals = errors + ~is_sent * self._residuals
         return mean
 
-    def among_senders(self, values: Vector, sends: Vector, decay: float) -> Vector:
+    def among_senders(
+        self, values: Vector, sends: Vector, decay: float, unchanged: Sequence[Sequence[int]] = ()
+    ) -> Vector:
         """Returns SparseLoCo's mean of `values` [n, d]. Only the workers with a positive entry in `sends` take part."""
-        sent = np.zeros_like(values)
+        sent, is_sent = np.zeros_like(values), self._sent_elements(sends, unchanged)
         for worker in np.flatnonzero(sends):
             accumulated = decay * self._residuals[worker] + values[worker]
-            sent[worker] = decoded(accumulated, self._compression)
+            sent[worker] = decoded(is_sent[worker] * accumulated, self._compression)
             self._residuals[worker] = accumulated - sent[worker]
         return _ratio(sent.sum(axis=0), np.count_nonzero(sent, axis=0).astype(np.float64))
 
@@ -107,7 +151,7 @@ class Projected:
             for span, first in zip(self._spans[slot], self._first, strict=True)
         )
         matrices = gradients.reshape(self.residuals.shape) + self.residuals
-        mean = np.tensordot(samples / samples.sum(), matrices, axes=1)
+        mean = np.tensordot(samples / (samples.sum() or 1.0), matrices, axes=1)
         self._spans[slot] = [mean @ right, mean.T @ left]
         residuals = matrices - left @ (left.T @ matrices)
         residuals -= residuals @ right @ right.T
@@ -115,19 +159,19 @@ class Projected:
         return (matrices - residuals).reshape(gradients.shape)
 
 
-def compressed_mean(x: Vector, compression: str) -> tuple[Vector, Vector]:
+def compressed_mean(x: Vector, compression: str, keeps_zeros: bool = True) -> tuple[Vector, Vector]:
     """Returns the mean [d] of the messages `x` [n, d] and the errors [n, d], with sum_i x_i = n mean + sum_i error_i.
 
     Top-k averages the compressed messages. Otherwise each element has an owner, which adds the others' compressed
     values to its exact one and compresses the mean.
     """
-    sent = np.stack([decoded(each, compression) for each in x])
+    sent = np.stack([decoded(each, compression, keeps_zeros) for each in x])
     if compression.startswith("topk"):
         return sent.mean(axis=0), x - sent
     owned = _owners(len(x), x.shape[1], compression), np.arange(x.shape[1])
     sent[owned] = x[owned]
     total, errors = sent.sum(axis=0), x - sent
-    mean = decoded(total / len(x), compression)
+    mean = decoded(total / len(x), compression, keeps_zeros)
     errors[owned] = total - len(x) * mean
     return mean, errors
 
@@ -144,7 +188,7 @@ def _owners(num_workers: int, num_elements: int, compression: str) -> Vector:
     )
 
 
-def decoded(x: Vector, compression: str) -> Vector:
+def decoded(x: Vector, compression: str, keeps_zeros: bool = True) -> Vector:
     """Returns the values that a receiver decodes from the message for `x` [d]."""
     kind, _, option = compression.partition(":")
     if "float" in kind:
@@ -155,7 +199,27 @@ def decoded(x: Vector, compression: str) -> Vector:
         return _largest(blocks, float(option)).ravel()[: len(x)]
     rotation = _rotation() if option else np.eye(size)
     levels, scales = _quantised(blocks @ rotation, int(kind[0]))
-    return (levels @ rotation.T * _as_float32(scales / (size if option else 1))).ravel()[: len(x)]
+    result = levels @ rotation.T * _as_float32(scales / (size if option else 1))
+    smallest = np.pad(abs(x), (0, -len(x) % size), constant_values=np.inf).reshape(-1, size).min(axis=1)
+    has_zero = keeps_zeros & (smallest <= abs(blocks).max(axis=1) / 2**40)
+    result[has_zero] = _with_zero_level(blocks[has_zero], int(kind[0]))
+    return result.ravel()[: len(x)]
+
+
+def _with_zero_level(blocks: Vector, bits: int) -> Vector:
+    """Returns the decoded blocks. Below 4 bits, all large values get one magnitude, and the others become zero."""
+    if bits >= 4:
+        levels, scales = _quantised(blocks, bits)
+        return levels * _as_float32(scales)
+    total = partial(np.sum, axis=1, keepdims=True)
+    signs = np.sign(blocks) * (abs(blocks) > _ratio(total(blocks**2), 2 * total(abs(blocks))))
+    is_falling = total(blocks * abs(blocks)) < 0
+    if bits == 1:  # Only the sign with more energy is sent.
+        signs *= (signs < 0) == is_falling
+    scales = _ratio(total(signs * blocks), total(abs(signs))).astype(np.float32)
+    if bits == 1:
+        scales = (scales.view(np.int32) // 2 * 2 + is_falling).view(np.float32)
+    return signs * scales
 
 
 def _quantised(blocks: Vector, bits: int) -> tuple[Vector, Vector]:

@@ -132,7 +132,7 @@ class PipeSGD(GradientAveraging):
         contributions, counters = _split(payload.counters)
         with self._computing():
             self._gradients[slot].write(num_samples, payload.values, contributions)
-            learning_rate = 0.0 if finishing else self._learning_rate
+            learning_rate = 0.0 if finishing else self._compared_learning_rate
             ControlCounters(num_samples, int(finishing), int(self._stop_wanted), learning_rate).write_to(
                 counters
             )
@@ -187,7 +187,7 @@ class PipeSGD(GradientAveraging):
         of_kind = {"damped": self._damping.indices, "factored": list(self._residuals)}
         return {
             kind: matrix_positions(indices, self.parameters.parameters) for kind, indices in of_kind.items()
-        }
+        } | ({"keeps_zeros": True} if self._elementwise else {})
 
     @property
     def _residuals(self) -> dict[int, torch.Tensor]:

@@ -61,7 +61,7 @@ def replay(
     ]
     is_elementwise = not compression.is_none and compression.rank is None and len(events) > 1
     slots = [
-        CompressedMean(compression.name, [[0, len(x0)]], len(events), seed)
+        CompressedMean(compression.name, [[0, len(x0)]], len(events), seed, first)
         for _ in range(num_slots * is_elementwise)
     ]
     models = [x0.astype(np.float64)]  # Indexed by the number of rounds applied.

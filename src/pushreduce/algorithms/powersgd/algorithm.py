@@ -109,7 +109,7 @@ class PowerSGD(GradientAveraging):
 
     def _take_round(self, num_samples: int, *, finishing: bool = False) -> Waits[bool]:
         """Takes one step, with no gradient if there are 0 samples. Returns whether all ranks were finishing."""
-        learning_rate = 0.0 if finishing else self._learning_rate
+        learning_rate = 0.0 if finishing else self._compared_learning_rate
         with self._computing():
             lefts = self._low_rank.lefts(own_gradients(self.parameters.parameters, num_samples))  # (3)
             parts = [*(self._own_gradient(each, num_samples) for each in self._uncompressed), *lefts]

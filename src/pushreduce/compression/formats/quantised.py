@@ -2,6 +2,9 @@
 
 A block x is sent as whole-numbered levels q and a scale s. The scale is the least-squares fit s = <x, q> / <q, q>, so
 the error is never larger than x, whatever its distribution. Error feedback needs that to keep the residual bounded.
+
+A zero always arrives as zero, so a weight that no worker changes gets no error from the others in its block. A block
+with a zero is therefore not rotated, and has zero among its levels. The sign of its scale tells the receiver.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from functools import cache
 
 import torch
 
-from pushreduce.communication.interface.wire_format import scratch
+from pushreduce.communication.interface.wire_format import scratch, tiles
 from pushreduce.compression.formats.blocks import BlockFormat
 
 _STEP_PER_MEAN_MAGNITUDE = 1.25
@@ -20,6 +23,10 @@ _STEP_PER_MEAN_MAGNITUDE = 1.25
 _WORDS = {4: torch.int16, 2: torch.int32, 1: torch.int64}
 """For each number of bits, the integer type that has one byte for every code that fits into a byte."""
 
+_NEGLIGIBLE = 2.0**-40
+"""Up to this fraction of its block's largest magnitude, a float64 value counts as zero. Otherwise a replay could take
+other levels than the run did, where only one of them has a rounding error in place of a zero.
+"""
 _SIDE = 16
 ROTATION_SIZE = _SIDE * _SIDE
 
@@ -28,7 +35,8 @@ class Quantised(BlockFormat):
     """Rounds values to evenly spaced levels.
 
     With 8 and 4 bits, the levels include zero and reach the block's largest magnitude. With 2 bits they are -3, -1, 1
-    and 3, and with 1 bit they are -1 and 1.
+    and 3, and with 1 bit they are -1 and 1. In a block with a zero, 2 bits give -2, 0 and 2. With 1 bit, such a block
+    has 0 and either 2 or -2, which the last bit of its scale selects.
 
     Args:
         is_rotated: whether each block is first rotated, which spreads its outliers over all its values.
@@ -41,46 +49,94 @@ class Quantised(BlockFormat):
         self.name = f"{bits}bit" + (":hadamard" if is_rotated else "")
         self.code_bytes = self.block_elements * bits // 8
         self._largest_code = 2**bits - (2 if bits >= 4 else 1)
+        self._always_keeps_zeros = bits >= 4 and not is_rotated
 
-    def _encode_blocks(self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor) -> None:
+    def encode(self, values: torch.Tensor, payload: torch.Tensor) -> None:
+        for tile in tiles(values):
+            self._encode_blocks(
+                self._as_blocks(values[tile]), *self._fields(payload, tile), len(values[tile])
+            )
+
+    def _encode_blocks(
+        self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor, num_values: int | None = None
+    ) -> None:
+        """The elements after the first `num_values` are padding, which need not stay zero."""
         levels = scratch("levels", values.view(-1)).view_as(values)
+        has_zero = self._find_zeros(values, levels, num_values or values.numel())
         if self._is_rotated:
-            values = rotate(values)
-        middle = self._largest_code / 2
+            rotated = rotate(values)
+            values = rotated if has_zero is None else torch.where(has_zero, values, rotated, out=rotated)
+        tiny, is_falling = torch.finfo(values.dtype).tiny, None
         magnitudes = torch.abs(values, out=levels)
         if self._bits >= 4:
-            steps = magnitudes.amax(1, keepdim=True).div_(middle)
+            steps = magnitudes.amax(1, keepdim=True).div_(self._largest_code / 2)
         else:
             steps = magnitudes.mean(1, keepdim=True).mul_(_STEP_PER_MEAN_MAGNITUDE)
-        torch.div(values, steps.clamp_(min=torch.finfo(values.dtype).tiny), out=levels)
+            if has_zero is not None:
+                # The sum of squares over the sum of magnitudes gives the same step for normally distributed values,
+                # however many zeros are among them.
+                shares = magnitudes.div_(magnitudes.sum(1, keepdim=True).clamp_(min=tiny)).mul_(values)
+                is_falling = has_zero & (shares.sum(1, keepdim=True) < 0) if self._bits == 1 else None
+                steps = torch.where(has_zero, shares.abs_().sum(1, keepdim=True), steps)
+        middle = self._code_of_zero(has_zero, is_falling)
+        torch.div(values, steps.clamp_(min=tiny), out=levels)
         # NaN has no integer. It reaches the receiver through the scale.
         levels.add_(middle).round_().clamp_(0, self._largest_code).nan_to_num_()
+        if self._bits == 2 and isinstance(middle, torch.Tensor):
+            levels.clamp_(max=2 * middle)
         self._pack(levels.view(-1), codes.view(-1))
-        self._centre(levels)
+        self._centre(levels, middle)
         squares = torch.linalg.vector_norm(levels, dim=1, keepdim=True).square_().clamp_(min=1.0)
-        if self._is_rotated:
-            squares.mul_(ROTATION_SIZE)  # A rotation and its inverse together multiply by this number.
+        gain = (
+            ROTATION_SIZE if self._is_rotated else 1
+        )  # A rotation and its inverse together multiply by this.
+        squares.mul_(gain if has_zero is None else torch.where(has_zero, -1, gain))
         # Dividing before the sum keeps it from overflowing.
         scales.copy_(levels.div_(squares).mul_(values).sum(1, keepdim=True))
+        if has_zero is not None and is_falling is not None:
+            scales.view(torch.int32).bitwise_and_(~has_zero.int()).bitwise_or_(is_falling)
+
+    def _find_zeros(self, values: torch.Tensor, memory: torch.Tensor, num_values: int) -> torch.Tensor | None:
+        """Returns which blocks need other levels to keep a zero [blocks, 1], or None if none does."""
+        if self._always_keeps_zeros:
+            return None
+        torch.abs(values, out=memory)
+        limits = memory.amax(1, keepdim=True).mul_(_NEGLIGIBLE) if values.dtype == torch.float64 else 0.0
+        if num_values < values.numel():
+            memory.view(-1)[num_values:].fill_(torch.inf)
+        return _unless_none_is_set(memory.amin(1, keepdim=True) <= limits)
+
+    def _code_of_zero(
+        self, has_zero: torch.Tensor | None, is_falling: torch.Tensor | None
+    ) -> torch.Tensor | float:
+        """Returns the place of zero among the codes, which lies between two codes if zero is not a level."""
+        middle = self._largest_code / 2
+        if has_zero is None or self._bits >= 4:
+            return middle
+        return torch.where(has_zero, 1.0 if is_falling is None else is_falling.float(), middle)
 
     def _decode_blocks(
         self, codes: torch.Tensor, scales: torch.Tensor, out: torch.Tensor, alpha: float | None
     ) -> None:
         levels = scratch("levels", out.view(-1)).copy_(self._unpack(codes.view(-1))).view_as(out)
-        self._centre(levels)
+        has_zero = None if self._always_keeps_zeros else _unless_none_is_set(scales < 0)
+        is_falling = scales.view(torch.int32) & 1 if self._bits == 1 else None
+        self._centre(levels, self._code_of_zero(has_zero, is_falling))
         if self._is_rotated:  # The sums of whole numbers are exact, so their order does not matter.
-            levels = rotate_back(levels)
+            rotated = rotate_back(levels)
+            levels = rotated if has_zero is None else torch.where(has_zero, levels, rotated, out=rotated)
+        if has_zero is not None:
+            scales = scales.abs()
         if alpha is None:
             torch.mul(levels, scales, out=out)
         else:
             out.addcmul_(levels, scales, value=alpha)
 
-    def _centre(self, codes: torch.Tensor) -> None:
-        """Turns the codes, which start at 0, into levels that are whole numbers and symmetric about 0."""
-        if self._largest_code % 2:
-            codes.mul_(2).sub_(self._largest_code)
-        else:
-            codes.sub_(self._largest_code // 2)
+    def _centre(self, codes: torch.Tensor, code_of_zero: torch.Tensor | float) -> None:
+        """Turns the codes, which start at 0, into levels that are whole numbers."""
+        codes.sub_(code_of_zero)
+        if self._bits < 4:
+            codes.mul_(2)
 
     def _pack(self, codes: torch.Tensor, packed: torch.Tensor) -> None:
         """Writes `codes`, which are floating-point numbers, to `packed` with `bits` bits each."""
@@ -107,6 +163,11 @@ class Quantised(BlockFormat):
 
     def _shifts(self) -> list[int]:
         return [(8 - self._bits) << step for step in range((8 // self._bits).bit_length() - 1)]
+
+
+def _unless_none_is_set(flags: torch.Tensor) -> torch.Tensor | None:
+    """Lets a CPU skip the work for blocks with zeros. A GPU always does it, because asking would cost a wait."""
+    return None if flags.is_cpu and not flags.any() else flags
 
 
 def rotate(blocks: torch.Tensor) -> torch.Tensor:

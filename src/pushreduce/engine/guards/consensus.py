@@ -24,6 +24,7 @@ def visit(worker: GuardedWorker) -> Iterator[None]:
         if algorithm.replicas_are_identical:
             _make_replicas_equal(worker)
         _enter_with_equal_buffers(worker, own_model)
+        worker.held.put_back()
         checksum = None if algorithm.replicas_are_identical else flat.checksum()
         versions = _versions(worker)
     worker.is_in_consensus = True
@@ -41,6 +42,7 @@ def visit(worker: GuardedWorker) -> Iterator[None]:
             tensors = [*flat.buffers, *algorithm.model.buffers()] if is_written else []
             written = [tensor.clone() for tensor in tensors]
             own_model.close()
+            worker.held.put_back()
             for tensor, value in zip(tensors, written, strict=True):
                 tensor.copy_(value)
         if is_written and checksum is not None and not worker.has_loaded_state:

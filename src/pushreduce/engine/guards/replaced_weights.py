@@ -34,6 +34,8 @@ class ReplacedWeights:
         self._parameters, self._sample = set(flat.parameters), ParameterSample(flat)
         self._usual = 0.0
         """The largest recent movement by a step or by a write."""
+        self.has_seen_write = False
+        """Whether the script changed the sample before the latest step of which that is known."""
         self.accept()
         patches.install("torch.nn:Module.load_state_dict", _load_and_report)
         _in_use.add(self)
@@ -52,7 +54,8 @@ class ReplacedWeights:
 
     def note_write(self) -> None:
         """Takes the present values as the reference, and the script's change to them as a usual one."""
-        self._usual = max(self._usual, self._distance())
+        distance = self._distance()
+        self._usual, self.has_seen_write = max(self._usual, distance), distance > 0
         self.accept()
 
     def note_step(self) -> None:
@@ -145,7 +148,7 @@ class ReplacedDeviceWeights(ReplacedWeights):
                 stacklevel=1,
             )
         else:
-            self._usual = max(self._usual, write)
+            self._usual, self.has_seen_write = max(self._usual, write), write > 0
         self._count_step(step)
 
 

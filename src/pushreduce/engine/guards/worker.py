@@ -24,6 +24,7 @@ from pushreduce.engine.guards.backward_hook import BackwardHook
 from pushreduce.engine.guards.clipping import DeferredClipping
 from pushreduce.engine.guards.consensus import visit
 from pushreduce.engine.guards.drift import DriftCheck
+from pushreduce.engine.guards.held_entries import HeldEntries
 from pushreduce.engine.guards.parameters import refuse_sharded, warn_of_uncovered
 from pushreduce.engine.guards.replaced_weights import replaced_weights_of
 from pushreduce.engine.guards.restart import (
@@ -118,6 +119,7 @@ class GuardedWorker(Worker):
         flat, is_alone = algorithm.parameters, communicator.size == 1
         self.early_average = algorithm if isinstance(algorithm, EarlyAverage) else None
         self._replaced = replaced_weights_of(flat) if self.early_average is None else None
+        self.held = HeldEntries(flat.parameters)
         self.drift = None
         self._clipping: DeferredClipping | None = None
         self._hook: BackwardHook | None = None
@@ -167,6 +169,7 @@ class GuardedWorker(Worker):
             self._restart_if_needed()
             if self._replaced is not None:
                 self._replaced.note_write()
+                self.held.before_step(sample_has_changed=self._replaced.has_seen_write)
             self._has_stepped = True
             if self._steps_to_skip > 0:
                 self._steps_to_skip -= 1
@@ -177,6 +180,7 @@ class GuardedWorker(Worker):
                 super().step(num_samples, loss_divisor=loss_divisor)
             if self._replaced is not None:
                 self._replaced.note_step()
+                self.held.after_step()
 
     def average_gradients(self) -> None:
         """Averages the gradients now, if the algorithm can and has not done so yet."""
@@ -260,6 +264,7 @@ class GuardedWorker(Worker):
             self._written = [buffer.clone() for buffer in flat.buffers]
             if replaced is not None and not self._report.is_deliberate:
                 replaced.note_write()  # a write that comes in every step must not cause a drain in every step
+        self.held.before_drain()
         self._deferred = DeferredChange(flat) if may_defer else None
         gradients = [parameter.grad for parameter in self.parameters]
         for parameter in self.parameters:
@@ -301,6 +306,7 @@ class GuardedWorker(Worker):
         if any(reports) and self.drift is not None:
             self.drift.check_now()
         if self._replaced is not None:
+            self.held.after_drain(self.algorithm.communicator)
             self._replaced.accept()
         if not defers:
             self._deferred = None

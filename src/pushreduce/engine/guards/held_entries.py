@@ -1,0 +1,132 @@
+"""Keeps the entries that a script resets after every step, such as pruned weights, through drains.
+
+An algorithm sees the weights after the optimizer's update and before the script undoes it. During training that does
+no harm, because the script also undoes whatever the algorithm adds. But no reset follows a drain, so those entries are
+put back here.
+
+Finding them takes a copy of the parameter, so only parameters that the script writes to are followed. Checksums before
+and after the script's turn show which those are. They are taken now and then, and after any sign of a new write.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+
+from pushreduce import torch_private
+from pushreduce.communication.interface.broadcast import digest_of
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.host_copy import LateReads
+
+_FIRST_CHECKS, _CHECK_EVERY_STEPS = (1, 2, 4, 8, 16), 32
+_PATIENCE_CHECKS = 4
+
+
+class _Followed:
+    """One parameter that the script writes to between steps."""
+
+    def __init__(self, parameter: torch.Tensor) -> None:
+        self.parameter = parameter
+        self.values = parameter.detach().clone()
+        """The values as the script last left them."""
+        self.is_held = torch.ones_like(self.values, dtype=torch.bool)
+        """Whether the script has undone each entry's latest change, if it has had one."""
+        self._has_moved = torch.zeros_like(self.is_held)
+        self.has_undone = self.is_held.new_zeros(())
+        self.num_idle_checks = 0
+
+    def after_script(self) -> None:
+        is_same = self.parameter == self.values
+        is_undone = self._has_moved.logical_and_(is_same)
+        self.has_undone |= is_undone.any()
+        self.is_held.logical_and_(is_same).logical_or_(is_undone)
+        self.values.copy_(self.parameter.data)
+
+    def after_step(self) -> None:
+        torch.ne(self.parameter, self.values, out=self._has_moved)
+
+
+class HeldEntries:
+    """The entries of `parameters` that a script holds at fixed values. No step waits for a GPU because of it."""
+
+    def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
+        self._parameters, self._late_reads = parameters, LateReads()
+        self._followed: dict[int, _Followed] = {}
+        self._agreed: list[tuple[_Followed, torch.Tensor]] = []
+        self._checksums: torch.Tensor | None = None
+        self._versions = self._num_steps = 0
+        self._signs_of_writes = (0, False)
+
+    def before_step(self, *, sample_has_changed: bool) -> None:
+        """Looks at what the script has done since `after_step`."""
+        signs = self._sum_of_versions() - self._versions, sample_has_changed
+        if signs[0] > self._signs_of_writes[0] or signs[1] > self._signs_of_writes[1]:
+            self._num_steps = 0
+        self._signs_of_writes, self._agreed = signs, []
+        self._late_reads.read_all()
+        if self._checksums is not None:
+            self._late_reads.add(self._take_checksums() != self._checksums, self._follow)
+        self.before_drain()
+
+    def after_step(self) -> None:
+        for each in self._followed.values():
+            each.after_step()
+        self._num_steps += 1
+        self._versions = self._sum_of_versions()
+        if self._num_steps in _FIRST_CHECKS or self._num_steps % _CHECK_EVERY_STEPS == 0:
+            self._checksums = self._take_checksums()
+
+    def before_drain(self) -> None:
+        self._checksums = None
+        for each in self._followed.values():
+            each.after_script()
+
+    def after_drain(self, communicator: Communicator) -> None:
+        """Puts back the entries that all ranks hold at the same values. It is collective."""
+        own = {
+            index: digest_of(each.values.where(each.is_held, torch.nan))
+            for index, each in self._followed.items()
+            if each.has_undone
+        }
+        by_rank, self._agreed = communicator.allgather(own), []
+        for index in sorted(set(own).intersection(*by_rank)):
+            each, are_equal = self._followed[index], len({digests[index] for digests in by_rank}) == 1
+            self._agreed.append((each, each.is_held if are_equal else _held_by_all(communicator, each)))
+        self.put_back()
+
+    def put_back(self) -> None:
+        """Writes the entries on which the last drain has agreed."""
+        for each, is_held in self._agreed:
+            torch.where(is_held, each.values, each.parameter.data, out=each.parameter.data)
+
+    def _follow(self, are_written: list[bool]) -> None:
+        for index, is_written in enumerate(are_written):
+            if (each := self._followed.get(index)) is not None:
+                each.num_idle_checks = 0 if is_written else each.num_idle_checks + 1
+                if each.num_idle_checks == _PATIENCE_CHECKS:
+                    del self._followed[index]
+            elif is_written:
+                self._followed[index] = _Followed(self._parameters[index])
+
+    def _sum_of_versions(self) -> int:
+        return sum(map(torch_private.version_of, self._parameters))
+
+    def _take_checksums(self) -> torch.Tensor:
+        integers = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+        bits = [each.detach().view(integers[each.element_size()]) for each in self._parameters]
+        return torch.stack([each.sum(dtype=each.dtype) for each in bits])
+
+
+def _held_by_all(communicator: Communicator, followed: _Followed) -> torch.Tensor:
+    """Returns the entries that all ranks hold at the same values, if they hold different ones. It is collective."""
+    own = followed.is_held.cpu().numpy()
+    masks = communicator.allgather(zlib.compress(np.packbits(own).tobytes(), 1))
+    bits = np.bitwise_and.reduce([np.frombuffer(zlib.decompress(each), np.uint8) for each in masks])
+    is_held = torch.from_numpy(np.unpackbits(bits, count=own.size).astype(bool).reshape(own.shape))
+    values = followed.values.cpu()[is_held]
+    if len(set(communicator.allgather(digest_of(values)))) > 1:
+        is_held[is_held.clone()] = (torch.stack(communicator.allgather(values)) == values).all(dim=0)
+    return is_held.to(followed.values.device)

@@ -1,0 +1,238 @@
+"""Values that no worker changes stay as they are, and every parameter group counts."""
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import parameters_to_vector
+
+from pushreduce import algorithms
+from pushreduce.algorithms.auto.candidates import CANDIDATES
+from pushreduce.algorithms.auto.choice import peak_rate
+from pushreduce.algorithms.localsgd import algorithm as localsgd
+from pushreduce.algorithms.oracles.global_view import SGD
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.engine.worker import build_algorithm
+
+OF_AUTO = [
+    {"algorithm": each.algorithm, **each.settings} for family in CANDIDATES.values() for each in family
+]
+ISOLOCO = next(each for each in OF_AUTO if each.get("outer") == "isoloco")
+OTHERS = [
+    {"algorithm": "allreduce", "compression": "1bit:hadamard"},
+    {"algorithm": "localsgd", "compression": "2bit", "local_steps": 3},
+    {"algorithm": "localsgd", "compression": "8bit:hadamard", "local_steps": 3, "outer": "slowmo"},
+]
+
+
+def each_of(settings):
+    """One setting per kind runs in the short selection."""
+    short = {(each["algorithm"], each.get("outer")): each for each in settings}.values()
+    cases = [pytest.param(each, marks=() if each in short else pytest.mark.slow) for each in settings]
+    return pytest.mark.parametrize("settings", cases, ids=lambda each: " ".join(map(str, each.values())))
+
+
+def new_model():
+    torch.manual_seed(0)
+    return nn.Sequential(
+        nn.Embedding(40, 12), nn.Linear(12, 20), nn.Tanh(), nn.Linear(20, 20), nn.Linear(20, 5)
+    )
+
+
+def train(model, optimizer, steps, after_step=lambda: None):
+    """Only the even rows of the embedding are used."""
+    for step in steps:
+        generator = torch.Generator().manual_seed(100 * step + optimizer.communicator.rank)
+        words = 2 * torch.randint(20, (8,), generator=generator)
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(words), words % 5).backward()
+        optimizer.step()
+        after_step()
+
+
+def consensus_of(model, optimizer):
+    with optimizer.consensus():
+        return {name: each.clone() for name, each in model.state_dict().items()}
+
+
+def scattered(*shape):
+    return torch.rand(shape, generator=torch.Generator().manual_seed(1)) < 0.3
+
+
+@each_of([*OF_AUTO, *OTHERS, {"algorithm": "localsgd", "outer": "isoloco"}])
+def test_tensors_rows_and_entries_without_an_update_keep_their_bits(settings):
+    def body(communicator):
+        model = new_model()
+        model[3].weight.register_hook(lambda gradient: gradient.masked_fill(scattered(20, 20), 0.0))
+        others = [each for layer in (0, 3, 4) for each in model[layer].parameters()]
+        inner = torch.optim.Adam([{"params": model[1].parameters(), "lr": 0.0}, {"params": others}], 1e-2)
+        optimizer = DistributedOptimizer(inner, model, communicator=communicator, **settings)
+        train(model, optimizer, range(7))
+        optimizer.finish()
+        train(model, optimizer, range(7, 22))
+        return {name: each.clone() for name, each in model.state_dict().items()}, consensus_of(
+            model, optimizer
+        )
+
+    before = new_model().state_dict()
+    for after in SimulatedCluster(3).run(body)[1]:
+        is_same = {name: after[name] == before[name] for name in before}
+        assert is_same["1.weight"].all()
+        assert is_same["1.bias"].all()
+        assert is_same["0.weight"][1::2].all()
+        assert is_same["3.weight"][scattered(20, 20)].all()
+        assert is_same["3.weight"][~scattered(20, 20)].float().mean() < 0.5
+
+
+@each_of([*OF_AUTO, *OTHERS])
+def test_rows_that_only_decay_shrink_by_one_factor(settings):
+    def body(communicator):
+        model = new_model()
+        inner = torch.optim.AdamW(model.parameters(), 1e-2, weight_decay=0.1)
+        optimizer = DistributedOptimizer(inner, model, communicator=communicator, **settings)
+        train(model, optimizer, range(25))
+        return consensus_of(model, optimizer)["0.weight"]
+
+    factors = (SimulatedCluster(3).run(body)[0] / new_model()[0].weight)[1::2]
+    assert factors.max() - factors.min() < 1e-5
+    assert 0.999**100 < factors.mean() < 0.999**20  # An outer momentum multiplies the decay of 25 steps.
+
+
+@each_of([*OF_AUTO, *({"algorithm": name} for name in ("lasgd", "sgp", "easgd", "powersgd"))])
+@pytest.mark.parametrize("first_step", [0, pytest.param(19, marks=pytest.mark.slow)])
+def test_entries_that_the_script_resets_stay_reset(settings, first_step):
+    """The ranks disagree about one row, which is therefore averaged."""
+
+    def body(communicator):
+        model, original = new_model(), new_model()[0].weight.detach()
+        inner = torch.optim.AdamW(model.parameters(), 1e-2)
+        optimizer = DistributedOptimizer(inner, model, communicator=communicator, **settings)
+        own = 0.0 if optimizer.algorithm.replicas_are_identical else 0.1 * communicator.rank
+
+        def reset():
+            model[3].weight.data.masked_fill_(scattered(20, 20), 0.0)
+            with torch.no_grad():
+                model[0].weight[:30], model[0].weight[30] = original[:30], own
+
+        train(model, optimizer, range(first_step))
+        train(model, optimizer, range(first_step, first_step + 12), reset)
+        return consensus_of(model, optimizer), consensus_of(model, optimizer), model.state_dict()
+
+    first, second = SimulatedCluster(2).run(body)
+    torch.testing.assert_close(first[0], second[0], rtol=0, atol=0)
+    before = new_model()[0].weight
+    for state in first:
+        assert torch.equal(state["0.weight"][:30], before[:30])
+        assert (state["0.weight"][32] != before[32]).all()
+        assert torch.equal(state["3.weight"] == 0, scattered(20, 20))
+
+
+@each_of(OF_AUTO)
+def test_a_layer_that_is_frozen_later_stops(settings):
+    def body(communicator):
+        model = new_model()
+        inner = torch.optim.AdamW(model.parameters(), 1e-2)
+        optimizer = DistributedOptimizer(inner, model, communicator=communicator, **settings)
+        train(model, optimizer, range(12))
+        before = consensus_of(model, optimizer)
+        model[1].requires_grad_(False)
+        train(model, optimizer, range(12, 24))
+        after = consensus_of(model, optimizer)
+        return [name for name in before if torch.equal(before[name], after[name])]
+
+    assert SimulatedCluster(2).run(body)[0] == ["1.weight", "1.bias"]
+
+
+@each_of([*OF_AUTO, *OTHERS])
+@pytest.mark.parametrize("weight_decay", [0.0, 0.1])
+def test_with_idle_rows_an_algorithm_equals_its_oracle(settings, weight_decay):
+    name, start = (
+        settings["algorithm"],
+        parameters_to_vector(new_model().double().parameters()).detach().numpy(),
+    )
+    own = settings_of(name, {key: value for key, value in settings.items() if key != "algorithm"})
+    is_used = (np.arange(len(start)) // 24 % 3 > 0) & ~scattered(len(start)).numpy()
+
+    def gradient(rank, step, x):
+        return is_used * (x + np.random.default_rng([rank, step]).standard_normal(len(x)))
+
+    def body(communicator):
+        model, events = new_model().double(), []
+        inner = torch.optim.SGD(model.parameters(), 0.05, weight_decay=weight_decay)
+        algorithm = build_algorithm(name, model, inner, communicator, own, recorder=events.append)
+        for step in range(21):
+            inner.zero_grad()
+            x = parameters_to_vector(model.parameters())
+            x.backward(torch.from_numpy(gradient(communicator.rank, step, x.detach().numpy())))
+            algorithm.step(1)
+        algorithm.finish()
+        return parameters_to_vector(model.parameters()).detach().numpy(), events
+
+    finals, traces = zip(*SimulatedCluster(3).run(body), strict=True)
+    replay = algorithms.load(algorithms.spec(name).oracle)
+    expected = replay(start, traces, gradient, SGD(weight_decay=weight_decay), own, seed=0)
+    np.testing.assert_allclose(finals, expected, atol=1e-9)
+
+
+def test_slowmo_gives_each_group_the_result_of_its_own_schedule():
+    schedules = [
+        lambda step: 0.1 * (step >= 4),
+        lambda step: 0.2 / (1 + step),
+        lambda step: 0.01 * (1 + step),
+    ]
+
+    def run(own):
+        def body(communicator):
+            model = nn.ParameterList(torch.ones(3, dtype=torch.float64) for _ in own)
+            inner = torch.optim.SGD([{"params": [each]} for each in model])
+            optimizer = DistributedOptimizer(
+                inner, model, "localsgd", communicator=communicator, outer="slowmo", local_steps=2
+            )
+            for step in range(11):
+                for parameter, group, schedule in zip(model, inner.param_groups, own, strict=True):
+                    parameter.grad, group["lr"] = parameter.detach() + communicator.rank, schedule(step)
+                optimizer.step()
+            return list(consensus_of(model, optimizer).values())
+
+        return SimulatedCluster(2).run(body)[0]
+
+    separately = [run([each])[0] for each in schedules]
+    assert all((each < 0.5).all() for each in separately)
+    torch.testing.assert_close(run(schedules), separately, rtol=1e-12, atol=0)
+
+
+def test_auto_ignores_a_large_group_that_does_not_train():
+    model = new_model()
+    groups = [{"params": model[:4].parameters(), "lr": 0.0}, {"params": model[4].parameters()}]
+    assert peak_rate(torch.optim.Adam(groups, 1e-2)) == 1e-2
+
+
+@pytest.mark.parametrize(("error", "num_corrections"), [(1e-5, 0), (0.5, 1)])
+def test_hardware_that_rounds_differently_costs_only_a_rare_correction(monkeypatch, error, num_corrections):
+    exact, generator = localsgd.make_isotropic, torch.Generator().manual_seed(0)
+
+    def inexact(matrix):
+        exact(matrix)
+        matrix.mul_(1 + error * torch.randn(matrix.shape, generator=generator))
+
+    monkeypatch.setattr(localsgd, "make_isotropic", inexact)
+
+    def body(communicator):
+        model, names = new_model(), []
+        inner = torch.optim.Adam(model.parameters(), 1e-2)
+        optimizer = DistributedOptimizer(inner, model, communicator=communicator, **ISOLOCO)
+        train(model, optimizer, range(12))
+        for method in ("average", "broadcast"):
+
+            def counted(tensor, name, original=getattr(communicator, method), **keywords):  # noqa: B008
+                names.extend([name] * (tensor.dtype == torch.float32))
+                return original(tensor, name, **keywords)
+
+            setattr(communicator, method, counted)
+        states = [consensus_of(model, optimizer) for _ in range(3)]
+        assert len(names) == num_corrections
+        return states[-1]
+
+    torch.testing.assert_close(*SimulatedCluster(2).run(body), rtol=0, atol=1e-5)
