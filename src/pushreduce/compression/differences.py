@@ -115,7 +115,7 @@ class CompressedWeights:
         if self.decaying:
             changes, before = self.compressor.views(change), self.compressor.views(weights)
             for index, factor in zip(self.decaying, self._decay, strict=True):
-                if not factor.is_cpu or factor != 0:
+                if factor.device.type != "cpu" or factor != 0:
                     # Unlike a fused operation, these two round in the same way on all hardware.
                     changes[index].add_(before[index] * factor, alpha=sign)
 

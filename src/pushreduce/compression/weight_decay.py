@@ -25,7 +25,10 @@ def remove_decay(change: torch.Tensor, weights: torch.Tensor, num_steps: int) ->
     """
     tolerance = (2 * num_steps + 4) * torch.finfo(change.dtype).eps
     first = slice(_NUM_FIRST_COLUMNS)
-    if change.is_cpu and not _factors(change[:, first], weights[:, first], tolerance).isfinite().any():
+    if (
+        change.device.type == "cpu"
+        and not _factors(change[:, first], weights[:, first], tolerance).isfinite().any()
+    ):
         return change.new_zeros(())
     factors = _factors(change, weights, tolerance)
     factor = factors.amax().nan_to_num_(neginf=0.0)  # A row that has not changed at all takes precedence.

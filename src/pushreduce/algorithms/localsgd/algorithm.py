@@ -31,7 +31,6 @@ outer step may cover fewer than H local steps.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from itertools import compress
 from typing import Any
 
@@ -213,7 +212,7 @@ class LocalSGD(WeightAveraging):
         }
         return list(compress(are_equal, torch.stack(list(are_equal.values())).tolist())) if are_equal else []
 
-    def _by_parameter(self, fragment: Fragment, values: torch.Tensor) -> Sequence[torch.Tensor]:
+    def _by_parameter(self, fragment: Fragment, values: torch.Tensor) -> tuple[torch.Tensor, ...]:
         return values[: fragment.num_elements].split(list(self._sizes[fragment].values()))
 
     def _send_beside(self, fragment: Fragment, name: str, *, finishing: bool) -> list[Handle]:
@@ -300,7 +299,7 @@ class LocalSGD(WeightAveraging):
     def _have_changed(self, fragment: Fragment, gradient: torch.Tensor) -> torch.Tensor | None:
         """Returns whether each parameter has an outer gradient, or None if all are known to have one."""
         parts = self._by_parameter(fragment, gradient)
-        if gradient.is_cpu and all(part[-1] != 0 or part.any() for part in parts):
+        if gradient.device.type == "cpu" and all(part[-1] != 0 or part.any() for part in parts):
             return None
         return torch.stack(torch_private.foreach_norm(parts, math.inf)) != 0
 

@@ -167,7 +167,7 @@ class Quantised(BlockFormat):
 
 def _unless_none_is_set(flags: torch.Tensor) -> torch.Tensor | None:
     """Lets a CPU skip the work for blocks with zeros. A GPU always does it, because asking would cost a wait."""
-    return None if flags.is_cpu and not flags.any() else flags
+    return None if flags.device.type == "cpu" and not flags.any() else flags
 
 
 def rotate(blocks: torch.Tensor) -> torch.Tensor:
