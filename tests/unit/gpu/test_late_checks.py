@@ -236,3 +236,24 @@ def test_dependent_columns_become_zero_as_on_a_cpu() -> None:
     (bases,) = run_on_fake_gpus(SimulatedCluster(1), body)
     torch.testing.assert_close(bases, orthonormalise_stacks(stacks))
     assert not bases[0][0, :, 1].any()
+
+
+@pytest.mark.parametrize("compression", ["1bit", "2bit:hadamard"])
+def test_resets_and_weight_decay_are_followed_without_waiting(compression) -> None:
+    def body(communicator, gpu):
+        model, _ = new_model(gpu)
+        inner, weight = torch.optim.SGD(model.parameters(), 0.1, weight_decay=0.1), next(model.parameters())
+        settings = {"outer": "isoloco", "local_steps": 2, "compression": compression}
+        optimizer = DistributedOptimizer(inner, model, "localsgd", communicator=communicator, **settings)
+
+        def update(loss) -> None:
+            loss.backward()
+            optimizer.step()
+            weight.data[0, 0].fill_(0.25)
+
+        train(communicator, gpu, model, update)
+        assert [dict(each) for each in gpu.waits[4:] if each.total()] == []
+        with optimizer.consensus():
+            return weight[0, 0].item()
+
+    assert run_on_fake_gpus(SimulatedCluster(2), body) == [0.25, 0.25]

@@ -21,7 +21,7 @@ from pushreduce.communication.interface.broadcast import digest_of
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.host_copy import LateReads
 
-_FIRST_CHECKS, _CHECK_EVERY_STEPS = (1, 2, 4, 8, 16), 32
+_FIRST_CHECKS, _CHECK_EVERY_STEPS = (1, 2, 8), 32
 _PATIENCE_CHECKS = 4
 
 
