@@ -14,6 +14,7 @@ from typing import Any
 
 from pushreduce.communication.mpi.startup import mpi_settings, timer_slack
 from pushreduce.communication.runtime import emulated_host, host_facts
+from pushreduce.communication.runtime.health import keepalive
 from pushreduce.communication.runtime.launch import StartupError, num_cores, one_line, this_launch
 
 settings_made: dict[str, str] = {}
@@ -61,7 +62,8 @@ def start_mpi() -> Any:
         timer_slack.pause_seconds = mpi_settings.pause_seconds(launch, num_cores(), has_rdma, os.environ)
         os.environ.update(made)
         settings_made.update(made)
-        MPI.Init_thread(MPI.THREAD_MULTIPLE)
+        with keepalive.for_new_sockets():
+            MPI.Init_thread(MPI.THREAD_MULTIPLE)
     return MPI
 
 
