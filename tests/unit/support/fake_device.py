@@ -110,7 +110,7 @@ class _FakeGpus(TorchDispatchMode):
 
     def allocate(self, tensor: torch.Tensor) -> torch.Tensor:
         gpu = self.gpu
-        memory = Memory(stream=gpu.stream if gpu else None)
+        memory = Memory(stream=gpu.stream if gpu else None, num_bytes=tensor.untyped_storage().nbytes())
         return _tagged(tensor, memory)
 
     def __torch_dispatch__(self, operator, types, arguments=(), keywords=None):
@@ -143,6 +143,7 @@ class _FakeGpus(TorchDispatchMode):
 
     def _launch(self, gpu: Gpu, name: str, inputs, written, *, is_non_blocking: bool) -> None:
         on_host = [each for each in inputs if each.layout == torch.strided and not is_on_gpu(each)]
+        gpu.num_launches += 1
         is_transfer = name == "copy_" and bool(on_host)
         gpu.stream.queue(gpu.copy_seconds if is_transfer and on_host[0].numel() > 64 else 0.0)
         if is_transfer:
@@ -167,6 +168,9 @@ def _patch_tensors(patch, mode: _FakeGpus) -> None:
 
     def device(tensor):
         return CUDA if is_on_gpu(tensor) and not _is_called_by_torch() else base.device.__get__(tensor)
+
+    def is_cpu(tensor):
+        return base.is_cpu.__get__(tensor) and (not is_on_gpu(tensor) or _is_called_by_torch())
 
     def to(tensor, *arguments, **keywords):
         copy = keywords.pop("copy", False)
@@ -204,6 +208,7 @@ def _patch_tensors(patch, mode: _FakeGpus) -> None:
 
     patch(torch.Tensor, "device", property(device))
     patch(torch.Tensor, "is_cuda", property(lambda tensor: is_on_gpu(tensor) and not _is_called_by_torch()))
+    patch(torch.Tensor, "is_cpu", property(is_cpu))
     patch(torch.Tensor, "cpu", lambda tensor: to(tensor, "cpu"))
     patch(torch.Tensor, "is_pinned", lambda tensor: _memory(tensor) is not None and not is_on_gpu(tensor))
     patch(torch.Tensor, "record_stream", lambda tensor, stream: _memory(tensor).recorded_streams.add(stream))
@@ -249,8 +254,9 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
     patch(torch.cuda, "Stream", lambda device=None, priority=0: Stream(mode.gpu))
     patch(torch.cuda, "Event", lambda **keywords: Event(mode.gpu, **keywords))
     patch(torch.cuda, "current_stream", lambda device=None: mode.gpu.stream)
+    patch(torch.cuda, "set_device", lambda device: None)
     patch(torch.cuda, "stream", on_stream)
-    patch(torch.cuda, "synchronize", lambda device=None: mode.gpu.synchronize())
+    patch(torch.cuda, "synchronize", lambda device=None: mode.gpu and mode.gpu.synchronize())
     patch(torch.cuda, "get_rng_state", lambda device=None: torch.get_rng_state())
     patch(torch.cuda, "set_rng_state", lambda state, device=None: None)
     patch(torch, "autocast", on_cpu(torch.autocast))

@@ -39,6 +39,7 @@ class Gpu:
         self.scheduler, self.faults, self.copy_seconds = scheduler, faults, copy_seconds
         self.streams: list[Stream] = []
         self.stream = Stream(self)
+        self.num_launches = self.num_bytes = self.peak_bytes = 0
         self.host_clock: dict[Stream, int] = {}
         self.waits: list[Counter[str]] = []
         """For each `step`, how often each function has made the host wait for that step's work."""
@@ -145,8 +146,11 @@ class Event:
 class Memory:
     """The record of one allocation on a GPU, or of one in pinned memory."""
 
-    def __init__(self, *, is_pinned: bool = False, stream: Stream | None = None) -> None:
-        self.is_pinned, self._owner = is_pinned, stream
+    def __init__(self, *, is_pinned: bool = False, stream: Stream | None = None, num_bytes: int = 0) -> None:
+        self.is_pinned, self._owner, self._num_bytes = is_pinned, stream, num_bytes
+        if stream is not None:
+            stream.gpu.num_bytes += num_bytes
+            stream.gpu.peak_bytes = max(stream.gpu.peak_bytes, stream.gpu.num_bytes)
         self.recorded_streams: set[Stream] = set()
         self._writes: dict[Stream, int] = {}
         self._accesses: dict[Stream, int] = {}
@@ -162,6 +166,8 @@ class Memory:
                 self._writes[stream] = stream.clock[stream]
 
     def __del__(self) -> None:
+        if self._owner is not None:
+            self._owner.gpu.num_bytes -= self._num_bytes
         # Torch's allocator gives freed memory to the next kernel of the stream that allocated it.
         others = {each: at for each, at in self._accesses.items() if each not in self.recorded_streams}
         if self._owner is not None and not _covers(self._owner.gpu, self._owner, others):

@@ -7,9 +7,10 @@ cross each rank's link. The difference is that each error arises on one known ra
 
 A sparse format has only the second stage, in which every rank sends the whole chunk to all others.
 
-Several chunks are in flight at once, so that some are encoded or decoded while others are being sent.
+Several chunks are in flight at once, so that some are encoded or decoded while others are being sent. A GPU
+computes the same messages for many chunks at a time (`chunk_batches.py`).
 
-Each message ends with a checksum, which consists of tensor operations so that the message need not leave its GPU.
+Each message ends with a checksum, which consists of tensor operations so that it works on any device.
 It is a weighted sum of the message's 32-bit words. Within a row of 1024 words, the weights are distinct odd numbers,
 and the sum is exact in float64. The rows' sums get random weights, modulo 2^64. It therefore detects any change to one
 word, any two flipped bits in a row, and misplaced or missing parts. It is no protection against deliberate changes.
@@ -121,6 +122,7 @@ class Chunk:
     def __init__(self, average: CompressedAverage, elements: slice) -> None:
         self._average, self._format, self.start = average, average.wire_format, elements.start
         self._values, self._mean = average.buffer[elements], average.out[elements]
+        self.stop = self.start + len(self._values)
         self.has_first_stage = not self._format.is_sparse
         block, num_parts = self._format.block_elements, average.size if self.has_first_stage else 1
         self._part_elements = -(-len(self._values) // (num_parts * block)) * block
@@ -137,41 +139,64 @@ class Chunk:
     def encode(self) -> None:
         """Encodes the other ranks' parts, and leaves the errors in their place."""
         for rank in self._peers:
-            self._write(
-                self._part(self._values, rank), self.outgoing[rank], f"part {self._average.rank} {rank}"
-            )
+            self._write(self.values_of(rank), self.outgoing[rank])
+        self.seal_parts()
 
     @torch.inference_mode()
     def reduce(self) -> torch.Tensor:
         """Returns this rank's message for the second stage, and leaves its error in this rank's part."""
         rank, size = self._average.rank, self._average.size
-        own, message = self._part(self._values, rank), self.incoming[rank]
+        own, message = self.values_of(rank), self.incoming[rank]
         if not self.has_first_stage:
-            self._write(own, message, f"mean {rank}")
-            return message
+            self._write(own, message)
+            return self.seal_mean()
+        self.check_parts()
         for sender in self._peers:
-            self._check(self.incoming[sender], sender, f"part {sender} {rank}")
             self._format.decode(self._payload(self.incoming[sender], own), own, alpha=1.0)
-        # A mean that includes a bad message gets a wrong checksum, so that no rank accepts it.
-        self._write(own.div_(size), message, "spoiled" if self._average.error else f"mean {rank}")
+        self._write(own.div_(size), message)
         own.mul_(size)
-        return message
+        return self.seal_mean()
 
     @torch.inference_mode()
     def decode(self) -> None:
         """Writes the chunk's mean."""
-        rank, size = self._average.rank, self._average.size
-        messages = [
-            self.incoming[sender] if sender == rank else self.outgoing[sender] for sender in range(size)
-        ]
+        size, messages = self._average.size, self.checked_means()
         for sender, message in enumerate(messages):
-            if sender != rank:
-                self._check(message, sender, f"mean {sender}")
             mean = self._part(self._mean, sender)
             alpha = None if self.has_first_stage or sender == 0 else 1.0
             self._format.decode(self._payload(message, mean), mean, alpha=alpha)
         if not self.has_first_stage:
             self._mean.div_(self._num_senders(messages) if self._format.counts_senders else size)
+
+    def values_of(self, rank: int) -> torch.Tensor:
+        """Returns this rank's values of the part that `rank` sends in the second stage."""
+        return self._part(self._values, rank)
+
+    def seal_parts(self) -> None:
+        """Completes the messages of the first stage, whose payloads are in `outgoing`."""
+        for rank in self._peers:
+            self._complete(self.outgoing[rank], rank, f"part {self._average.rank} {rank}")
+
+    def check_parts(self) -> None:
+        """Checks the messages that have arrived in the first stage."""
+        for sender in self._peers:
+            self._check(self.incoming[sender], sender, f"part {sender} {self._average.rank}")
+
+    def seal_mean(self) -> torch.Tensor:
+        """Completes and returns the message of the second stage, whose payload is in this rank's row of `incoming`."""
+        rank = self._average.rank
+        # A mean that includes a bad message gets a wrong checksum, so that no rank accepts it.
+        is_spoiled = self.has_first_stage and self._average.error is not None
+        self._complete(self.incoming[rank], rank, "spoiled" if is_spoiled else f"mean {rank}")
+        return self.incoming[rank]
+
+    def checked_means(self) -> list[torch.Tensor]:
+        """Checks the messages that have arrived in the second stage, and returns those of all ranks."""
+        messages = list(self.outgoing.unbind())
+        messages[self._average.rank] = self.incoming[self._average.rank]
+        for sender in self._peers:
+            self._check(messages[sender], sender, f"mean {sender}")
+        return messages
 
     def _num_senders(self, messages: list[torch.Tensor]) -> torch.Tensor:
         """Returns for each element how many of the sparse messages have a value for it, but at least 1."""
@@ -188,11 +213,13 @@ class Chunk:
     def _payload(self, message: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
         return message[: self._format.num_bytes(len(values))]
 
-    def _write(self, values: torch.Tensor, message: torch.Tensor, label: str) -> None:
+    def _write(self, values: torch.Tensor, message: torch.Tensor) -> None:
         payload = self._payload(message, values)
         self._format.encode(values, payload)
         self._format.decode(payload, values, alpha=-1.0)
-        message[len(payload) :].zero_()
+
+    def _complete(self, message: torch.Tensor, owner: int, label: str) -> None:
+        message[self._format.num_bytes(len(self.values_of(owner))) :].zero_()
         message[-_WORD_BYTES:].view(torch.int64).copy_(self._seal(message, label))
 
     def _check(self, message: torch.Tensor, sender: int, label: str) -> None:

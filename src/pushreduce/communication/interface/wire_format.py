@@ -28,6 +28,10 @@ class WireFormat(ABC):
     """The value of the `compression` setting that selects this format."""
     block_elements: int = 1
     """The number of values that are encoded together. A shorter block at the end is padded with zeros."""
+    code_bytes: int | None = None
+    """If it is set, a payload holds this many bytes of each block, followed by the remaining bytes of each block. A GPU
+    can then encode many messages in one call.
+    """
     is_sparse: bool = False
     """Whether most values are left out. The mean of such messages is denser than each, so it is not encoded again."""
     counts_senders: bool = False
@@ -54,6 +58,7 @@ class HalfPrecision(WireFormat):
 
     def __init__(self, dtype: torch.dtype) -> None:
         self.dtype, self.name = dtype, str(dtype).removeprefix("torch.")
+        self.code_bytes = dtype.itemsize
 
     def num_bytes(self, num_elements: int) -> int:
         return self.dtype.itemsize * num_elements

@@ -103,6 +103,11 @@ def exchange(
         yield lambda: _Transfers(gathering + start(group.send, [mean] * size, _MEANS))
 
 
+def together(starts: Sequence[Callable[[], _Transfers]]) -> _Transfers:
+    """Starts several stages as one."""
+    return _Transfers([work for start in starts for work in start()._works])
+
+
 def part_of(vector: torch.Tensor, rank: int, size: int) -> torch.Tensor:
     """Returns the part of `vector` [num_elements] that `rank` averages. The last parts may be shorter or empty."""
     length = -(-vector.numel() // size)

@@ -7,12 +7,14 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
 from typing import Any, Literal
 
 import torch
 
 from pushreduce import torch_private
+from pushreduce.communication.interface import chunk_batches
 from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_BYTES, SEGMENT_BYTES
 from pushreduce.communication.interface.communicator import dtype_of_sum
 from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
@@ -40,6 +42,8 @@ class Operation:
     failure: Exception | None = None
     computed: torch.cuda.Event | None = None
     """On a GPU, marks the end of the work that was queued before the operation."""
+    may_use_nccl: bool = True
+    """It is the same on all ranks."""
 
     def __post_init__(self) -> None:
         if self.is_on_gpu:
@@ -55,7 +59,7 @@ class Runner:
     """Runs operations on a process group, in a background thread. All ranks must run the same ones in the same order.
 
     Args:
-        gloo: the group for CPU tensors, and for CUDA tensors if NCCL cannot be used.
+        gloo: the group for CPU tensors and compressed messages, and for CUDA tensors if NCCL cannot be used.
         make_nccl: takes this rank's GPU, and returns an NCCL group of the same ranks or None.
     """
 
@@ -63,6 +67,7 @@ class Runner:
         self._gloo, self._make_nccl = gloo, make_nccl
         self._rank, self._size = gloo.rank(), gloo.size()
         self._nccl: Any = None
+        self._has_tried_nccl = False
         self._stream: torch.cuda.Stream | None = None
         self._fusion_buffers: dict[tuple[torch.device, torch.dtype], torch.Tensor] = {}
 
@@ -94,14 +99,22 @@ class Runner:
             return
         torch.cuda.set_device(device)  # A new thread starts with GPU 0 as its current device.
         if self._stream is None:
-            self._stream, self._nccl = torch.cuda.Stream(device, priority=-1), self._make_nccl(device)
+            self._stream = torch.cuda.Stream(device, priority=-1)
+        group = self._gloo
+        if operations[0].may_use_nccl and operations[0].compressed is None:
+            if not self._has_tried_nccl:
+                self._nccl, self._has_tried_nccl = self._make_nccl(device), True
+            group = self._nccl or group
         with torch.cuda.stream(self._stream):
             for operation in operations:
                 assert operation.computed is not None
                 self._stream.wait_event(operation.computed)
-            yield self._nccl or self._gloo
-            finished = torch.cuda.Event(blocking=True)  # A blocking event does not spin on a core.
-            finished.record(self._stream)
+            yield group
+        self._wait_for_stream()
+
+    def _wait_for_stream(self) -> None:
+        finished = torch.cuda.Event(blocking=True)  # A blocking event does not spin on a core.
+        finished.record(self._stream)
         finished.synchronize()
 
     def _average_in_segments(self, group: Any, source: torch.Tensor, target: torch.Tensor) -> None:
@@ -174,16 +187,43 @@ class Runner:
         def directly(chunk: Chunk) -> Iterator[Any]:
             if chunk.has_first_stage:
                 chunk.encode()
-            parts = (chunk.outgoing.unbind(), chunk.incoming.unbind()) if chunk.has_first_stage else None
-            yield from direct_average.exchange(group, parts, chunk.reduce, chunk.outgoing.unbind())
+            yield from _exchange(group, chunk, chunk.reduce)
             chunk.decode()
 
         stages = directly if self._is_direct(operations[0].source) else by_collectives
         averages = [each.compressed for each in operations if each.compressed is not None]
-        lanes = [chain.from_iterable(map(stages, lane)) for average in averages for lane in average.lanes()]
+        if operations[0].is_on_gpu:
+            lanes = [
+                chain.from_iterable(map(self._stages_of_batch, chunk_batches.lane(batches, number)))
+                for batches in map(chunk_batches.batches, averages)
+                for number in range(chunk_batches.NUM_LANES)
+            ]
+        else:
+            lanes = [chain.from_iterable(map(stages, lane)) for each in averages for lane in each.lanes()]
         _pipeline(lanes, depth=len(lanes) + 1)
         for operation, average in zip(operations, averages, strict=True):
             operation.failure = operation.failure or average.error
+
+    def _stages_of_batch(self, batch: chunk_batches.Batch) -> Iterator[Any]:
+        means: list[torch.Tensor] = []
+        exchanges = [_exchange(self._gloo, chunk, partial(means.pop, 0)) for chunk in batch.chunks]
+        if batch.chunks[0].has_first_stage:
+            batch.encode()
+            self._wait_for_stream()
+            batch.write_parts()
+            # The sends follow the receives at once, so that the link is busy while the next batch is encoded.
+            receives, sends = ([next(each) for each in exchanges] for _ in range(2))
+            yield partial(direct_average.together, receives + sends)
+        batch.reduce()
+        self._wait_for_stream()
+        means.extend(batch.write_means())
+        yield partial(direct_average.together, [next(each) for each in exchanges])
+        batch.decode()
+
+
+def _exchange(group: Any, chunk: Chunk, reduce: Callable[[], torch.Tensor]) -> direct_average.Stages:
+    parts = (chunk.outgoing.unbind(), chunk.incoming.unbind()) if chunk.has_first_stage else None
+    return direct_average.exchange(group, parts, reduce, chunk.outgoing.unbind())
 
 
 def _pipeline(

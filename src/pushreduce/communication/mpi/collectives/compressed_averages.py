@@ -1,30 +1,27 @@
 """Compressed averages on the MPI backend. The arithmetic is in `interface/compressed_average.py`.
 
 A helper thread encodes, sends and decodes the chunks while the main thread computes. On a GPU it uses a side stream,
-because the default stream already holds the next step. Messages in host memory go from rank to rank directly. With
-NCCL they stay on the GPU, and Horovod carries them.
+because the default stream already holds the next step. The messages are in host memory, and go from rank to rank
+directly.
 """
 
 from __future__ import annotations
 
 import hashlib
 import math
-import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from itertools import chain
 
 import horovod.torch as hvd
 import torch
 from horovod.torch.mpi_ops import _allgather_async, _alltoall_async
 
+from pushreduce.communication.interface import chunk_batches
 from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
 from pushreduce.communication.mpi.channels import MPIByteChannel
 from pushreduce.communication.mpi.collectives.transfers import Steps, Transfer, Transfers, completion
-
-_COMPLETES_EARLY = "HOROVOD_ENABLE_ASYNC_COMPLETION" in os.environ
-"""Whether Horovod may report an NCCL operation as done while it runs, and make only the default stream wait for it."""
 
 _KEY_BYTES = 16
 
@@ -44,50 +41,73 @@ class CompressedAverages:
         self._process_set, self._transfers, self._messages = process_set, transfers, messages
 
     def start(self, average: CompressedAverage) -> list[Transfer]:
-        """Starts an average, and returns a transfer for each of its lanes."""
-        device = average.buffer.device
-        is_computed = (
-            torch.cuda.current_stream(device).record_event().query if device.type == "cuda" else lambda: True
-        )
+        """Starts an average, and returns the transfers that make it up."""
+        device, cpu_lanes = average.buffer.device, average.lanes()
+        on_gpu = torch.ones(average.size, 1, dtype=torch.uint8, device="cpu")
+        transfers = []
+        # A rank on a CPU has one chunk per lane in flight, so a longer batch would wait for it forever.
+        if len(average.chunks()) > len(cpu_lanes):
+            transfers.append(self._transfers.start(self._gather_devices(average, on_gpu), device))
+        if device.type != "cuda":
+            return transfers + [
+                self._transfers.start(self._run_lane(average, each), device) for each in cpu_lanes
+            ]
+        is_computed = torch.cuda.current_stream(device).record_event().query
+        batches: list[chunk_batches.Batch] = []
 
-        def steps(lane: Iterator[Chunk]) -> Steps:
-            yield is_computed
-            yield from self._run_lane(average, lane)
+        def steps(number: int) -> Steps:
+            yield lambda: all(each.is_done for each in transfers) and is_computed()
+            if not batches:
+                batches.extend(chunk_batches.batches(average, None if on_gpu.all() else len(cpu_lanes)))
+            for batch in chunk_batches.lane(batches, number):
+                yield from self._run_batch(average, batch)
+            yield self._transfers.arrival_stream(device).mark()
 
-        return [self._transfers.start(steps(lane), device) for lane in average.lanes()]
+        return transfers + [
+            self._transfers.start(steps(each), device) for each in range(chunk_batches.NUM_LANES)
+        ]
+
+    def _gather_devices(self, average: CompressedAverage, on_gpu: torch.Tensor) -> Steps:
+        own = on_gpu.new_full((1,), average.buffer.is_cuda)
+        yield from self._send(average, "devices", own, on_gpu)
 
     def _run_lane(self, average: CompressedAverage, lane: Iterator[Chunk]) -> Steps:
+        for chunk in lane:
+            if chunk.has_first_stage:
+                chunk.encode()
+                yield from self._send_parts(average, chunk)
+            yield from self._send_mean(average, chunk, chunk.reduce())
+            chunk.decode()
+
+    def _run_batch(self, average: CompressedAverage, batch: chunk_batches.Batch) -> Steps:
         # Other lanes run between the steps, so no step may end inside a stream's block.
         stream = self._transfers.arrival_stream(average.buffer.device)
-        on_stream = stream.after_queued_work if _COMPLETES_EARLY else stream.at_once
-        exchange = partial(self._transfers.exchange, stream=stream)
-        while True:
+        if not average.wire_format.is_sparse:
             with stream.at_once():
-                chunk = next(lane, None)  # This allocates the messages' memory.
-            if chunk is None:
-                break
-            name = f"{average.name}.{chunk.start}"
-            if chunk.has_first_stage:
-                with stream.at_once():
-                    chunk.encode()
-                    stage = exchange(
-                        partial(self._send, average, f"{name}.parts"), chunk.outgoing, chunk.incoming
-                    )
-                yield from stage
-            with on_stream():
-                stage = exchange(
-                    partial(self._send, average, f"{name}.means"), chunk.reduce(), chunk.outgoing
-                )
-            yield from stage
-            with on_stream():
-                chunk.decode()
+                batch.encode()
             yield stream.mark()
+            batch.write_parts()
+            yield from chain(*[self._send_parts(average, chunk) for chunk in batch.chunks])
+        with stream.at_once():
+            batch.reduce()
+        yield stream.mark()
+        means = zip(batch.chunks, batch.write_means(), strict=True)
+        yield from chain(*[self._send_mean(average, *each) for each in means])
+        with stream.at_once():
+            batch.decode()
+
+    def _send_parts(self, average: CompressedAverage, chunk: Chunk) -> Steps:
+        return self._send(average, f"{chunk.start}.parts", chunk.outgoing, chunk.incoming)
+
+    def _send_mean(self, average: CompressedAverage, chunk: Chunk, message: torch.Tensor) -> Steps:
+        return self._send(average, f"{chunk.start}.means", message, chunk.outgoing)
 
     def _send(
-        self, average: CompressedAverage, name: str, source: torch.Tensor, result: torch.Tensor
+        self, average: CompressedAverage, stage: str, source: torch.Tensor, result: torch.Tensor
     ) -> Steps:
         """Starts an all-to-all if `source` has a row for each rank, and otherwise an all-gather."""
-        if source.is_cuda or self._messages is None:
+        name = f"{average.name}.{stage}"
+        if self._messages is None:
             return completion(self._send_with_horovod(name, source, result))
         messages = self._messages
         have_arrived = messages.send(name, source.expand_as(result).unbind())
@@ -100,7 +120,7 @@ class CompressedAverages:
         return steps()
 
     def _send_with_horovod(self, name: str, source: torch.Tensor, result: torch.Tensor) -> int:
-        # Horovod's public calls allocate their outputs on the default stream, and then wait for that stream.
+        # Horovod's public calls cannot write to a given output.
         if source.dim() == 1:
             return _allgather_async(source, result.view(-1), name, self._process_set)
         counts = torch.empty(len(source), dtype=torch.int32, device="cpu")

@@ -1,0 +1,198 @@
+"""The arithmetic of a compressed average on a GPU, which works on many chunks at a time.
+
+Encoding takes dozens of kernels however few the values are, and each copy to the host takes a wait. A GPU therefore
+encodes a batch of consecutive chunks in one call. The host cuts the result into the messages that a CPU would have
+made, and computes their checksums. They travel as a CPU's do, and not through NCCL, which runs one collective at a time
+and would spend a round trip on each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
+
+import torch
+
+from pushreduce import torch_private
+from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
+from pushreduce.communication.interface.wire_format import WireFormat
+
+NUM_LANES = 4
+"""The number of batches in flight. Only the one that is being encoded or decoded takes memory on the GPU."""
+_NUM_BATCHES = 12
+"""Fewer batches take fewer kernels, but more memory for intermediate results."""
+_MIN_ELEMENTS, _MAX_ELEMENTS = 1 << 24, 20 << 22
+_MAX_CHUNKS = 48
+"""This limits the host's memory for formats that compress little."""
+_MAX_SEPARATE_SENDERS = 2
+"""The parts of more senders are decoded in one call, which takes more memory."""
+
+
+def batches(average: CompressedAverage, max_chunks: int | None = None) -> list[Batch]:
+    """Divides the chunks into batches, which have no memory for their messages yet."""
+    if not (chunks := average.chunks()):
+        return []
+    num_elements = min(max(len(average.buffer) // _NUM_BATCHES + 1, _MIN_ELEMENTS), _MAX_ELEMENTS)
+    length = min(-(-num_elements // chunks[0].stop), max_chunks or _MAX_CHUNKS, _MAX_CHUNKS)
+    return [Batch(average, chunks[first : first + length]) for first in range(0, len(chunks), length)]
+
+
+def lane(all_batches: Sequence[Batch], number: int) -> Iterator[Batch]:
+    """Yields each batch of one lane with memory for its messages. The previous batch must be complete."""
+    if not (own := all_batches[number::NUM_LANES]):
+        return
+    memory = [torch.empty(2 * each.num_bytes, dtype=torch.uint8, device="cpu") for each in own[0].chunks]
+    for batch in own:
+        for chunk, each in zip(batch.chunks, memory, strict=False):
+            chunk.use_memory(each)
+        yield batch
+
+
+class Batch:
+    """Consecutive chunks, whose messages are in host memory.
+
+    A backend does the following on one stream. A sparse format has no step 1.
+
+    1. Call `encode`, wait for the stream, call `write_parts`, and send each chunk's first stage.
+    2. Call `reduce`, wait for the stream, and send the results of `write_means` as the chunks' second stage.
+    3. Call `decode`.
+    """
+
+    def __init__(self, average: CompressedAverage, chunks: Sequence[Chunk]) -> None:
+        self.chunks, self._format = chunks, average.wire_format
+        self._rank, self._size = average.rank, average.size
+        elements = slice(chunks[0].start, chunks[-1].stop)
+        self._values, self._mean = average.buffer[elements], average.out[elements]
+        self._own_parts = [chunk.values_of(self._rank) for chunk in chunks]
+        self._own = self._payloads([len(each) for each in self._own_parts])
+        self._all = self._payloads(
+            [len(each.values_of(rank)) for each in chunks for rank in range(self._size)]
+        )
+
+    @torch.inference_mode()
+    def encode(self) -> None:
+        """Encodes the other ranks' parts, and leaves the errors in their place."""
+        own = torch.cat(self._own_parts)  # Restoring these takes less memory than gathering all others.
+        self._all.encode(self._values)
+        self._set_own(own)
+
+    @torch.inference_mode()
+    def write_parts(self) -> None:
+        """Fills each chunk's `outgoing`."""
+        self._all.write([row for chunk in self.chunks for row in chunk.outgoing])
+        for chunk in self.chunks:
+            chunk.seal_parts()
+
+    @torch.inference_mode()
+    def reduce(self) -> None:
+        """Encodes this rank's messages for the second stage, and leaves their errors in its parts."""
+        if self._format.is_sparse:
+            self._own.encode(self._values)
+            return
+        for chunk in self.chunks:
+            chunk.check_parts()
+        own = torch.cat(self._own_parts)
+        self._add_received(own)
+        self._own.encode(own.div_(self._size))
+        self._set_own(own.mul_(self._size))
+
+    @torch.inference_mode()
+    def write_means(self) -> list[torch.Tensor]:
+        """Returns each chunk's message for the second stage."""
+        self._own.write([chunk.incoming[self._rank] for chunk in self.chunks])
+        return [chunk.seal_mean() for chunk in self.chunks]
+
+    @torch.inference_mode()
+    def decode(self) -> None:
+        """Writes the chunks' mean."""
+        by_chunk = [chunk.checked_means() for chunk in self.chunks]
+        if not self._format.is_sparse:
+            self._all.decode([each for messages in by_chunk for each in messages], self._mean)
+            return
+        values = torch.empty_like(self._mean.zero_())
+        counts = torch.zeros_like(values) if self._format.counts_senders else None
+        for messages in zip(*by_chunk, strict=True):
+            self._own.decode(messages, values)
+            self._mean.add_(values)
+            if counts is not None:
+                counts.add_(values.ne_(0))
+        self._mean.div_(self._size if counts is None else counts.clamp_(min=1))
+
+    def _add_received(self, own: torch.Tensor) -> None:
+        senders = [rank for rank in range(self._size) if rank != self._rank]
+        by_sender = [[chunk.incoming[sender] for chunk in self.chunks] for sender in senders]
+        if len(senders) <= _MAX_SEPARATE_SENDERS or self._format.code_bytes is None:
+            for messages in by_sender:
+                self._own.decode(messages, own, alpha=1.0)
+            return
+        padded = [length + -length % self._format.block_elements for length in self._own.lengths]
+        received = own.new_empty(len(senders), sum(padded))
+        messages = [each for of_sender in by_sender for each in of_sender]
+        self._payloads(padded * len(senders)).decode(messages, received.view(-1))
+        own.add_(received.sum(0)[: len(own)])
+
+    def _set_own(self, own: torch.Tensor) -> None:
+        torch_private.foreach_copy_(self._own_parts, own.split(self._own.lengths))
+
+    def _payloads(self, lengths: list[int]) -> _Payloads:
+        return _Payloads(self._format, lengths, self._values.device)
+
+
+class _Payloads:
+    """Converts between a vector on `device` and a message in host memory for each of its parts.
+
+    Args:
+        lengths: the parts' numbers of elements. Only the vector's last block may be short.
+    """
+
+    def __init__(self, wire_format: WireFormat, lengths: list[int], device: torch.device) -> None:
+        self._format, self.lengths, self._device = wire_format, lengths, device
+        # A format whose payloads cannot be cut needs a call for each part.
+        self._call_lengths = lengths if wire_format.code_bytes is None else [sum(lengths)]
+        self._encoded: list[torch.Tensor] = []
+
+    def encode(self, values: torch.Tensor) -> None:
+        """Replaces the values by their errors, and starts copying their encoding to the host."""
+        self._encoded = self._pinned_payloads()
+        for part, on_host in zip(values.split(self._call_lengths), self._encoded, strict=True):
+            payload = torch.empty(len(on_host), dtype=torch.uint8, device=self._device)
+            self._format.encode(part, payload)
+            on_host.copy_(payload, non_blocking=True)
+            self._format.decode(payload, part, alpha=-1.0)
+
+    def write(self, messages: Sequence[torch.Tensor]) -> None:
+        """Fills the messages' payloads. The copy must be complete."""
+        for in_payload, in_message in self._pieces(self._encoded, messages):
+            in_message.copy_(in_payload)
+        self._encoded = []
+
+    def decode(self, messages: Sequence[torch.Tensor], out: torch.Tensor, alpha: float | None = None) -> None:
+        """Queues `WireFormat.decode` of all the messages, whose memory is free again at once."""
+        payloads = self._pinned_payloads()
+        for in_payload, in_message in self._pieces(payloads, messages):
+            in_payload.copy_(in_message)
+        for part, on_host in zip(out.split(self._call_lengths), payloads, strict=True):
+            payload = torch.empty(len(on_host), dtype=torch.uint8, device=self._device)
+            self._format.decode(payload.copy_(on_host, non_blocking=True), part, alpha=alpha)
+
+    def _pinned_payloads(self) -> list[torch.Tensor]:
+        # Torch keeps freed pinned memory, and hands it out again once the copies from it are complete.
+        sizes = map(self._format.num_bytes, self._call_lengths)
+        return [torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True) for size in sizes]
+
+    def _pieces(
+        self, payloads: Sequence[torch.Tensor], messages: Sequence[torch.Tensor]
+    ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        """Yields each range of bytes in the payloads together with its place in a message."""
+        block, code_bytes = self._format.block_elements, self._format.code_bytes
+        if code_bytes is None:
+            yield from (
+                (each, message[: len(each)]) for each, message in zip(payloads, messages, strict=True)
+            )
+            return
+        bounds = [0, *accumulate(-(-length // block) for length in self.lengths)]
+        for offset, width in ((0, code_bytes), (code_bytes, self._format.num_bytes(block) - code_bytes)):
+            field = payloads[0][offset * bounds[-1] :]
+            for (first, end), message in zip(pairwise(bounds), messages, strict=True):
+                piece = field[first * width : end * width]
+                yield piece, message[offset * (end - first) :][: len(piece)]
