@@ -148,6 +148,9 @@ def start(
     raise_first_problem(world, problem)
     import torch
 
+    from pushreduce.communication.runtime.devices import nccl
+
+    settings_made.update(nccl.stay_in_vpn(world.allgather, settings_made))
     if one_thread:
         torch.set_num_threads(1)
     process = Process(world.rank, world.size, host.rank, host.size, mpi_library())

@@ -24,7 +24,7 @@ from horovod.torch.mpi_ops import _allreduce_async, _broadcast_async
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
 from pushreduce.communication.interface.communicator import Handle, HostSplit, dtype_of_sum
 from pushreduce.communication.interface.compressed_average import CompressedAverage
-from pushreduce.communication.interface.errors import RankEndedError
+from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.topology import Topology
@@ -37,9 +37,12 @@ from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma import one_sided
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
 from pushreduce.communication.runtime import waiting
+from pushreduce.communication.runtime.devices import nccl
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.waiting import RealCommunicator, SingleRankHandle
+
+_SECONDS_FOR_NCCL = 60
 
 
 class HorovodMPI(RealCommunicator):
@@ -60,7 +63,12 @@ class HorovodMPI(RealCommunicator):
         super().__init__(self._ranks.rank, self._ranks.size)
         builds = _allgather(self._ranks, (hvd.rank(), hvd.nccl_built()))
         self._messages = NamedMessages(MPIByteChannel(self._ranks), self.rank, self.size)
-        self._transfers = Transfers([rank for rank, has_nccl in builds if not has_nccl], self._messages.poll)
+        without_nccl = [rank for rank, has_nccl in builds if not has_nccl]
+        mixed = "" if without_nccl else nccl.mixed_versions(_allgather(self._ranks, nccl.version()))
+        self._transfers = Transfers(
+            without_nccl, self._messages.poll, lambda: mixed or _conflict_with_script()
+        )
+        self._has_nccl_answered = False
         self._compressed = CompressedAverages(self._process_set, self._transfers, self._messages)
         shutdown.before_shut_down(horovod_thread.close, first=True)
 
@@ -85,8 +93,8 @@ class HorovodMPI(RealCommunicator):
             return SingleRankHandle(average.run_alone())
         self._claim(name)
         lanes = self._compressed.start(average)
-        # Horovod's own time limit covers only the messages that it carries, which are those that stay on a GPU.
-        limit = 0 if buffer.is_cuda and not self._transfers.stages(buffer) else time_limit_seconds(os.environ)
+        # Horovod's own time limit covers only the messages that it carries.
+        limit = time_limit_seconds(os.environ)
         posted_at, stalled_before = time.perf_counter(), waiting.stalled_seconds
 
         def is_done() -> bool:
@@ -213,7 +221,24 @@ class HorovodMPI(RealCommunicator):
                 hvd.synchronize(handle)
             return result if result is work else result.copy_(work)
 
-        return HorovodHandle(self, name, lambda: all(map(hvd.poll, handles)), take)
+        def is_done() -> bool:
+            if not self._has_nccl_answered and work.is_cuda:
+                self._check_nccl(handles[0], time.perf_counter() - waiting.stalled_seconds - posted_at)
+            return all(map(hvd.poll, handles))
+
+        posted_at = time.perf_counter() - waiting.stalled_seconds
+        return HorovodHandle(self, name, is_done, take)
+
+    def _check_nccl(self, handle: int, waited_seconds: float) -> None:
+        """Limits the time for NCCL's first segment. Horovod's only thread hangs with it, so there is no fallback."""
+        self._has_nccl_answered = hvd.poll(handle)
+        # Until its own limit, Horovod may just be waiting for a late rank.
+        limit = time_limit_seconds(os.environ)
+        if not self._has_nccl_answered and 0 < limit < waited_seconds - _SECONDS_FOR_NCCL:
+            raise TimeLimitError(
+                f"NCCL did not answer within {waited_seconds:.0f} s on rank {self.rank}: set NCCL_NET=Socket and "
+                "NCCL_SOCKET_IFNAME, or do without NCCL with `pushreduce install-horovod --cpu --replace`"
+            )
 
 
 class HorovodHandle:
@@ -255,6 +280,12 @@ class HorovodHandle:
         if 0 < limit <= time.perf_counter() - self._posted_at:
             return waiting.waited_too_long(rank, limit, TIME_LIMIT_VARIABLE)
         return _other_rank_ended(self._name, rank, error)
+
+
+def _conflict_with_script() -> str:
+    # Only a group of all ranks is known to all, and they must come to the same result without a message.
+    sizes = nccl.sizes_of_scripts_groups()
+    return nccl.USED_BY_SCRIPT if sizes and hvd.size() in sizes else ""
 
 
 def _as_steps(start: Callable[..., int], source: torch.Tensor, result: torch.Tensor) -> Steps:

@@ -13,6 +13,8 @@ import torch
 import torch.distributed as dist
 
 from pushreduce import torch_private
+from pushreduce.communication.runtime.health import keepalive
+from pushreduce.communication.torch_distributed import nccl_probe
 
 FOREVER = timedelta(days=3650)
 """The timeout of every transfer. A lost rank is detected by other means, and a slow link may take any time."""
@@ -31,22 +33,31 @@ class Groups:
 
     def __init__(self, store: dist.Store, rank: int, address: str) -> None:
         self._store, self._rank, self._address = store, rank, address
+        while isinstance(store, dist.PrefixStore):
+            store = store.underlying_store
+        self._is_tcp = isinstance(store, dist.TCPStore)
+        if isinstance(store, dist.TCPStore):
+            keepalive.for_port(store.port)
 
     def gloo(self, name: str, members: Sequence[int]) -> Any:
         """Returns a new gloo group of `members`. Its name must not have been used before."""
-        options = torch_private.gloo_options(self._address, timedelta(seconds=_SECONDS_TO_CONNECT))
         store = dist.PrefixStore(name, self._store)
-        group = dist.ProcessGroupGloo(store, members.index(self._rank), len(members), options)
+        with keepalive.for_new_sockets():
+            options = torch_private.gloo_options(self._address, timedelta(seconds=_SECONDS_TO_CONNECT))
+            group = dist.ProcessGroupGloo(store, members.index(self._rank), len(members), options)
         torch_private.set_timeout(group, FOREVER)
         return group
 
     def nccl(self, name: str, members: Sequence[int], device: torch.device) -> Any:
-        """Returns a new NCCL group of `members`, or None if one of them lacks NCCL or two of them share a GPU."""
-        store = dist.PrefixStore(name, self._store)
-        own = str(torch.cuda.get_device_properties(device).uuid) if dist.is_nccl_available() else ""
-        store.set(f"gpu/{self._rank}", own)
-        gpus = [store.get(f"gpu/{member}") for member in members]
-        if not all(gpus) or len(set(gpus)) < len(gpus):
-            return None
-        options = torch_private.nccl_options(FOREVER)
-        return dist.ProcessGroupNCCL(store, members.index(self._rank), len(members), options)
+        """Returns a new NCCL group of `members`. If NCCL does not work, the first says why and all return None."""
+        rank, size = members.index(self._rank), len(members)
+
+        def create(purpose: str) -> Any:
+            # A connection to the store serves one call at a time, and NCCL's may never return.
+            store = dist.PrefixStore(
+                f"{name}/{purpose}", self._store.clone() if self._is_tcp else self._store
+            )
+            return dist.ProcessGroupNCCL(store, rank, size, torch_private.nccl_options(FOREVER))
+
+        with keepalive.for_new_sockets():
+            return nccl_probe.Probe(dist.PrefixStore(name, self._store), rank, size, device).open(create)

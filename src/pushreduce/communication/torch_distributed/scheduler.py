@@ -18,6 +18,7 @@ from typing import Any
 
 from pushreduce.communication.interface.averages import SEGMENT_BYTES
 from pushreduce.communication.interface.errors import CoordinationError
+from pushreduce.communication.runtime.devices import nccl
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed import links
 from pushreduce.communication.torch_distributed.operations import Operation, Runner
@@ -36,6 +37,7 @@ class Scheduler:
         self._batches: dict[bool, queue.SimpleQueue[list[Operation] | None]] = {
             on_gpu: queue.SimpleQueue() for on_gpu in (False, True)
         }
+        self._may_use_nccl = True
         self._idle_since = dict.fromkeys(self._batches, -math.inf)
         self._order = _Order(self._ranks) if ranks.rank == 0 else None
         self._ranks.listen(self._handle_message)
@@ -60,6 +62,8 @@ class Scheduler:
             num_bytes *= compressed.size  # A batch holds every rank's message at once.
         form = f"{operation.kind} of {sent}"
         form += " on a GPU" if operation.is_on_gpu else ""
+        if operation.is_on_gpu and not compressed and self._may_use_nccl and nccl.sizes_of_scripts_groups():
+            self._ranks.isend(["script has NCCL"], 0)
         self._posted[operation.name] = operation
         self._ranks.isend(["posted", operation.name, form, source.numel(), num_bytes, operation.is_on_gpu], 0)
 
@@ -75,10 +79,17 @@ class Scheduler:
             case ["posted", name, form, num_elements, num_bytes, on_gpu]:
                 assert self._order is not None
                 self._order.add(source, name, form, num_elements, num_bytes, on_gpu)
+            case ["script has NCCL"]:
+                assert self._order is not None
+                self._order.leave_nccl()
+            case ["leave NCCL"]:
+                if self._may_use_nccl and self._ranks.rank == 0:
+                    nccl.announce_fallback("gloo", nccl.USED_BY_SCRIPT)
+                self._may_use_nccl = False
             case ["run", names, on_gpu]:
                 batch = [self._posted.pop(name) for name in names]
                 for operation in batch:
-                    operation.is_scheduled = True
+                    operation.is_scheduled, operation.may_use_nccl = True, self._may_use_nccl
                 self._batches[on_gpu].put(batch)
             case ["refuse", name, reason]:
                 self._posted.pop(name).failure = CoordinationError(reason)
@@ -147,6 +158,11 @@ class _Order:
         with self._lock:
             self._num_batches[on_gpu] -= 1
             self._schedule(on_gpu)
+
+    def leave_nccl(self) -> None:
+        """Makes all ranks change to gloo at the same place in the order."""
+        with self._lock:
+            self._tell_all(["leave NCCL"])
 
     def close(self) -> None:
         """Ends the order on all ranks."""

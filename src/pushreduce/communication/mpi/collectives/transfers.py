@@ -19,6 +19,7 @@ import torch
 from horovod.common.exceptions import HorovodInternalError
 
 from pushreduce.communication.mpi.helper_thread import HelperThread
+from pushreduce.communication.runtime.devices import nccl
 from pushreduce.communication.runtime.devices.gpus import SideStream
 from pushreduce.communication.runtime.health import shutdown
 
@@ -62,19 +63,24 @@ class Transfers:
         ranks_without_nccl: the ranks whose Horovod cannot send CUDA tensors. If there are any, all ranks stage, because
             Horovod refuses an operation whose tensor is on a GPU on only some ranks.
         poll: is called in the thread before each look at the transfers, and returns whether anything has happened.
+        nccl_problem: returns another reason to stage with its remedy, or "". It must be the same on all ranks.
     """
 
     def __init__(
-        self, ranks_without_nccl: Sequence[int] = (), poll: Callable[[], bool] = lambda: False
+        self,
+        ranks_without_nccl: Sequence[int] = (),
+        poll: Callable[[], bool] = lambda: False,
+        nccl_problem: Callable[[], str] = lambda: "",
     ) -> None:
         self._ranks_without_nccl, self._poll = tuple(ranks_without_nccl), poll
+        self._nccl_problem = nccl_problem
         self._in_flight: list[Transfer] = []  # The main thread appends, and the helper thread removes.
         self._helper: HelperThread | None = None
         self._streams: dict[tuple[torch.device, str], SideStream] = {}
 
     def stages(self, tensor: torch.Tensor) -> bool:
         """Returns whether `tensor` has to go through host memory."""
-        return tensor.is_cuda and bool(self._ranks_without_nccl)
+        return tensor.is_cuda and bool(self._ranks_without_nccl or self._nccl_problem())
 
     def arrival_stream(self, device: torch.device) -> SideStream:
         """Returns the stream for work on received data. It never waits for the computation."""
@@ -99,7 +105,10 @@ class Transfers:
         """
         if not self.stages(source):
             return operation(source, result)
-        _announce_staging(self._ranks_without_nccl[0])
+        if self._ranks_without_nccl:
+            _announce_staging(self._ranks_without_nccl[0])
+        elif hvd.rank() == 0:
+            nccl.announce_fallback("host memory", self._nccl_problem())
         sent = _pinned_like(source)
         received = sent if in_place else _pinned_like(result)
         stream = stream or self._stream(source.device, "departures")

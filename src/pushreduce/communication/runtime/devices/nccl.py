@@ -1,0 +1,101 @@
+"""When both backends must do without NCCL, and how they keep it inside a VPN."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from pushreduce import torch_private
+from pushreduce.communication.runtime.health import shutdown
+
+USED_BY_SCRIPT = (
+    "the script has an NCCL group of its own, which could deadlock with a second one: use the process group that "
+    'pushreduce.init() provides, or give yours the backend "gloo"'
+)
+
+_INTERFACES = Path("/sys/class/net")
+_TUNNEL_TYPES = {512, 768, 769, 776, 778, 65534}
+"""Linux's hardware types for PPP, three kinds of IP in IP, GRE, and none, which WireGuard and TUN devices have."""
+_NCCL_INTERFACE = "NCCL_SOCKET_IFNAME"
+_INTERFACE_VARIABLES = (_NCCL_INTERFACE, "OMPI_MCA_btl_tcp_if_include", "UCX_NET_DEVICES", "HYDRA_IFACE")
+_ONLY_SOCKETS = {"NCCL_NET": "Socket", "NCCL_IB_DISABLE": "1"}
+
+
+def version() -> str:
+    """Returns the version of torch's NCCL, or an empty string if it has none. It does not start CUDA."""
+    return ".".join(map(str, torch.cuda.nccl.version())) if dist.is_nccl_available() else ""
+
+
+def mixed_versions(versions: Sequence[str]) -> str:
+    """Returns the cause and the remedy if the ranks' versions differ, as they may within one release of torch."""
+    for rank, other in enumerate(versions):
+        if other != versions[0]:
+            return (
+                f"NCCL is {versions[0] or 'missing'} on rank 0 but {other or 'missing'} on rank {rank}, and it refuses "
+                "mixed versions: install torch for the same CUDA version on all hosts"
+            )
+    return ""
+
+
+def sizes_of_scripts_groups() -> list[int]:
+    """Returns the size of each NCCL group that the script or its trainer has made with this rank.
+
+    Two groups can deadlock unless all ranks launch their operations in the same order. Ours start in the background,
+    and many of the script's cannot be intercepted, such as those of a DDP wrapper. So only one side may use NCCL.
+    """
+    return [
+        group.size() for group, backends in torch_private.backends_by_group().items() if "nccl" in backends
+    ]
+
+
+@cache
+def announce_fallback(route: str, problem: str) -> None:
+    """Says once that GPU tensors take another route. `problem` gives the cause and the remedy."""
+    shutdown.say(f"note: GPU tensors are sent through {route} instead of NCCL, because {problem}")
+
+
+def stay_in_vpn(allgather: Callable[[Any], list[Any]], made_before: Collection[str]) -> dict[str, str]:
+    """Limits NCCL to sockets if any rank's interface is a tunnel, and returns the variables set. It is collective.
+
+    NCCL prefers any InfiniBand or RoCE card to the interface that it is given. The data would then leave the VPN
+    unencrypted, or never arrive. A user's own choice of NCCL's network is kept.
+
+    Args:
+        made_before: the variables that pushreduce has set, rather than the user.
+    """
+    tunnels = _chosen_tunnels()
+    has_chosen = any(name in os.environ for name in _ONLY_SOCKETS)
+    made = dict(_ONLY_SOCKETS) if any(allgather(bool(tunnels))) and not has_chosen else {}
+    if tunnels and (_NCCL_INTERFACE not in os.environ or _NCCL_INTERFACE in made_before):
+        made[_NCCL_INTERFACE] = "=" + ",".join(tunnels)
+    os.environ.update(made)
+    return made
+
+
+def _chosen_tunnels() -> list[str]:
+    """Returns the interfaces that this rank has been told to use, if all of them are tunnels."""
+    for variable in _INTERFACE_VARIABLES:
+        value = os.environ.get(variable, "")
+        names = tuple(filter(None, value.removeprefix("=").split(",")))
+        by_prefix = variable == _NCCL_INTERFACE and not value.startswith("=")
+        chosen = [
+            each
+            for each in sorted(_INTERFACES.glob("*"))
+            if each.name in names or (by_prefix and each.name.startswith(names))
+        ]
+        if chosen and not value.startswith("^"):  # That sign makes it a list of excluded interfaces.
+            return [each.name for each in chosen] if all(map(_is_tunnel, chosen)) else []
+    return []
+
+
+def _is_tunnel(interface: Path) -> bool:
+    with suppress(OSError):  # A TAP device has Ethernet's type, and only its flags give it away.
+        return (interface / "tun_flags").exists() or int((interface / "type").read_text()) in _TUNNEL_TYPES
+    return False
