@@ -77,6 +77,11 @@ def default_store() -> Any:
     return torch.distributed.distributed_c10d._get_default_store()
 
 
+def backends_by_group() -> dict[Any, str]:
+    """Returns the backends, such as "cpu:gloo,cuda:nccl", of each registered process group that this rank is in."""
+    return dict(torch.distributed.distributed_c10d._world.pg_backend_config)
+
+
 def gloo_options(address: str, timeout: timedelta) -> Any:
     """Returns the options of a gloo group that listens on `address`."""
     backend: Any = torch.distributed.ProcessGroupGloo

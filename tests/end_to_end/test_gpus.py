@@ -24,11 +24,14 @@ def test_cuda_tensors_are_staged_unless_all_ranks_have_nccl(tmp_path):
     finished = run(3, "averages.py", cwd=tmp_path)
     assert (finished.exit_code, finished.output.count("all checks passed")) == (0, 3), finished.output
     assert finished.output.count("note: Horovod has no NCCL on rank 1, so GPU tensors are sent through") == 1
+    assert finished.output.count("instead of NCCL, because the script has an NCCL group") == 1
+    assert finished.output.count("NCCL is 2.0 on rank 0 but 2.1 on rank 1") == 1
 
 
 def test_the_torch_backend_uses_nccl_on_a_side_stream(tmp_path):
     finished = run(2, "torch_averages.py", cwd=tmp_path)
     assert (finished.exit_code, finished.output.count("all checks passed")) == (0, 2), finished.output
+    assert finished.output.count("instead of NCCL, because the script has an NCCL group") == 1
 
 
 @pytest.mark.parametrize("wait", ["poll", slow("barrier")])

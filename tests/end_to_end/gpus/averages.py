@@ -1,9 +1,11 @@
 """Sends tensors of a mock GPU through the real Horovod: first with NCCL missing on rank 1, then as if all had it."""
 
 from importlib import import_module
+from unittest.mock import patch
 
 import horovod.torch as hvd
 import lazy_gpu
+import pytest
 import torch
 from horovod.torch import mpi_ops
 from lazy_gpu import long_kernel, on_gpu
@@ -93,6 +95,11 @@ names = [0, 1, 2] if rank % 2 else [2, 0, 1]
 handles = {name: staging.average_async(on_gpu(torch.full((4,), 2.0**name)), str(name)) for name in names}
 assert [handles[name].wait().cpu()[0].item() for name in range(3)] == [1, 2, 4]
 
+# A rank on a CPU has fewer chunks in flight than a GPU would put into one batch.
+expected = staging.average_rounded_async(values.clone(), "cpu", torch.bfloat16).wait()
+sent = on_gpu(values) if rank else values.clone()
+assert torch.equal(staging.average_rounded_async(sent, "mixed", torch.bfloat16).wait().cpu(), expected)
+
 assert check_averages(staging) == "Averages of CUDA tensors work, through host memory"
 assert not any(given_to_horovod), "a Horovod without NCCL never completes an operation on a CUDA tensor"
 
@@ -101,6 +108,23 @@ direct = horovod_mpi.HorovodMPI()
 check_results(direct)
 assert any(given_to_horovod)
 assert check_averages(direct) == "Averages of CUDA tensors work, through NCCL"
+
+# NCCL is left out if the script has a group of its own, or if its versions differ.
+given_to_horovod.clear()
+with patch.object(horovod_mpi.nccl, "sizes_of_scripts_groups", lambda: [size]):
+    assert direct.average(on_gpu(torch.ones(1)), "own group").cpu().item() == 1
+with patch.object(horovod_mpi.nccl, "version", lambda: f"2.{rank}"):
+    assert horovod_mpi.HorovodMPI().average(on_gpu(torch.ones(1)), "versions").cpu().item() == 1
+assert not any(given_to_horovod)
+
+handle = horovod_mpi.HorovodMPI().average_async(on_gpu(values), "unanswered")
+with (
+    patch.object(hvd, "poll", lambda handle: False),
+    patch.object(horovod_mpi, "_SECONDS_FOR_NCCL", -1e6),
+    pytest.raises(horovod_mpi.TimeLimitError, match="NCCL did not answer"),
+):
+    handle.wait()
+handle.wait()
 
 lazy_gpu.install(uuid="shared")
 assert "NCCL needs a separate GPU for each rank" in check_averages(direct)

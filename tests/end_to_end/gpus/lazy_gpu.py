@@ -81,7 +81,10 @@ class OnGpu(torch.Tensor):
             assert current_stream() is not default_stream
             target, source = (each.as_subclass(torch.Tensor) for each in arguments[:2])
             current_stream().queue.append(torch.inference_mode()(partial(torch.Tensor.copy_, target, source)))
+            current_stream().has_new_copy = isinstance(arguments[0], OnGpu)
             return arguments[0]
+        if vars(current_stream()).pop("has_new_copy", False):
+            current_stream().record_event().query()  # A kernel follows the copies on its own stream.
         if function is torch.Tensor.add_:
             streams_of_sums.append(current_stream())
         return super().__torch_function__(function, types, arguments, keywords)
@@ -105,4 +108,5 @@ def install(uuid):
     cuda.Stream, cuda.stream, cuda.current_stream = Stream, _on, current_stream
     cuda.device, cuda.set_device = nullcontext, lambda device: None
     cuda.device_count, cuda.is_available = lambda: 1, lambda: True
+    cuda.nccl.version = lambda: (2, 30, 7)
     cuda.get_device_properties = lambda index: SimpleNamespace(uuid=uuid)

@@ -70,7 +70,8 @@ assert torch.equal(sent.cpu(), residual)
 sent = on_gpu(values)
 communicator.broadcast(sent, "broadcast")
 assert torch.equal(sent.cpu(), communicator.allgather(values)[0])
-assert nccl_calls == ["allreduce", "alltoall_base", "allgather", "broadcast"]
+probe = ["allreduce", "allreduce", "broadcast"]
+assert nccl_calls == [*probe, *probe, "allreduce", "broadcast"]
 
 # The call returns while the kernel that writes the input is still running, and the mean includes that write.
 late = on_gpu(torch.zeros(1000))
@@ -80,4 +81,13 @@ with long_kernel(lambda: late.fill_(3.0 * rank)):
     assert communicator.average(torch.ones(2), "counters").tolist() == [1, 1]
     assert not handle.done()
 assert torch.allclose(handle.wait().cpu(), torch.tensor(1.5 * (size - 1)))
+
+# Once any rank is in an NCCL group of the script's, all leave NCCL to it.
+nccl_calls.clear()
+if rank == 1:
+    dist.Backend.register_backend("mock_nccl", dist.ProcessGroupGloo, devices=["cpu"])
+    dist.init_process_group("mock_nccl", store=dist.HashStore(), rank=0, world_size=1)
+for _ in range(2):
+    assert torch.equal(communicator.average(on_gpu(values), "gpu").cpu(), communicator.average(values, "cpu"))
+assert not nccl_calls
 print("all checks passed")

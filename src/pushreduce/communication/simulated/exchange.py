@@ -7,11 +7,12 @@ The handles decide which result a rank receives, and when. On the side channel, 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
 
+from pushreduce.communication.interface import chunk_batches
 from pushreduce.communication.interface.communicator import dtype_of_sum
 from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.side_channel import MAX_HEADER_BYTES, SideChannel
@@ -209,10 +210,12 @@ class CompressedHandle(AverageHandle):
     ) -> None:
         name, wire_format, rank, size = average.name, average.wire_format, average.rank, average.size
         self._average = CompressedAverage(average.buffer.clone(), name, wire_format, average.out, rank, size)
-        self._chunks, self._use = self._average.chunks(), use
+        self._batches = chunk_batches.batches(self._average) if average.buffer.is_cuda else []
+        self._chunks = [chunk for batch in self._batches for chunk in batch.chunks] or self._average.chunks()
+        self._use = use
         self._kind = f"{wire_format.name} average {name!r} (use {use}) of {tuple(average.buffer.shape)}"
         for chunk in self._chunks:
-            chunk.use_memory(average.buffer.new_empty(2 * chunk.num_bytes, dtype=torch.uint8))
+            chunk.use_memory(torch.empty(2 * chunk.num_bytes, dtype=torch.uint8, device="cpu"))
         # A stage takes as long as an all-reduce of half the bytes that a rank's messages to all ranks have.
         self._num_bytes = (
             wire_format.num_bytes(len(average.buffer)) * (size if wire_format.is_sparse else 1) // 2
@@ -230,27 +233,48 @@ class CompressedHandle(AverageHandle):
         return mean
 
     def _send_parts(self) -> CollectiveOperation:
-        for chunk in self._chunks:
-            chunk.encode()
-        return self._meet("", [chunk.outgoing.clone() for chunk in self._chunks])
+        for each in self._batches or self._chunks:
+            each.encode()
+        batches, chunks = self._batches, self._chunks
+
+        def messages() -> list[torch.Tensor]:
+            for batch in batches:
+                batch.write_parts()
+            return [chunk.outgoing.clone() for chunk in chunks]
+
+        return self._meet("", messages)
 
     def _send_means(self) -> CollectiveOperation:
         stage = "" if self._average.wire_format.is_sparse else "second stage of "
-        return self._meet(stage, [chunk.reduce() for chunk in self._chunks])
+        if not self._batches:
+            means = [chunk.reduce() for chunk in self._chunks]
+            return self._meet(stage, lambda: means)
+        for batch in (batches := self._batches):
+            batch.reduce()
+        return self._meet(stage, lambda: [mean for batch in batches for mean in batch.write_means()])
 
-    def _meet(self, stage: str, messages: list[torch.Tensor]) -> CollectiveOperation:
+    def _meet(self, stage: str, messages: Callable[[], list[torch.Tensor]]) -> CollectiveOperation:
+        buffer = self._average.buffer
+
+        @cache
+        def on_arrival() -> list[torch.Tensor]:  # Waiting any earlier would hold up the step.
+            if buffer.is_cuda:
+                torch.cuda.synchronize(buffer.device)
+            return messages()
+
         key, kind = (stage + self._name, self._use), stage + self._kind
         # The messages share the link with other averages, which the transport models by a queue.
         queued_as = stage + self._average.wire_format.name
-        return self._exchange.meet(self._rank, key, kind, messages, self._num_bytes, horovod_kind=queued_as)
+        sent = buffer, on_arrival
+        return self._exchange.meet(self._rank, key, kind, sent, self._num_bytes, horovod_kind=queued_as)
 
     @torch.inference_mode()
     def _receive(self) -> None:
         if self._average.wire_format.is_sparse:
             self._gather()
             return
-        for sender, messages in self._meeting.values.items():
-            for chunk, rows in zip(self._chunks, messages, strict=True):
+        for sender, (_, messages) in self._meeting.values.items():
+            for chunk, rows in zip(self._chunks, messages(), strict=True):
                 chunk.incoming[sender] = rows[self._rank]
         self._meeting = self._send_means()
         self._meeting.on_seen[self._rank] = self._gather
@@ -259,10 +283,11 @@ class CompressedHandle(AverageHandle):
     def _gather(self) -> None:
         if not self._buffer.isnan().all():
             self._raise_buffer_changed()
-        for index, chunk in enumerate(self._chunks):
-            for sender, messages in self._meeting.values.items():
-                chunk.outgoing[sender] = messages[index]
-            chunk.decode()
+        for sender, (_, messages) in self._meeting.values.items():
+            for chunk, message in zip(self._chunks, messages(), strict=True):
+                chunk.outgoing[sender] = message
+        for each in self._batches or self._chunks:
+            each.decode()
         self._buffer.copy_(self._average.buffer)
         self._out = self._average.out
 

@@ -60,6 +60,7 @@ def connect(problem: str, worker: str, settings: Mapping[str, str]) -> Communica
 def _start(job: Launch) -> Ranks:
     """Connects the ranks, and starts watching them."""
     global _world, _aborts
+    from pushreduce.communication.runtime.devices import nccl
     from pushreduce.communication.torch_distributed import bootstrap
     from pushreduce.communication.torch_distributed.ranks import Ranks, Topics
 
@@ -84,6 +85,7 @@ def _start(job: Launch) -> Ranks:
     shutdown.register_exit_handler()
     world.barrier()
     _world = world
+    _settings_made.update(nccl.stay_in_vpn(world.allgather, _settings_made))
     shutdown.install_exit_barrier(world)
     if (warning := heartbeat.start(world, addresses[0])) and world.rank == 0:
         shutdown.say(f"warning: {warning}")
