@@ -37,7 +37,8 @@ fi
 
 # The ranks are started by the environment's mpirun, because srun would use the MPI that Slurm was built for. mpirun itself uses
 # srun to start one task per host for all of that host's ranks. These variables would limit that task to the CPUs of one rank.
-unset SLURM_CPUS_PER_TASK SRUN_CPUS_PER_TASK
+# From Slurm 23.11 on, the last one repeats --cpus-per-task.
+unset SLURM_CPUS_PER_TASK SRUN_CPUS_PER_TASK SLURM_TRES_PER_TASK
 # Slurm signals only this script, which forwards the signal. The signal interrupts `wait`, so the loop waits again for the checkpoint.
 signalled=no
 trap 'signalled=yes; kill -TERM "$!" || true' USR1 TERM

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Literal, TypeVar
 
 import torch
 
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.runtime import connection
+from pushreduce.communication.runtime import connection, launch
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.engine import trainers
 from pushreduce.engine.collectives import tensors
@@ -16,6 +17,8 @@ from pushreduce.engine.guards import ddp
 
 if TYPE_CHECKING:
     N = TypeVar("N", float, torch.Tensor)
+
+_KEEP_THE_CALL = "call torch.distributed.init_process_group(...) before pushreduce.init() in every process"
 
 _communicator: Communicator | None = None
 _worker = "process"
@@ -31,6 +34,7 @@ def init(
     """Connects this process to the other ranks that its launcher has started. Without a launcher, it is the only rank.
 
     Call it on every rank before any other function of this package. A second call with the same `worker` does nothing.
+    A script that tells `init_process_group` its rank and world size must make that call first, and gets its ranks.
     After this call, an uncaught exception on one rank ends all ranks, so that the job does not hang.
 
     Args:
@@ -47,7 +51,13 @@ def init(
     """
     global _communicator, _worker
     if _communicator is None:
-        _communicator, _worker = connection.connect(worker=worker, backend=backend), worker
+        _communicator = connection.connect(_find_missing_ranks(), worker=worker, backend=backend)
+        _worker = worker
+        if _communicator.size == 1:
+            shutdown.say(
+                "note: pushreduce has found no other ranks, so this process trains alone: for several ranks, use "
+                f"torchrun or mpirun, or {_KEEP_THE_CALL}"
+            )
         shutdown.install_exception_hook(usage_errors_in_one_line=True)
         coordinator = coordinator_of(_communicator)
         if process_group and torch.distributed.is_available():
@@ -60,6 +70,14 @@ def init(
         raise ValueError(
             f"init() was called with worker={_worker!r} before: call it only once, with worker={worker!r}"
         )
+
+
+def _find_missing_ranks() -> str:
+    """Returns an error message if the script's options ask for several ranks that nothing has connected, or ""."""
+    wanted = launch.size_in_arguments(sys.argv[1:])
+    if wanted > 1 and launch.this_launch().num_ranks == 1:
+        return f"the script was given --world-size {wanted}, but this process would train alone: {_KEEP_THE_CALL}"
+    return ""
 
 
 def init_when_needed(worker: Literal["process", "host"]) -> None:
@@ -81,11 +99,14 @@ def own_communicator() -> Communicator:
 
     Raises:
         RuntimeError: If `init()` has not been called.
+        UsageError: If the script has connected this process to others only after `init()`.
     """
     if _communicator is None and _deferred_worker is not None:
         init(worker=_deferred_worker)
     if _communicator is None:
         raise RuntimeError("the ranks have not been started: call pushreduce.init() first")
+    if _communicator.size == 1 and torch.distributed.is_available() and torch.distributed.is_initialized():
+        launch.check_group_size(torch.distributed.get_world_size(), 1)
     return _communicator
 
 

@@ -112,6 +112,8 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         run.samples_per_step,
         workload.sample_noun,
     )
+    if run.communicator.size == 1:
+        logger.info("this rank trains alone")
     payload, memory = model_sizes(settings, run.algorithm)
     if run.algorithm.progress.size > 1:
         for default in options_by_default(settings, run.algorithm.progress.size):

@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+
+from pushreduce.communication.interface.errors import UsageError
 
 SIZE_OF_TORCHRUN = "WORLD_SIZE"
 """Set together with RANK by torchrun, `accelerate launch` and other launchers that start ranks without MPI."""
@@ -18,7 +20,7 @@ SIZE_OF_GLOO = "HOROVOD_SIZE"
 """Set by `horovodrun --gloo`, which starts ranks without MPI."""
 
 DEFAULT_GROUP = "torch.distributed"
-"""Stands in for a variable if the script has started torch's default process group without a launcher."""
+"""Stands in for a variable if the script has started torch's default process group with more ranks than a launcher."""
 
 BRIDGE = re.compile(r"(docker|br-|virbr|cni|flannel)")
 """Matches the names of network interfaces that lead only to a host's own containers."""
@@ -65,6 +67,9 @@ def read_launch(environment: Mapping[str, str], *, on_terminal: bool) -> Launch:
         return None, None
 
     variable, num_ranks = first(_SIZE_VARIABLES)
+    # `srun --mpi=pmi2` sets PMI_SIZE as MPICH's mpirun does, but no local size. An mpirun inside a Slurm job sets both.
+    if variable == "PMI_SIZE" and first((*_LOCAL_SIZE_VARIABLES, SIZE_OF_SRUN)) == (SIZE_OF_SRUN, num_ranks):
+        variable = SIZE_OF_SRUN
     rank = first(_RANK_VARIABLES)[1]
     # Lightning deletes the first variable after a DDP run, and torchrun also sets the second.
     (_, size), (_, torchrun_rank) = first((SIZE_OF_TORCHRUN, "ROLE_WORLD_SIZE")), first(("RANK",))
@@ -87,9 +92,10 @@ def this_launch() -> Launch:
     """Returns the job layout according to this process's launcher."""
     launch = read_launch(os.environ, on_terminal=os.isatty(0))
     dist = sys.modules.get(DEFAULT_GROUP)
-    if launch.num_ranks == 1 and dist is not None and dist.is_available() and dist.is_initialized():
-        size = dist.get_world_size()  # The script has used `torch.multiprocessing.spawn`, for example.
-        return Launch(size, size, dist.get_rank(), DEFAULT_GROUP) if size > 1 else launch
+    if dist is not None and dist.is_available() and dist.is_initialized():
+        # The script may have started further ranks with `torch.multiprocessing.spawn`, even under a launcher.
+        size = dist.get_world_size()
+        return Launch(size, size, dist.get_rank(), DEFAULT_GROUP) if size > launch.num_ranks else launch
     return launch
 
 
@@ -103,6 +109,23 @@ def find_launcher_problem(job: Launch, environment: Mapping[str, str]) -> str:
             "unset MASTER_ADDR if one process is intended"
         )
     return ""
+
+
+def size_in_arguments(arguments: Sequence[str]) -> int:
+    """Returns the `--world-size` of a script whose options also give it a rank or a meeting place, and otherwise 1."""
+    line = " ".join(["", *arguments]).replace("_", "-")
+    sizes = re.findall(r" --world-size[= ](\d+)", line)
+    has_place = re.search(r" --(rank|node-rank|local-rank|dist-url|init-method)[= ]", line)
+    return int(sizes[-1]) if sizes and has_place else 1
+
+
+def check_group_size(wanted: int, num_ranks: int) -> None:
+    """Raises UsageError if a script's process group has more ranks than `pushreduce.init()` has connected."""
+    if wanted > num_ranks:
+        raise UsageError(
+            f"init_process_group() asks for {wanted} ranks, but pushreduce.init() ran before it and found {num_ranks}, "
+            "so they would not train together: move pushreduce.init() to just after init_process_group()"
+        )
 
 
 def is_torchrun(environment: Mapping[str, str] = os.environ) -> bool:

@@ -99,7 +99,11 @@ def _leave_job() -> None:
 def _place_on_host(own_rank: int) -> tuple[int, int]:
     """Returns the local rank and size. torchrun's own values come first, as a host may run one torchrun per GPU."""
     given: Sequence[str] = [os.environ.get(name, "") for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")]
-    if is_torchrun() and all(each.isdecimal() for each in given):
+    if (
+        is_torchrun()
+        and this_launch().variable == SIZE_OF_TORCHRUN
+        and all(each.isdecimal() for each in given)
+    ):
         return int(given[0]), int(given[1])
     own = _machines[own_rank]
     return _machines[:own_rank].count(own), _machines.count(own)

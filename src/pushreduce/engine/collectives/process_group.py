@@ -23,7 +23,7 @@ import torch.distributed as dist
 
 from pushreduce import patches, torch_private
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.runtime import backend
+from pushreduce.communication.runtime import backend, launch
 from pushreduce.engine.collectives import tensors
 from pushreduce.engine.collectives.coordinator import Coordinator
 
@@ -135,7 +135,7 @@ def start(coordinator: Coordinator) -> None:
 
     A later `init_process_group` that specifies a store, an address or `MASTER_PORT` replaces this group with torch's
     own. Any other call is taken to be left over from a DDP script, and does nothing. A `MASTER_PORT` that the torch
-    backend has used does not count, because the launcher has set it.
+    backend has used does not count, because the launcher has set it. A call that asks for further ranks is refused.
     """
     is_torch_backend = backend.name() == "torch"
     launchers_port = os.environ.get("MASTER_PORT") if is_torch_backend else None
@@ -163,6 +163,10 @@ def start(coordinator: Coordinator) -> None:
     def init_process_group(original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
         given = inspect.signature(original).bind(*arguments, **keywords).arguments
         names_a_place = given.get("store") is not None or given.get("init_method") not in (None, "env://")
+        size = given.get("world_size", -1)
+        if size == -1 and not names_a_place:
+            size = os.environ.get("WORLD_SIZE")
+        launch.check_group_size(int(size or 1), ranks.size)
         if not names_a_place and os.environ.get("MASTER_PORT") in (None, launchers_port):
             start_ours()
             return
