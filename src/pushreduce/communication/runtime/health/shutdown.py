@@ -14,6 +14,7 @@ very different times, for example while the last one writes a file. The protocol
 from __future__ import annotations
 
 import atexit
+import multiprocessing.util
 import os
 import socket
 import sys
@@ -56,6 +57,15 @@ def register_exit_handler() -> None:
     """Registers `shut_down` to run first when the process exits. Call it after the backend has started."""
     atexit.unregister(_shut_down_at_exit)
     atexit.register(_shut_down_at_exit)  # Handlers run in reverse order, so this one runs before Horovod's.
+    if multiprocessing.parent_process() is not None:  # A process that it has forked skips the exit handlers.
+        multiprocessing.util.Finalize(None, _shut_down_after_success, exitpriority=0)
+
+
+def _shut_down_after_success() -> None:
+    """After a failure, multiprocessing has yet to print the traceback, which must not wait for the other ranks."""
+    error = sys.exception()
+    if error is None or (isinstance(error, SystemExit) and not error.code):
+        _shut_down_at_exit()
 
 
 def exit_with_bad_input(message: str) -> NoReturn:
