@@ -9,17 +9,25 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch
 import transformers
 from safetensors import SafetensorError
 from torch import Tensor, nn
-from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+from transformers import (
+    AttentionMaskInterface,
+    AutoConfig,
+    AutoModelForCausalLM,
+    AutoTokenizer,
+)
+from transformers.masking_utils import sdpa_mask
 
 from pushreduce.communication.interface.broadcast import digest_of
 from pushreduce.workloads.components.fingerprint import fingerprint
 
 _LORA_ALPHA_PER_RANK = 2
+_unpadded_configs: WeakValueDictionary[int, Any] = WeakValueDictionary()  # Configs cannot be hashed.
 
 
 class Pretrained:
@@ -69,6 +77,7 @@ class Pretrained:
     def build(self) -> CausalModel:
         """Returns the model to train. Adapters are initialised from torch's global generator."""
         model = self._load()
+        _skip_search_for_padding(model)
         if self._lora_rank is not None:
             from peft import LoraConfig, get_peft_model
 
@@ -175,7 +184,8 @@ class CausalModel(nn.Module):
         self.register_load_state_dict_post_hook(_accept_missing_frozen)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        # Padding follows the tokens, so the causal mask already hides it.
+        # Padding follows the tokens, so the causal mask already hides it. Without a mask, Transformers would wait for
+        # the GPU to search for packed sequences.
         logits: Tensor = self.inner(
             input_ids=tokens, attention_mask=torch.ones_like(tokens), use_cache=False
         ).logits
@@ -202,6 +212,20 @@ class CausalModel(nn.Module):
         else:  # The buffers stay as they are, because rotary frequencies in bfloat16 would misplace later tokens.
             for each in self.parameters():
                 each.data = each.data.to(torch.float32 if each.requires_grad else dtype)
+
+
+def _skip_search_for_padding(model: Any) -> None:
+    """Keeps a model from waiting for the GPU in every forward pass, only to find that its mask is all ones."""
+    config = model.config.get_text_config()
+    _unpadded_configs[id(config)] = config
+    # An attention under a new name would not do, because some models compute differently unless it is "sdpa".
+    AttentionMaskInterface.register("sdpa", _sdpa_mask)
+
+
+def _sdpa_mask(*arguments: Any, **keywords: Any) -> Any:
+    if not torch.compiler.is_compiling() and id(keywords.get("config")) in _unpadded_configs:
+        keywords["attention_mask"] = None
+    return sdpa_mask(*arguments, **keywords)
 
 
 def _leave_out_frozen(model: CausalModel, state: dict[str, Any], prefix: str, _: Any) -> None:
