@@ -25,7 +25,9 @@ def choose_device(wanted: str, communicator: Communicator) -> torch.device:
         return torch.device("cpu")
     gpu = gpus.gpu_of(communicator.local_rank)
     own = None if gpu is None else str(torch.cuda.get_device_properties(gpu.index).uuid)
-    uuids, driver_problems = zip(*communicator.allgather((own, gpus.driver_problem())), strict=True)
+    uuids, driver_problems = zip(
+        *communicator.allgather((own, gpus.driver_problem(communicator.local_rank))), strict=True
+    )
     problem = _find_problem(uuids, driver_problems)
     if not problem:
         assert gpu is not None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from pushreduce.communication.runtime.devices import gpus
 from pushreduce.training.model import load_weights
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import load
@@ -48,7 +50,10 @@ class Translator:
             )
         self._own, self._beam_size = settings.of_workload, beam_size
         self._vocabulary = Vocabulary(run / VOCABULARY)
-        self._device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
+        self.target_language: str = self._own.target_language
+        self._device = gpus.gpu_of(0) or torch.device("cpu")
+        if problem := gpus.driver_problem():
+            print(f"warning: translating on the CPU: {problem}", file=sys.stderr)
         name = settings.data.model or SPEC.default_model
         self._model = Transformer(find_size(name), self._vocabulary.size)
         load_weights(self._model, directory.model_pt, f"{name} with the vocabulary beside it")

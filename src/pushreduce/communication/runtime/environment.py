@@ -45,7 +45,7 @@ def describe_process(num_ranks: int) -> dict[str, Any]:
     """Returns the part of `environment.json` that does not depend on the backend."""
     import torch
 
-    from pushreduce.communication.runtime.devices.gpus import num_usable_gpus
+    from pushreduce.communication.runtime.devices.gpus import num_started_gpus
 
     host = emulated_host.this_host()
     return {
@@ -58,7 +58,7 @@ def describe_process(num_ranks: int) -> dict[str, Any]:
         "host": {
             "name": socket.gethostname(),
             "cores": num_cores(),
-            "gpus": [torch.cuda.get_device_name(index) for index in range(num_usable_gpus())],
+            "gpus": [torch.cuda.get_device_name(index) for index in range(num_started_gpus())],
             "slowness": host.slowness,
         },
         "time_stretch": host.time_stretch,

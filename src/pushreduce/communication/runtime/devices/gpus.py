@@ -1,11 +1,13 @@
 """The GPUs that this process can use, and streams on them that do not queue behind a step's computation.
 
 `torch.cuda.device_count()` asks the driver's management library, so it also counts GPUs on which CUDA cannot start,
-for example because the driver is too old. Any other call to `torch.cuda` would then raise an error.
+for example because the driver is too old. Any other call to `torch.cuda` would then raise an error. CUDA does start
+on a GPU that PyTorch was not compiled for, and only the first kernel fails.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -14,16 +16,29 @@ import torch
 _HIGH_PRIORITY = -1
 
 
-def num_usable_gpus() -> int:
-    """Returns the number of GPUs on which this process can compute."""
+def num_started_gpus() -> int:
+    """Returns the number of GPUs on which CUDA starts."""
     count = torch.cuda.device_count()
     return count if count > 0 and torch.cuda.is_available() else 0
 
 
-def driver_problem() -> str:
-    """Returns the cause and the remedy if there are GPUs that cannot be used, and otherwise an empty string."""
-    if torch.cuda.device_count() == num_usable_gpus():
+def num_usable_gpus() -> int:
+    """Returns the number of GPUs on which this process can compute."""
+    return sum(map(_has_kernels, range(num_started_gpus())))
+
+
+def driver_problem(local_rank: int = 0) -> str:
+    """Returns the cause and the remedy if the driver or PyTorch's build does not fit a rank's GPU, and otherwise ""."""
+    if torch.cuda.device_count() == 0 or gpu_of(local_rank) is not None:
         return ""
+    if count := num_started_gpus():
+        index = local_rank % count
+        major, minor = torch.cuda.get_device_capability(index)
+        return (
+            f"GPU {index} ({torch.cuda.get_device_name(index)}) is sm_{major}{minor}, but torch {torch.__version__} "
+            f"has kernels only for {', '.join(torch.cuda.get_arch_list())}: install a torch for a CUDA version that "
+            "supports this GPU, or hide it with CUDA_VISIBLE_DEVICES"
+        )
     return (
         f"PyTorch finds a GPU but cannot start CUDA {torch.version.cuda}, usually because the NVIDIA driver is too "
         "old: update the driver, or install a torch for the CUDA version that nvidia-smi shows"
@@ -31,10 +46,22 @@ def driver_problem() -> str:
 
 
 def gpu_of(local_rank: int) -> torch.device | None:
-    """Returns the GPU of the rank with this index on its host, or None if there is no usable GPU."""
-    count = num_usable_gpus()
+    """Returns the GPU of the rank with this index on its host, or None if it has no usable GPU."""
+    count = num_started_gpus()
     # Slurm may show each rank only its own GPU.
-    return torch.device("cuda", local_rank % count) if count else None
+    return torch.device("cuda", local_rank % count) if count and _has_kernels(local_rank % count) else None
+
+
+def _has_kernels(index: int) -> bool:
+    """Returns whether PyTorch was compiled for a GPU. A build that lists no NVIDIA targets, as for ROCm, is trusted."""
+    targets = re.findall(r"(sm|compute)_(\d+)(\d)([af]?)", " ".join(torch.cuda.get_arch_list()))
+    for kind, major, minor, suffix in targets:
+        own, built = torch.cuda.get_device_capability(index), (int(major), int(minor))
+        # Machine code also runs on later GPUs of its major version, and plain PTX on all later ones. "a" means neither.
+        is_portable = suffix != "a" and (own[0] == built[0] or (kind, suffix) == ("compute", ""))
+        if own == built or (own > built and is_portable):
+            return True
+    return not targets
 
 
 class SideStream:
