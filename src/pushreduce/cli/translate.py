@@ -77,6 +77,6 @@ def _translate_input(run: Path, beam_size: int, reference: Path | None) -> None:
         references, translations = references[:num_to_last_text], translations[:num_to_last_text]
     if not references:
         raise ValueError(f"the input and {reference} are empty: there is nothing to measure")
-    print(
-        f"BLEU {bleu.measure(bleu.count(translations, references)):.2f}, {bleu.signature()}", file=sys.stderr
-    )
+    tokenizer = bleu.choose_tokenizer(translator.target_language, references)
+    score = bleu.measure(bleu.count(translations, references, tokenizer))
+    print(f"BLEU {score:.2f}, {bleu.signature(tokenizer)}", file=sys.stderr)

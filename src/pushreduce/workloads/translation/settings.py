@@ -15,7 +15,7 @@ class TranslationSettings(Section):
     source_language: str = "en"
     """File name suffix of the source text, such as en for train.en."""
     target_language: str = "de"
-    """File name suffix of the target text, such as de for train.de."""
+    """File name suffix of the target text, such as de for train.de. It also chooses BLEU's tokenizer."""
     validation_set: str = "validation"
     """Name of the validation files without the language suffix, such as newstest2013."""
     beam_size: int = 1

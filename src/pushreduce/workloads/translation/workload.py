@@ -97,8 +97,9 @@ class Translation(Workload):
         rank: int,
     ) -> None:
         self.name = settings.dataset
+        self._tokenizer = bleu.choose_tokenizer(own.target_language, corpus.references)
         headline, *others = SPEC.metrics
-        self.metrics = (replace(headline, definition=bleu.signature()), *others)
+        self.metrics = (replace(headline, definition=bleu.signature(self._tokenizer)), *others)
         self.num_train_samples = sum(shard_sizes)
         self.num_validation_samples = int((corpus.validation[1].lengths + 1).sum())
         self.shard_sizes = shard_sizes
@@ -160,7 +161,7 @@ class Translation(Workload):
             "loss_sum": cross_entropy(logits, targets, ignore_index=PADDING, reduction="sum").item(),
             "num_correct": float(is_correct.sum().item()),
             "num_tokens": float(batch.num_samples),
-            **bleu.count(self._translate(model, batch.inputs), references),
+            **bleu.count(self._translate(model, batch.inputs), references, self._tokenizer),
         }
 
     def measure(self, sums: Mapping[str, float]) -> dict[str, float]:
