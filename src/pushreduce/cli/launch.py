@@ -19,6 +19,7 @@ from pathlib import Path
 from pushreduce.cli.entry import clean_exit, fail
 from pushreduce.cluster.launch import (
     Launcher,
+    has_terminal,
     mpirun_command,
     mpirun_is_open_mpi,
     number_of_ranks,
@@ -77,7 +78,7 @@ def main() -> None:
     if reached_by_ssh(hosts):
         print(f"if the ranks do not start, {advice}", file=sys.stderr, flush=True)
     sys.stdout.flush()
-    if not is_open_mpi:
-        # MPICH's mpirun forwards signals and waits for the ranks, so it can replace this process.
+    if not is_open_mpi and not has_terminal():
+        # MPICH's mpirun forwards all signals but SIGHUP and waits for the ranks, so it can replace this process.
         os.execvp(command[0], command)
-    sys.exit(Launcher(is_open_mpi=True).run(command))
+    sys.exit(Launcher(is_open_mpi=is_open_mpi).run(command))

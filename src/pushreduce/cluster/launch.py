@@ -15,11 +15,13 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from types import FrameType
+from typing import IO
 
 import psutil
 
@@ -223,6 +225,11 @@ def environment_of_launcher() -> dict[str, str]:
     return os.environ | (ALLOW_ROOT if os.getuid() == 0 else {})
 
 
+def has_terminal() -> bool:
+    """Returns whether one of this process's standard streams is a terminal, which a user may close."""
+    return any(map(os.isatty, range(3)))
+
+
 class Launcher:
     """Runs one job after another. Once it is created, signals to this process are forwarded to the running job.
 
@@ -246,16 +253,40 @@ class Launcher:
         """
         if self.received:
             return 128 + self.received[0]
+        # mpirun ends the job if it cannot write, which a closed terminal would cause before the ranks have saved.
+        output = subprocess.PIPE if has_terminal() else None
         # Without a session of its own, the job would get Ctrl-C directly from the terminal.
-        self._process = subprocess.Popen(command, env=environment_of_launcher(), start_new_session=True)
+        self._process = subprocess.Popen(
+            command, env=environment_of_launcher(), start_new_session=True, stdout=output, stderr=output
+        )
+        pipes = enumerate((self._process.stdout, self._process.stderr), start=1)
+        relays = [
+            threading.Thread(target=self._relay, args=(pipe, to), daemon=True) for to, pipe in pipes if pipe
+        ]
+        for relay in relays:
+            relay.start()
         if self.received:  # The signal came while the job was starting, so it has no state to save.
             self._process.terminate()
         code = self._process.wait()
         self._process = None
+        for relay in relays:
+            relay.join(_ANSWERS_WITHIN_SECONDS)  # A process that outlives the job may keep a pipe open.
         return code if code >= 0 else 128 - code
+
+    def _relay(self, pipe: IO[bytes], to: int) -> None:
+        """Copies the job's output to a file descriptor, and discards what cannot be written."""
+        with pipe:
+            while text := os.read(pipe.fileno(), 1 << 16):
+                try:
+                    while text:
+                        text = text[os.write(to, text) :]
+                except OSError as error:
+                    if error.errno == errno.EPIPE and not self.received:  # A reader such as head has gone.
+                        self._pass_on(signal.SIGHUP, None)
 
     def _pass_on(self, number: int, _frame: FrameType | None) -> None:
         self.received.append(number)
         if self._process is not None:
-            is_gentle = len(self.received) == 1 and (self._is_open_mpi or number == signal.SIGHUP)
+            # A closing terminal sends SIGHUP twice, from the shell and from the kernel.
+            is_gentle = number == signal.SIGHUP or (len(self.received) == 1 and self._is_open_mpi)
             self._process.send_signal(signal.SIGUSR1 if is_gentle else number)

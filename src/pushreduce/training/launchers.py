@@ -31,10 +31,15 @@ def torchrun_job() -> str | None:
     """
     if _TORCHRUN_VARIABLE not in os.environ:
         return None
-    agent = next((pid for pid, words in _ancestors() if _TORCHRUN & _names(words)), os.getppid())
+    agent, _ = torchrun_process()
     started = Path(f"/proc/{agent}/stat").read_text().rpartition(")")[2].split()[_START_TIME_FIELD]
     boot = Path("/proc/sys/kernel/random/boot_id").read_text()
     return hashlib.sha256(repr((boot, agent, started, sys.argv[1:])).encode()).hexdigest()[:16]
+
+
+def torchrun_process() -> tuple[int, list[str]]:
+    """Returns the ID and the command line of this rank's torchrun. The line is empty if another program embeds it."""
+    return next((each for each in _ancestors() if _TORCHRUN & _names(each[1])), (os.getppid(), []))
 
 
 def start_command(size: int, local_size: int) -> str:

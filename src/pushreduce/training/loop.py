@@ -12,6 +12,7 @@ same action.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
@@ -93,8 +94,10 @@ class TrainingLoop(Run):
         self.model.train()
         try:
             while not self.milestones.ended:
+                step_started = time.monotonic()
                 with self._counting_wall_time():
                     while progress.samples < self.milestones.next and not progress.stop_requested:
+                        step_started = time.monotonic()
                         self._step()
                         if self.stop_signal() is not None or self._is_stopped_by_disk():
                             self.algorithm.request_stop()
@@ -102,6 +105,7 @@ class TrainingLoop(Run):
                 own = self._own_parameters() if "evaluate" in self.milestones.next_actions else None
                 with self._counting_wall_time():
                     self._worker.finish()
+                self._drain_seconds = time.monotonic() - step_started
                 self._abort_if_diverged()
                 if progress.stop_requested:
                     disk_recovered = self._pause_for_checkpoint(self.record)

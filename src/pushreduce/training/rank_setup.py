@@ -152,7 +152,11 @@ def run_rank(
         environments = communicator.allgather(environment)
         agree_with_root(communicator, lambda: console.announce(settings, loop, environments))
         _copy_records(loop)
+        if communicator.local_rank == 0:  # Each host has its own torchrun.
+            loop.stop_limit.check_grace()
         ended = loop.run()
+        if not ended and communicator.rank == 0 and (number := stop_signal()):
+            logger.info("received %s", signal.Signals(number).name)
         if is_copied := loop.checkpoints.await_copies(0.0):
             _copy_records(loop)
         elif communicator.rank == 0:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import cached_property, partial
@@ -25,6 +26,7 @@ from pushreduce.settings.atomic_file import atomic_directory, atomic_file
 from pushreduce.settings.section import option
 from pushreduce.training.checkpointing.checkpoint import Checkpoints, fingerprint
 from pushreduce.training.checkpointing.draft import CheckpointError
+from pushreduce.training.checkpointing.stop_limit import StopLimit
 from pushreduce.training.checkpointing.verified_files import write_state
 from pushreduce.training.compute.device_batches import DeviceBatches
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
@@ -46,7 +48,7 @@ logger = logging.getLogger(__name__)
 
 
 _SHARE_OF_GRACE = 1 / 3
-"""The part of --grace-seconds for which a stopping run copies its checkpoint. A resumed run can finish the copying."""
+"""The part of its `StopLimit` for which a stopping run copies its checkpoint. A resumed run can finish the copying."""
 
 
 class Run:
@@ -138,6 +140,8 @@ class Run:
             epochs=settings.training.epochs,
         )
         self.checkpoints = self._open_checkpoints()
+        self.stop_limit = StopLimit(settings.training.grace_seconds)
+        self._drain_seconds = 0.0  # The real time that the last step and `worker.finish()` took.
         self.milestones = Milestones(settings.training, workload.num_train_samples, self.global_batch_size)
         self.run_metadata = RunMetadata(
             workload.metrics, algorithms.spec(settings.algorithm).shows, workload.sample_noun
@@ -198,10 +202,16 @@ class Run:
                 logger.warning("%s %s", prefix, error)
         in_background = self.settings.training.background_checkpoints and not (is_last or is_retry)
         try:
+            # Signals run on real time, even in a simulation.
+            since = time.monotonic() - self._drain_seconds
             self._save_run_state(in_background=in_background)
+            if not is_last and self.communicator.local_rank == 0:
+                self.checkpoints.when_written(
+                    lambda: self.stop_limit.check_checkpoint(time.monotonic() - since)
+                )
             if is_last or is_retry:
                 is_hurried = progress.stop_requested and not is_retry
-                seconds = _SHARE_OF_GRACE * self.settings.training.grace_seconds if is_hurried else math.inf
+                seconds = _SHARE_OF_GRACE * self.stop_limit.seconds if is_hurried else math.inf
                 self.checkpoints.await_copies(seconds)
         except CheckpointError as error:
             # After a stop request the user is told that the checkpoint is complete, so a failure must be an error.

@@ -21,7 +21,7 @@ import logging
 import math
 import shutil
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -80,7 +80,7 @@ def fingerprint(model_state: Mapping[str, Any]) -> dict[str, str]:
 class Checkpoints:
     """The checkpoints of one run.
 
-    All ranks must call the methods together, except for `await_others`, `close` and the properties, which are local.
+    All ranks must call the methods together, except for `await_others`, `when_written`, `close` and the properties.
     `replication/checkpoints.py` extends this class to hosts without a shared file system.
 
     Args:
@@ -174,6 +174,10 @@ class Checkpoints:
         if not in_background:
             self.settle()
         return draft.final
+
+    def when_written(self, action: Callable[[], object]) -> None:
+        """Calls `action`, possibly in another thread, once this rank has written its part of the last `save`."""
+        self._written.add_done_callback(lambda _: action())
 
     def settle(self) -> None:
         """Waits until the pending checkpoint, if any, is complete. Raises `CheckpointError` as `save` does."""

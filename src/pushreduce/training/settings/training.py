@@ -27,7 +27,8 @@ class TrainingSettings(Section):
     skips that checkpoint and tries again at the next one.
     """
     grace_seconds: float = 30.0
-    """The time that the ranks have after SIGTERM or SIGINT to agree and save a checkpoint, before the run is aborted.
+    """The time that the ranks have after SIGTERM, SIGINT or SIGHUP to agree and save a checkpoint, before the run is
+    aborted. Under torchrun, raise its --shutdown-timeout as well.
     """
     batch_norm: Literal["mean", "reestimate"] = "mean"
     """The batch-norm statistics of the consensus model: the workers' mean, or re-estimated on training batches."""

@@ -2,16 +2,49 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from types import FrameType
-from typing import NoReturn
+from typing import Any, NoReturn, TextIO
 
 from pushreduce.communication.runtime import backend
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import this_launch
+
+
+class _Output:
+    """A standard stream that discards its text once the terminal has closed, so that the run can still be saved.
+
+    A signal handler could not redirect the stream in time, because writes fail before a launcher forwards SIGHUP.
+    """
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def write(self, text: str) -> int:
+        self._attempt(lambda: self._stream.write(text))
+        return len(text)
+
+    def flush(self) -> None:
+        self._attempt(self._stream.flush)
+
+    def _attempt(self, write: Callable[[], object]) -> None:
+        try:
+            write()
+        except OSError as error:
+            if error.errno not in (errno.EIO, errno.EPIPE):
+                raise
+            with open(os.devnull, "wb") as nowhere:
+                os.dup2(nowhere.fileno(), self._stream.fileno())
+            if error.errno == errno.EPIPE:  # A reader such as tee or ssh has gone, and no signal may follow.
+                signal.raise_signal(signal.SIGHUP)
 
 
 def _abort_as_rank(message: str, exit_code: int) -> NoReturn:
@@ -21,7 +54,7 @@ def _abort_as_rank(message: str, exit_code: int) -> NoReturn:
 def install_signal_flag(
     grace_seconds: float, abort_job: Callable[[str, int], object] = _abort_as_rank
 ) -> Callable[[], int | None]:
-    """Installs handlers for SIGTERM, SIGUSR1 and SIGINT, and returns a function that gives the first signal or None.
+    """Handles SIGTERM, SIGUSR1, SIGINT and SIGHUP, and returns a function that gives the first signal or None.
 
     SIGUSR1 is included because Open MPI's mpirun forwards it without killing the ranks, which `pushreduce launch`
     relies on, and because Slurm is often configured to send it. If the process is still running `grace_seconds` after
@@ -48,6 +81,9 @@ def install_signal_flag(
 
     for signal_number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT):
         signal.signal(signal_number, handle_signal)
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # Under nohup, the run goes on.
+        signal.signal(signal.SIGHUP, handle_signal)
+    sys.stdout, sys.stderr = _Output(sys.stdout), _Output(sys.stderr)
 
     def first_signal() -> int | None:
         if not received and launcher not in (None, os.getppid()):
