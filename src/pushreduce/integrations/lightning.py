@@ -147,7 +147,9 @@ class PushReduceStrategy(ParallelStrategy):
             return torch.device("cpu")
         gpu = gpus.gpu_of(process.local_rank())
         if gpu is None:  # Lightning also counts GPUs that cannot be used.
-            raise UsageError(f'{gpus.driver_problem()}, or use Trainer(accelerator="cpu")')
+            raise UsageError(
+                f'{gpus.driver_problem(process.local_rank())}, or use Trainer(accelerator="cpu")'
+            )
         return gpu
 
     @property

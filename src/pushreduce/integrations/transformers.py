@@ -116,6 +116,8 @@ class TrainingArguments(transformers.TrainingArguments):
         if device.type == "cuda":
             selected = torch.cuda.current_device()  # If it is not the default, the script has chosen it.
             device = torch.device("cuda", selected) if selected else gpus.gpu_of(process.local_rank())
+            if device is None:
+                raise UsageError(f"{gpus.driver_problem(process.local_rank())}, or pass use_cpu=True")
             torch.cuda.set_device(device)
             self.distributed_state.device = device
         return device

@@ -16,6 +16,7 @@ from pushreduce.integrations.transformers import TrainingArguments, distribute
 
 selected = []
 torch.cuda.device_count, torch.cuda.is_available = lambda: 8, lambda: True
+torch.cuda.get_arch_list = list
 torch.cuda.set_device = lambda device: selected.append(torch.device(device).index)
 torch.cuda.current_device = lambda: selected[-1] if selected else 0
 torch.accelerator.current_accelerator = lambda check_available=False: torch.device("cuda")

@@ -108,5 +108,6 @@ def install(uuid):
     cuda.Stream, cuda.stream, cuda.current_stream = Stream, _on, current_stream
     cuda.device, cuda.set_device = nullcontext, lambda device: None
     cuda.device_count, cuda.is_available = lambda: 1, lambda: True
+    cuda.get_arch_list = list
     cuda.nccl.version = lambda: (2, 30, 7)
     cuda.get_device_properties = lambda index: SimpleNamespace(uuid=uuid)

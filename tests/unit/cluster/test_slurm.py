@@ -91,3 +91,9 @@ def test_only_a_preempted_or_timed_out_job_is_requeued(  # type: ignore[no-untyp
     assert start(then=then, job=job) == code
     queued = tmp_path / "queued"
     assert (queued.read_text() if queued.exists() else None) == ("requeue 7\n" if is_queued else None)
+
+
+def test_mpirun_does_not_inherit_the_cpus_of_one_rank(start, monkeypatch):
+    monkeypatch.setenv("SLURM_CPUS_PER_TASK", "2")
+    monkeypatch.setenv("SLURM_TRES_PER_TASK", "cpu=2")
+    assert start(then='test -z "$SLURM_CPUS_PER_TASK$SLURM_TRES_PER_TASK"') == 0

@@ -28,6 +28,7 @@ def choose(monkeypatch, wanted: str, visible: list[list[str]], ranks_per_host: i
 
     monkeypatch.setattr(torch.cuda, "device_count", lambda: len(own()))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: bool(own()) and "old" not in own())
+    monkeypatch.setattr(torch.cuda, "get_arch_list", list)
     monkeypatch.setattr(torch.cuda, "get_device_properties", properties)
     monkeypatch.setattr(torch.cuda, "set_device", lambda index: chosen.update({greenlet.getcurrent(): index}))
 

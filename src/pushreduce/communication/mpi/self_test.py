@@ -52,8 +52,9 @@ def check_averages(communicator: Communicator) -> str:
     check(torch.device("cpu"))
     gpu = gpus.gpu_of(communicator.local_rank)
     uuid = None if gpu is None else str(torch.cuda.get_device_properties(gpu.index).uuid)
+    problem = gpus.driver_problem(communicator.local_rank)
     uuids, has_nccl, problems = zip(
-        *communicator.allgather((uuid, bool(hvd.nccl_built()), gpus.driver_problem())), strict=True
+        *communicator.allgather((uuid, bool(hvd.nccl_built()), problem)), strict=True
     )
     if any(problems):
         return f"The GPUs were not tested: {next(filter(None, problems))}"

@@ -22,6 +22,8 @@ SRUN = "SLURM_STEP_NUM_TASKS=2 SLURM_PROCID=1"
         (f"{SRUN} {TORCHRUN}", 4, "torch", "torch"),
         ("TORCHELASTIC_RUN_ID=none RANK=1 ROLE_WORLD_SIZE=4", 4, "torch", "torch"),
         ("RANK=1 WORLD_SIZE=2", 2, "torch", "torch"),
+        (f"{SRUN} PMI_SIZE=2 PMI_RANK=1", 2, "mpi", "torch"),  # srun --mpi=pmi2
+        (f"{SRUN} PMI_SIZE=2 PMI_RANK=1 MPI_LOCALNRANKS=1", 2, "mpi", "mpi"),  # mpirun in a Slurm job
         ("SLURM_STEP_NUM_TASKS=1 SLURM_PROCID=0 RANK=1 WORLD_SIZE=2", 2, "torch", "torch"),
         ("TORCHELASTIC_RUN_ID=none RANK=0 WORLD_SIZE=1", 1, "torch", "torch"),
     ],
