@@ -168,7 +168,7 @@ class AutomaticChoice:
         self._seconds_by_rank: list[float | None] = []
 
     def for_parameters(self, parameters: list[nn.Parameter]) -> Chosen:
-        """Returns the choice for the parameters, some of which a later optimizer of the model may have taken.
+        """Returns the choice for the parameters. A later optimizer may have taken some, or the script unfrozen more.
 
         Raises:
             UsageError: if training has begun with a choice that does not fit the remaining parameters.

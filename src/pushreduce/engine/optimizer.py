@@ -24,9 +24,8 @@ from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine import process, trainers
-from pushreduce.engine.automatic_choice import AutomaticChoice, Chosen
+from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.engine.guards import saved_state
 from pushreduce.engine.guards.parameters import layout_of, refuse_sharded
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.keywords import (
@@ -35,13 +34,10 @@ from pushreduce.engine.keywords import (
     refusing_named_parameters,
     settings_of,
 )
+from pushreduce.engine.resuming import plain_optimizer
+from pushreduce.engine.resuming.part import STATE_KEY, PartKeeper, is_own, keeping_own, outline_of, split
+from pushreduce.engine.uncompiled import uncompiled, uncompiled_context
 from pushreduce.engine.worker import build_algorithm
-from pushreduce.settings.format_version import check_format
-
-STATE_KEY = "pushreduce"
-"""The key of the algorithm's part of a state, beside torch's "state" and "param_groups"."""
-_CHOSEN = "chosen"
-"""The key of auto's choice in the algorithm's part of a state."""
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
@@ -142,7 +138,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 skip_non_finite,
             )
 
-        chosen = agree(ranks, choose)
+        loaded = plain_optimizer.take_waiting(wrapped)
+        facts = agree(ranks, lambda: (choose(), outline_of(loaded), is_own(loaded, ranks)))
+        chosen, outlines, are_own = zip(*facts, strict=True)
         if any(each[1:] != chosen[0][1:] for each in chosen):
             raise UsageError(
                 "DistributedOptimizer's arguments differ between ranks: pass the same on all ranks"
@@ -188,9 +186,19 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     skip_non_finite=skip_non_finite,
                 )
 
-        self._worker = GuardedWorker(coordinator, model, wrapped, build)
-        if automatic is not None:
-            self._worker.at_drain = automatic.at_drain
+        with keeping_own(model, wrapped, all(are_own)):
+            self._worker = GuardedWorker(coordinator, model, wrapped, build)
+            if automatic is not None:
+                self._worker.at_drain = automatic.at_drain
+            self.part_keeper = PartKeeper(self._worker, algorithm, automatic)
+            if outlines[0]:
+                self.part_keeper.load(loaded if all(are_own) or ranks.rank == 0 else outlines[0])
+            elif plain_optimizer.has_trained(wrapped):
+                self.part_keeper.warn_of_missing(
+                    "the optimizer was wrapped with a state that lacks the algorithm's part",
+                    "load its state after pushreduce.init()",
+                )
+        plain_optimizer.keepers.add(self.part_keeper)
         trainers.register(self)
 
     @property
@@ -249,8 +257,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return self._worker.updates.guarded(name, value) if callable(value) else value
 
     def __setattr__(self, name: str, value: Any) -> None:
-        is_own = name.startswith("_") or name in vars(self) or hasattr(type(self), name)
-        if not is_own and "_worker" in vars(self) and name in vars(self.wrapped):
+        is_mine = name.startswith("_") or name in vars(self) or hasattr(type(self), name)
+        if not is_mine and "_worker" in vars(self) and name in vars(self.wrapped):
             setattr(self.wrapped, name, value)
         else:
             super().__setattr__(name, value)
@@ -278,6 +286,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
+        self._step(num_samples)
+        return loss
+
+    @uncompiled
+    def _step(self, num_samples: int | None) -> None:
         # Without this, a scheduler warns about the order of calls if the first update is delayed.
         for each in parts_of(self.wrapped):
             torch_private.mark_as_stepped(each)
@@ -289,15 +302,16 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._worker.step(None)
         if self._automatic is not None:
             self._automatic.after_step(self._worker)
-        return loss
 
+    @uncompiled
     def no_sync(self) -> AbstractContextManager[None]:
         """Returns a context in which `backward()` does not communicate, like `no_sync()` of DDP.
 
         It makes gradient accumulation faster under all-reduce SGD. It is never needed for correctness.
         """
-        return self._worker.no_sync()
+        return uncompiled_context(self._worker.no_sync)
 
+    @uncompiled
     def synchronize(self) -> None:
         """Averages `.grad` over all ranks under all-reduce SGD, as in Horovod. All ranks must call it.
 
@@ -318,6 +332,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     # -- collective calls ------------------------------------------------------------------------------------------
 
+    @uncompiled
     def consensus(self) -> AbstractContextManager[None]:
         """Returns a context in which the model holds the consensus weights, for evaluation or saving.
 
@@ -326,8 +341,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         each worker gets its own weights back, unless you changed the parameters inside the context, for example with
         `load_state_dict`. In that case training continues from the changed parameters.
         """
-        return self._worker.consensus()
+        return uncompiled_context(self._worker.consensus)
 
+    @uncompiled
     def finish(self) -> None:
         """Completes all communication that is in flight. All ranks must call it.
 
@@ -345,6 +361,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Restarts the algorithm at the next step, from the parameters as they are then. All ranks must call it."""
         self._worker.request_restart()
 
+    @uncompiled
     def close(self) -> None:
         """Releases the algorithm's communication resources. All ranks must call it, after `finish()`.
 
@@ -362,18 +379,19 @@ class DistributedOptimizer(torch.optim.Optimizer):
         own model, the run resumes exactly. At any other time it is enough to save the state and the model of one rank,
         and all ranks then resume from that model.
         """
-        return self._state_dict(with_own=not self._worker.is_in_consensus)
+        return self._state_dict(with_own=True)
 
     def consensus_state_dict(self) -> dict[str, Any]:
         """Returns the state without this rank's own algorithm state, as `state_dict()` does inside `consensus()`."""
         return self._state_dict(with_own=False)
 
+    @uncompiled
     def _state_dict(self, *, with_own: bool) -> dict[str, Any]:
-        part = saved_state.save(self._worker, self.name, with_own=with_own)
-        if self._automatic is not None and self._automatic.is_final:
-            part[_CHOSEN] = self._automatic.chosen._asdict()
-        return {**self.wrapped.state_dict(), STATE_KEY: part}
+        part = self.part_keeper.save(with_own=with_own)
+        with plain_optimizer.without_parts():
+            return {**self.wrapped.state_dict(), STATE_KEY: part}
 
+    @uncompiled
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Loads a saved state. It does not communicate, but every rank must load one.
 
@@ -386,15 +404,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Raises:
             ValueError: If the state includes a rank's own state for a different algorithm, or is from a later release.
         """
-        part = state_dict.get(STATE_KEY)
-        if self._automatic is not None and part:
-            check_format(part, "the optimizer's state")
-            if _CHOSEN in part:
-                self._automatic.resume(self._worker, Chosen(**part[_CHOSEN]))
-            else:  # It belongs to an algorithm that auto has not chosen.
-                part = {**part, "algorithm": None, "own": None}
-        saved_state.load(self._worker, self.name, part)
-        self.wrapped.load_state_dict({key: each for key, each in state_dict.items() if key != STATE_KEY})
+        plain, part = split(state_dict)
+        self.part_keeper.load(part, is_strict=True)
+        with plain_optimizer.without_parts():
+            self.wrapped.load_state_dict(plain)
 
     # These hooks are registered on the wrapped optimizer, which does the saving and loading.
 

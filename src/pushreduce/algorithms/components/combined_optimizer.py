@@ -27,12 +27,11 @@ class CombinedOptimizer(torch.optim.Optimizer):
         self.optimizers: list[torch.optim.Optimizer] = []
         super().__init__([{"params": []}], {})  # This sets up the hooks.
         self.optimizers = list(optimizers)
-        owners: dict[torch.Tensor, torch.optim.Optimizer] = {
-            each: optimizer for optimizer in optimizers for each in parameters_of(optimizer)
-        }
-        if len(owners) < sum(len(set(parameters_of(optimizer))) for optimizer in optimizers):
+        if len(set(parameters_of(self))) < sum(
+            len(set(parameters_of(optimizer))) for optimizer in optimizers
+        ):
             raise UsageError("two of the optimizers train the same parameter: give each parameter to one")
-        self.state = _JointState(owners)  # type: ignore[assignment]
+        self.state = _JointState(self.optimizers)  # type: ignore[assignment]
         self.defaults = {
             key: value
             for key, value in optimizers[0].defaults.items()
@@ -48,6 +47,16 @@ class CombinedOptimizer(torch.optim.Optimizer):
         remaining = iter(groups)
         for optimizer in self.optimizers:
             optimizer.param_groups = [next(remaining) for _ in optimizer.param_groups]
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Adds a group if there is only one optimizer. With several, it is unclear which should train it."""
+        if len(self.optimizers) > 1:
+            raise UsageError(
+                "add_param_group() cannot tell which optimizer of the list should train the group: call it on that "
+                "optimizer"
+            )
+        for optimizer in self.optimizers:  # There is none yet if the caller is torch's constructor.
+            optimizer.add_param_group(param_group)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         for optimizer in self.optimizers:
@@ -76,41 +85,48 @@ class CombinedOptimizer(torch.optim.Optimizer):
                 f"the state has {len(state_dict['param_groups'])} parameter groups, but the optimizers have "
                 f"{len(self.param_groups)}: load a state that was saved with the same list of optimizers"
             )
-        groups, first = iter(state_dict["param_groups"]), 0
+        groups, saved = iter(state_dict["param_groups"]), state_dict["state"]
         further = state_dict.get(_FURTHER, [{}] * len(self.optimizers))
         for optimizer, own in zip(self.optimizers, further, strict=True):
-            end = first + len(parameters_of(optimizer))
-            state = {
-                index - first: each for index, each in state_dict["state"].items() if first <= index < end
-            }
-            own_groups = [_renumbered(next(groups), -first) for _ in optimizer.param_groups]
+            # The saved keys are numbers, or names if they come from torch.distributed.checkpoint.
+            own_groups = [next(groups) for _ in optimizer.param_groups]
+            numbers = {key: i for i, key in enumerate(key for group in own_groups for key in group["params"])}
+            state = {number: saved[key] for key, number in numbers.items() if key in saved}
+            own_groups = [
+                {**group, "params": [numbers[key] for key in group["params"]]} for group in own_groups
+            ]
             optimizer.load_state_dict({**own, "state": state, "param_groups": own_groups})
-            first = end
 
 
 class _JointState(MutableMapping[torch.Tensor, Any]):
     """Reads and writes a parameter's state in the optimizer that trains it."""
 
-    def __init__(self, owners: dict[torch.Tensor, torch.optim.Optimizer]) -> None:
-        self._owners = owners
+    def __init__(self, optimizers: list[torch.optim.Optimizer]) -> None:
+        self._optimizers = optimizers
+        self._owners: dict[torch.Tensor, torch.optim.Optimizer] = {}
+
+    def _owner_of(self, parameter: torch.Tensor) -> torch.optim.Optimizer:
+        if parameter not in self._owners:  # An optimizer may have got another group.
+            self._owners = {each: owner for owner in self._optimizers for each in parameters_of(owner)}
+        return self._owners[parameter]
 
     def __getitem__(self, parameter: torch.Tensor) -> Any:
-        return self._owners[parameter].state[parameter]
+        return self._owner_of(parameter).state[parameter]
 
     def __setitem__(self, parameter: torch.Tensor, state: Any) -> None:
-        self._owners[parameter].state[parameter] = state
+        self._owner_of(parameter).state[parameter] = state
 
     def __delitem__(self, parameter: torch.Tensor) -> None:
-        del self._owners[parameter].state[parameter]
+        del self._owner_of(parameter).state[parameter]
 
     def __contains__(self, parameter: Any) -> bool:
-        return parameter in self._owners and parameter in self._owners[parameter].state
+        return any(parameter in each.state for each in self._optimizers)
 
     def get(self, parameter: torch.Tensor, default: Any = None) -> Any:
         return self[parameter] if parameter in self else default  # noqa: SIM401  # reading would create an entry
 
     def __iter__(self) -> Iterator[torch.Tensor]:
-        return (parameter for parameter, owner in self._owners.items() if parameter in owner.state)
+        return (each for owner in self._optimizers for each in parameters_of(owner) if each in owner.state)
 
     def __len__(self) -> int:
         return sum(1 for _ in self)

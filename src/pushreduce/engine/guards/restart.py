@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -14,7 +15,11 @@ from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.broadcast import broadcast_differing, broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.host_worker import HostWorker
+
+SIZES_KEY = "parameter_sizes"
+"""The key under which a rank's own state records `sizes_of` its algorithm."""
 
 
 class LoadedState(NamedTuple):
@@ -67,14 +72,69 @@ def restart(algorithm: Algorithm, reports: Sequence[Report | None], loaded: Load
         reports: The same as for `is_needed`. A rank without a report takes the mean of the reporting ranks' weights.
         loaded: This rank's state, if it has loaded one.
     """
-    if all(report is not None and report.has_own_state for report in reports):
-        assert loaded is not None
-        assert loaded.own is not None
-        algorithm.load_state_dict(loaded.own)
+    samples, own, saved = loaded or LoadedState()
+    is_exact = _own_states_fit(algorithm, reports, own or {})
+    if own is not None and is_exact:
+        try:
+            algorithm.load_state_dict({key: each for key, each in own.items() if key != SIZES_KEY})
+        except ValueError as error:
+            raise UsageError(str(error)) from error
+    else:
+        _begin_anew(algorithm, reports)
+        _restore_common(algorithm, reports, saved or {})
+    if samples and algorithm.communicator.rank == 0:
+        _say_what_is_lost(algorithm, saved or {}, is_exact)
+
+
+def sizes_of(algorithm: Algorithm) -> list[int]:
+    """Returns the number of elements of each synchronised parameter."""
+    return [each.numel() for each in algorithm.parameters.parameters]
+
+
+def has_residuals(algorithm: Algorithm) -> bool:
+    """Returns whether a drained algorithm keeps what compression has left out."""
+    state = {} if algorithm.is_in_flight else algorithm.state_dict()
+    return bool(state.get("rests") or state.get("slots"))
+
+
+def _own_states_fit(algorithm: Algorithm, reports: Sequence[Report | None], own: dict[str, Any]) -> bool:
+    """Returns whether all ranks have their own states, from one step and for these parameters. It is collective."""
+    if (
+        not all(each and each.has_own_state for each in reports)
+        or len({each.samples for each in reports if each}) > 1
+    ):
+        return False
+    sizes = sizes_of(algorithm)
+    return all(algorithm.communicator.allgather(own.get(SIZES_KEY, sizes) == sizes))
+
+
+def _say_what_is_lost(algorithm: Algorithm, saved: dict[str, torch.Tensor], is_exact: bool) -> None:
+    common = algorithm.common_state()
+    shapes = [{name: each.shape for name, each in state.items()} for state in (saved, common)]
+    # An own state also holds the momentum, and some outer optimizers can take over each other's.
+    if shapes[0] != shapes[1] and not any(each.any() for each in common.values()):
+        warnings.warn(
+            "the outer momentum is not restored, because the state was saved with another algorithm, outer optimizer "
+            "or set of trainable parameters: to keep it, resume with the same ones",
+            stacklevel=1,
+        )
+    if is_exact or algorithm.communicator.size == 1:
         return
-    _begin_anew(algorithm, reports)
+    lost = ["residuals of compression"] * has_residuals(algorithm)
+    if lost := lost + ["differences from the loaded model and optimizer"] * (
+        not algorithm.replicas_are_identical
+    ):
+        say(
+            f"pushreduce: resuming without the ranks' {' and their '.join(lost)}: to resume exactly, call finish() "
+            "and then torch.save() on every rank"
+        )
+
+
+def _restore_common(
+    algorithm: Algorithm, reports: Sequence[Report | None], loaded: dict[str, torch.Tensor]
+) -> None:
     if (common := algorithm.common_state()) and any(report.has_state for report in reports if report):
-        for name, saved in ((loaded and loaded.common) or {}).items():
+        for name, saved in loaded.items():
             if name in common and saved.shape == common[name].shape:
                 common[name].copy_(saved)
         # The others may have loaded nothing, or files from different steps.
@@ -151,9 +211,15 @@ def broadcast_optimizer_state(
         states, options = torch_private.tree_map_only(_Placeholder, allocate, outline)
         optimizer.state.clear()
         optimizer.state.update({parameters[index]: state for index, state in states.items()})
-        for group, own in zip(optimizer.param_groups, options, strict=True):
-            group.update(own)
     broadcast_tensors(communicator, tensors, "initial.optimizer")
+    if communicator.rank > 0:
+        for group, received in zip(optimizer.param_groups, options, strict=True):
+            for key, value in received.items():
+                # A script may keep a learning rate that is a tensor, and change it in place.
+                # Groups may share one, so it is kept only if it already has the right value.
+                own = group.get(key)
+                if not (torch.is_tensor(own) and torch.is_tensor(value) and own.equal(value.to(own))):
+                    group[key] = value
 
 
 def _plain_options(group: dict[str, Any]) -> dict[str, Any]:

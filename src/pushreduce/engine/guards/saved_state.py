@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import torch
+
+from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import migrate_algorithm_state
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.guards.restart import (
-    LoadedState,
-)
+from pushreduce.engine.guards.restart import SIZES_KEY, LoadedState, sizes_of
 from pushreduce.settings.format_version import check_format, with_format
 
 if TYPE_CHECKING:
@@ -30,7 +32,8 @@ def save(worker: GuardedWorker, algorithm_name: str, *, with_own: bool) -> dict[
         samples, own, common = worker.loaded
     else:
         samples, common = algorithm.progress.samples, algorithm.common_state()
-        own = algorithm.state_dict() if with_own and not algorithm.is_in_flight else None
+        has_own = with_own and not algorithm.is_in_flight
+        own = {**algorithm.state_dict(), SIZES_KEY: sizes_of(algorithm)} if has_own else None
     return with_format(
         {
             "algorithm": algorithm_name,
@@ -51,22 +54,28 @@ def load(worker: GuardedWorker, algorithm_name: str, part: dict[str, Any] | None
     """
     part = part or {"samples": 0, "own": None}
     check_format(part, "the optimizer's state")
-    algorithm, own = worker.algorithm, part["own"]
-    place = algorithm.communicator.rank, algorithm.communicator.size
+    algorithm, own = worker.algorithm, part.get("own")
     if own is not None and part["algorithm"] != algorithm_name:
         raise UsageError(
             f"a rank's own state of {part['algorithm']} does not fit {algorithm_name}: load a state that was saved "
             "inside consensus()"
         )
-    # Before the first step, the own state holds only copies of initial weights, which the script may yet replace.
-    if part["samples"] == 0 or (part.get("rank", place[0]), part.get("size", place[1])) != place:
-        own = None
-    if own is not None:
+    # The part may hold the live tensors of this algorithm, which the restart resets first.
+    if (own := own_state_in(part, algorithm.communicator)) is not None:
         own = migrate_algorithm_state(own)
-    # These may be the live tensors of this algorithm, which the restart resets first.
+        own = torch_private.tree_map_only(torch.Tensor, lambda each: each.to("cpu", copy=True), own)
     common = {name: each.clone() for name, each in part.get("common", {}).items()}
     worker.loaded = LoadedState(part["samples"], own, common)
     if not algorithm.is_in_flight:
         algorithm.progress.agreed_samples = part["samples"]
     for each in worker.updates.master_weights:
         each.after_loading()
+
+
+def own_state_in(part: dict[str, Any], communicator: Communicator) -> dict[str, Any] | None:
+    """Returns the own state in a result of `save`, if it is this rank's."""
+    place = communicator.rank, communicator.size
+    # Before the first step, the own state holds only copies of initial weights, which the script may yet replace.
+    if part["samples"] == 0 or (part.get("rank", place[0]), part.get("size", place[1])) != place:
+        return None
+    return part.get("own")

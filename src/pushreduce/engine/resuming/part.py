@@ -1,0 +1,140 @@
+"""The algorithm's part of an optimizer's state, including auto's choice."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.engine.automatic_choice import AutomaticChoice, Chosen
+from pushreduce.engine.guards import saved_state
+from pushreduce.engine.guards.restart import has_residuals
+from pushreduce.settings.format_version import check_format
+
+if TYPE_CHECKING:
+    from pushreduce.engine.guards.worker import GuardedWorker
+
+Part = dict[str, Any]
+STATE_KEY = "pushreduce"
+"""The key of the part, beside torch's "state" and "param_groups"."""
+_CHOSEN = "chosen"
+
+
+class PartKeeper:
+    """Saves and loads the part for one `DistributedOptimizer`."""
+
+    def __init__(self, worker: GuardedWorker, name: str, automatic: AutomaticChoice | None) -> None:
+        self.worker, self._given_name, self._automatic = worker, name, automatic
+
+    @property
+    def optimizer(self) -> torch.optim.Optimizer:
+        """The wrapped optimizer."""
+        return self.worker.algorithm.optimizer
+
+    @property
+    def _name(self) -> str:
+        return self._given_name if self._automatic is None else self._automatic.chosen.algorithm
+
+    def save(self, *, with_own: bool = True) -> Part:
+        """Returns the part. A rank's own state does not belong to the consensus model, so it is left out there."""
+        part = saved_state.save(
+            self.worker, self._name, with_own=with_own and not self.worker.is_in_consensus
+        )
+        if self._automatic is not None and self._automatic.is_final:
+            part[_CHOSEN] = self._automatic.chosen._asdict()
+        return part
+
+    def load(self, part: Part | None, *, is_strict: bool = False) -> None:
+        """Loads a part, or restarts the algorithm if there is none.
+
+        Args:
+            is_strict: Whether a rank's own state of another algorithm is an error, instead of being reported as lost.
+        """
+        if not part:
+            self.warn_of_missing(
+                "the loaded state is that of a plain optimizer", "load that run's whole state"
+            )
+        else:
+            check_format(part, "the optimizer's state")
+            if self._automatic is not None:
+                part = self._return_to_choice(self._automatic, part)
+            if not is_strict and part["algorithm"] != self._name:
+                part = {**part, "own": None}
+        saved_state.load(self.worker, self._name, part)
+
+    def warn_of_missing(self, cause: str, remedy: str) -> None:
+        """Says on rank 0 what a state without a part lacks, if the algorithm needs anything."""
+        algorithm = self.worker.algorithm
+        lost = ["the outer momentum"] * bool(algorithm.common_state())
+        if self._automatic is not None and not self._automatic.is_final and algorithm.communicator.size > 1:
+            lost = ["auto's choice and any outer momentum"]
+        if algorithm.communicator.rank == 0:
+            lost += ["the residuals of compression"] * has_residuals(algorithm)
+            if lost:
+                warnings.warn(
+                    f"{cause}, so {' and '.join(lost)} cannot be restored: if this resumes a run of pushreduce, "
+                    f"{remedy}",
+                    stacklevel=1,
+                )
+
+    def _return_to_choice(self, automatic: AutomaticChoice, part: Part) -> Part:
+        if _CHOSEN not in part:
+            if part["samples"] > 0:
+                self.warn_of_missing("auto has not chosen for the loaded state", "name that run's algorithm")
+            return {**part, "algorithm": None, "own": None}
+        # torch.distributed.checkpoint does not store an empty dictionary.
+        chosen, algorithm = Chosen(**{"settings": {}, **part[_CHOSEN]}), self.worker.algorithm
+        is_rebuilt = chosen[:2] != automatic.chosen[:2]
+        with keeping_own(
+            algorithm.model, self.optimizer, is_rebuilt and is_own(part, algorithm.communicator)
+        ):
+            automatic.resume(self.worker, chosen)
+        return part
+
+
+def is_key(key: object) -> bool:
+    """Returns whether a key is that of a part. In a state of several optimizers, a colon and a name follow."""
+    return isinstance(key, str) and key.partition(":")[0] == STATE_KEY
+
+
+def split(state: Mapping[str, Any]) -> tuple[dict[str, Any], Part | None]:
+    """Returns torch's entries of an optimizer's state, and the part."""
+    plain = {key: each for key, each in state.items() if not is_key(key)}
+    if len(plain) < len(state) and isinstance(plain.get("state"), dict):
+        # torch.distributed.checkpoint turns the numbers of parameters into strings.
+        numbers = {str(each): each for group in plain.get("param_groups", ()) for each in group["params"]}
+        by_key, plain["state"] = plain["state"], {}
+        for key, each in by_key.items():
+            number = numbers.get(key, key)
+            plain["state"][number] = plain["state"][number] | each if number in plain["state"] else each
+    return plain, next((each for key, each in state.items() if is_key(key) and each), None)
+
+
+def outline_of(part: Part | None) -> Part | None:
+    """Returns a part without its tensors. A rank that loads this receives the common ones from rank 0."""
+    return {**part, "own": None, "common": {}} if part else None
+
+
+def is_own(part: Part | None, communicator: Communicator) -> bool:
+    """Returns whether this rank can resume exactly from a part."""
+    return bool(part and saved_state.own_state_in(part, communicator))
+
+
+@contextmanager
+def keeping_own(model: nn.Module, optimizer: torch.optim.Optimizer, is_needed: bool) -> Iterator[None]:
+    """Keeps this rank's model and optimizer state, which a new algorithm would replace with those of rank 0."""
+    if not is_needed:
+        yield
+        return
+    tensors = [*(each for each in model.parameters() if each.requires_grad), *model.buffers()]
+    values, state = [each.detach().to("cpu", copy=True) for each in tensors], dict(optimizer.state)
+    yield
+    for tensor, value in zip(tensors, values, strict=True):
+        tensor.data.copy_(value)
+    optimizer.state.clear()
+    optimizer.state.update(state)
