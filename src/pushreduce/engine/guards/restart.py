@@ -114,8 +114,8 @@ def _say_what_is_lost(algorithm: Algorithm, saved: dict[str, torch.Tensor], is_e
     # An own state also holds the momentum, and some outer optimizers can take over each other's.
     if shapes[0] != shapes[1] and not any(each.any() for each in common.values()):
         warnings.warn(
-            "the outer momentum is not restored, because the state was saved with another algorithm, outer optimizer "
-            "or set of trainable parameters: to keep it, resume with the same ones",
+            "the outer momentum is not restored, because the state was saved without it, or for another outer "
+            "optimizer or other trainable parameters: to keep it, resume with the settings of the saved run",
             stacklevel=1,
         )
     if is_exact or algorithm.communicator.size == 1:

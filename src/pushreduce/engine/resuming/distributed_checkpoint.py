@@ -98,7 +98,7 @@ def _broadcast(original: Callable[..., Any], *arguments: Any, **keywords: Any) -
 def _declaring_cpu(group: Any) -> Iterator[None]:
     """Makes our group name a device. It cannot always do so, because torch would look for a C++ backend for it."""
     group = group or torch.distributed.group.WORLD
-    attributes = vars(group) if isinstance(group, ProcessGroupOverMPI) else {}
+    attributes: Any = vars(group) if isinstance(group, ProcessGroupOverMPI) else {}
     attributes["_device_types"] = [torch.device("cpu")]
     try:
         yield
