@@ -1,0 +1,42 @@
+"""Finds the parameters and buffers that a model keeps apart on each rank, such as a rank's own experts.
+
+A model names them in `_ddp_params_and_buffers_to_ignore`, as it does for DDP. They are never sent or overwritten.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+IGNORED = "_ddp_params_and_buffers_to_ignore"
+
+
+def rank_local_tensors(model: nn.Module) -> set[torch.Tensor]:
+    """Returns the tensors that the model's list names. As under DDP, the lists of submodules do not count."""
+    model = unwrapped(model)
+    names = set(map(_plain, getattr(model, IGNORED, ())))
+    if not names:
+        return set()
+    named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
+    # DDP still synchronises a tied tensor if one of its names is missing from the list.
+    return {each for _, each in named} - {each for name, each in named if _plain(name) not in names}
+
+
+def shared_tensors(model: nn.Module) -> list[torch.Tensor]:
+    """Returns all other parameters and buffers."""
+    local = rank_local_tensors(model)
+    return [each for each in [*model.parameters(), *model.buffers()] if each not in local]
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    """Returns the model inside the wrappers of `torch.compile` and DDP."""
+    if isinstance(model, DistributedDataParallel):
+        return unwrapped(model.module)
+    inner = dict(model.named_children()).get("_orig_mod")
+    return model if inner is None else unwrapped(inner)
+
+
+def _plain(name: str) -> str:
+    """Removes what `torch.compile` adds to a name, and the dot that DDP's reducer puts before a top-level one."""
+    return name.replace("_orig_mod.", "").removeprefix(".")
