@@ -7,6 +7,7 @@ per device. Libraries such as torchmetrics use the process group of `pushreduce.
 
 from __future__ import annotations
 
+import copy
 import os
 import sys
 import warnings
@@ -54,11 +55,18 @@ class _Ranks(TorchElasticEnvironment):
         return process.rank()
 
 
-class _EndOfEpoch(Callback):
-    """Keeps a rank with fewer batches from starting the next epoch, or stopping, while other ranks still train."""
+class _FirstCallback(Callback):
+    """Acts before the other callbacks, which may swap in other weights. A strategy's own hooks run after them."""
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        """Keeps a rank with fewer batches from starting the next epoch, or stopping, while other ranks still train."""
         trainer.strategy.end_epoch()
+
+    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
+        trainer.strategy.on_validation_start()
+
+    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        trainer.strategy.end_training()
 
 
 def _has_launcher() -> bool:
@@ -165,12 +173,12 @@ class PushReduceStrategy(ParallelStrategy):
         if not self._is_fitting:  # The optimizers of an earlier fit are closed.
             return
         self.optimizers = [self._wrap(optimizer) for optimizer in self.optimizers]
-        self._rendezvous = Rendezvous(process.own_communicator(), self.optimizers)
+        self._rendezvous = Rendezvous(process.own_communicator(), self.optimizers, trainer.callbacks)
         self._let_lightning_unscale()
         # With a process group, Lightning would broadcast a signal flag before every batch, for which all ranks wait.
         trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
-        if not any(isinstance(callback, _EndOfEpoch) for callback in trainer.callbacks):
-            trainer.callbacks.insert(0, _EndOfEpoch())
+        if not any(isinstance(callback, _FirstCallback) for callback in trainer.callbacks):
+            trainer.callbacks.insert(0, _FirstCallback())
 
     def _wrap(self, optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
         if isinstance(optimizer, DistributedOptimizer):
@@ -262,15 +270,23 @@ class PushReduceStrategy(ParallelStrategy):
     # -- the consensus model ---------------------------------------------------------------------------------------
 
     def on_validation_start(self) -> None:
-        if self._is_fitting and self._rendezvous.meet(VALIDATION) is not None:
+        if (
+            self._is_fitting
+            and not self._rendezvous.is_in_consensus
+            and self._rendezvous.meet(VALIDATION) is not None
+        ):
             self._rendezvous.enter_consensus()
 
     def on_validation_end(self) -> None:  # It runs after the callbacks, which may save a checkpoint.
         self._rendezvous.leave_consensus()
 
-    def on_train_end(self) -> None:
+    def end_training(self) -> None:
+        """Waits until all ranks have stopped, and enters the consensus model."""
         self._rendezvous.end()
         self._rendezvous.enter_consensus()
+
+    def on_train_end(self) -> None:
+        self.end_training()  # It also releases a rank whose callbacks have made a collective call alone.
         self._rendezvous.keep(self.lightning_module)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
@@ -284,7 +300,10 @@ class PushReduceStrategy(ParallelStrategy):
             return model.state_dict()
         self._rendezvous.enter_consensus()
         try:
-            return {name: tensor.clone() for name, tensor in model.state_dict().items()}
+            return {
+                name: each.clone() if isinstance(each, torch.Tensor) else copy.deepcopy(each)
+                for name, each in model.state_dict().items()
+            }
         finally:
             self._rendezvous.leave_consensus()
 

@@ -13,10 +13,13 @@ from typing import Any
 
 from torch import nn
 
-from pushreduce.communication.interface.broadcast import broadcast_differing
+from pushreduce.algorithms.base.differing import differing
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
+from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import CoordinationError
 from pushreduce.engine.collectives.coordinator import coordinator_of, without_autograd
+from pushreduce.engine.model_state.extra_state import share_extra_state
 from pushreduce.engine.optimizer import DistributedOptimizer
 
 _END = "the end of training"
@@ -33,10 +36,16 @@ class Rendezvous:
     Args:
         communicator: Connects the ranks that meet.
         optimizers: The trainer's optimizers, in the same order on all ranks.
+        callbacks: The trainer's callbacks, which may keep averages of the weights.
     """
 
-    def __init__(self, communicator: Communicator, optimizers: Sequence[DistributedOptimizer] = ()) -> None:
-        self.communicator, self._optimizers = communicator, optimizers
+    def __init__(
+        self,
+        communicator: Communicator,
+        optimizers: Sequence[DistributedOptimizer] = (),
+        callbacks: Sequence[object] = (),
+    ) -> None:
+        self.communicator, self._optimizers, self._callbacks = communicator, optimizers, callbacks
         self._visit: ExitStack | None = None
         self.others_ended = False
         """Whether another rank has finished training. If so, this rank must stop, and `meet` returns at once."""
@@ -88,9 +97,11 @@ class Rendezvous:
 
     def enter_consensus(self) -> None:
         """Loads the consensus model until `leave_consensus`. All ranks call it after `meet`."""
+        if self._visit is not None:
+            return
         self._visit = ExitStack()
         for optimizer in self._optimizers:
-            self._visit.enter_context(optimizer.consensus())
+            self._visit.enter_context(optimizer.consensus(*self._callbacks))
 
     def leave_consensus(self) -> None:
         """Restores the worker's own model if the consensus model is in place. It does not communicate."""
@@ -116,7 +127,10 @@ class Rendezvous:
             self.leave_consensus()
             for tensor, value in zip(tensors, kept, strict=True):
                 tensor.copy_(value)
-            broadcast_differing(self.communicator, [*model.parameters(), *model.buffers()], "kept")
+            local, named = rank_local_tensors(model), [*model.named_parameters(), *model.named_buffers()]
+            found = differing(self.communicator, {name: each for name, each in named if each not in local})
+            broadcast_tensors(self.communicator, list(found.values()), "kept")
+            share_extra_state(model, self.communicator)
 
 
 def _different_points(purposes: Sequence[str]) -> CoordinationError:

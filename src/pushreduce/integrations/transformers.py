@@ -14,7 +14,6 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from numbers import Real
 from typing import Any
 from unittest import mock
 
@@ -40,6 +39,7 @@ from pushreduce.integrations.accelerate import (
     hide_other_ranks,
     with_own_data,
 )
+from pushreduce.integrations.own_data_metrics import OwnDataMetrics, warn_of_own_share
 from pushreduce.integrations.rendezvous import Rendezvous
 
 __all__ = ["PushReduceCallback", "TrainingArguments", "distribute"]
@@ -150,6 +150,7 @@ class PushReduceCallback(transformers.TrainerCallback):
         self.closes_optimizer = False
         self._trainer: Any = None
         self._run: _Run | None = None
+        self._metrics: OwnDataMetrics | None = None
 
     def attach(self, trainer: Trainer) -> None:
         """Wraps the trainer's methods for which there is no event that comes early enough. `train()` calls it."""
@@ -158,7 +159,9 @@ class PushReduceCallback(transformers.TrainerCallback):
             return
         self._trainer, handler = trainer, trainer.callback_handler
         self._wrap(trainer, "_load_best_model", _Run.at_end)
+        self._metrics = None
         if isinstance(trainer.args, TrainingArguments):
+            self._metrics = OwnDataMetrics(trainer)
             self._wrap(trainer, "get_batch_samples", _Run.with_mean_token_count)
             self._wrap(trainer.accelerator, "no_sync", lambda run, _: run.optimizer.no_sync())
             return
@@ -188,6 +191,8 @@ class PushReduceCallback(transformers.TrainerCallback):
                 "pushreduce.integrations.transformers.distribute(trainer, algorithm=...) before train()"
             )
         self._run = _Run(self._trainer, optimizer)
+        if self._metrics is not None:
+            self._metrics.begin_training(self._run.rendezvous)
         if self._run.has_own_data and args.eval_on_start:
             self._run.meet_for_consensus(control)
 
@@ -210,14 +215,17 @@ class PushReduceCallback(transformers.TrainerCallback):
     def on_evaluate(
         self, args: Any, state: Any, control: Any, metrics: dict[str, Any], **kwargs: Any
     ) -> None:
-        # After training all ranks have the same model, and one of them may evaluate alone.
-        if self._run is not None and self._run.has_own_data:
-            self._run.average_metrics(metrics, getattr(kwargs.get("eval_dataloader"), "dataset", None))
+        if self._metrics is not None:  # A subclass of the trainer may have added metrics after its loop.
+            self._metrics.combine(metrics)
+        elif isinstance(args, TrainingArguments):
+            warn_of_own_share(process.rank())
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         run, self._run = self._run, None
         assert run is not None
         run.at_end(lambda: run.rendezvous.keep(kwargs["model"]))
+        if self._metrics is not None:
+            self._metrics.end_training()
         if self.closes_optimizer:
             run.optimizer.close()
 
@@ -227,7 +235,8 @@ class _Run:
 
     def __init__(self, trainer: Trainer, optimizer: DistributedOptimizer) -> None:
         self._trainer, self.optimizer = trainer, optimizer
-        self.rendezvous = Rendezvous(optimizer.communicator, [optimizer])
+        self._holders = [trainer, *trainer.callback_handler.callbacks]
+        self.rendezvous = Rendezvous(optimizer.communicator, [optimizer], self._holders)
         self.has_own_data = isinstance(trainer.args, TrainingArguments)
         self._has_ended = False
 
@@ -253,7 +262,9 @@ class _Run:
     # -- when the trainer sees all ranks ---------------------------------------------------------------------------
 
     def in_consensus(self, call: Callable[[], Any], *, is_needed: bool = True) -> Any:
-        context: AbstractContextManager[None] = self.optimizer.consensus() if is_needed else nullcontext()
+        context: AbstractContextManager[None] = (
+            self.optimizer.consensus(*self._holders) if is_needed else nullcontext()
+        )
         with context:
             return call()
 
@@ -275,16 +286,6 @@ class _Run:
             control.should_training_stop = True
         else:
             self.rendezvous.enter_consensus()
-
-    def average_metrics(self, metrics: dict[str, Any], dataset: Any) -> None:
-        weight = len(dataset) if hasattr(dataset, "__len__") else 1
-        told = self.rendezvous.meet("the metrics of an evaluation", (weight, metrics))
-        if told is None:
-            return
-        total = sum(each for each, _ in told)
-        for name, value in metrics.items():
-            if isinstance(value, Real) and all(name in others for _, others in told):
-                metrics[name] = sum(each * others[name] for each, others in told) / total
 
     def with_mean_token_count(self, call: Callable[[], Any]) -> tuple[Any, Any]:
         """Replaces the token count with its mean over ranks, so that the mean gradient weights all tokens equally."""

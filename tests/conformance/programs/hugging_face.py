@@ -81,10 +81,15 @@ def trainer_of(folder, algorithm, model, *, settings=None, given=None, **options
     return finished(transformers.Trainer(model, arguments, **given), algorithm, **settings or {})
 
 
+def keywords_of(algorithm):
+    """Accepts the name of an algorithm, or the keywords of a `Side`."""
+    return algorithm if isinstance(algorithm, dict) else {"algorithm": algorithm}
+
+
 def finished(trainer, algorithm, **settings):
     trainer.remove_callback(transformers.PrinterCallback)
     if algorithm is not None:
-        distribute(trainer, algorithm, **settings)
+        distribute(trainer, **keywords_of(algorithm), **settings)
     return trainer
 
 

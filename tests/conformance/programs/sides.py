@@ -4,6 +4,8 @@ Both sides run in the same processes, because importing a trainer takes longer t
 
 - A scenario marked `@compared` takes a `Side`, and returns results that must be equal on both sides up to rounding.
 - A scenario marked `@only_pushreduce` takes the pushreduce side, and makes its own assertions.
+
+With `--settings-of-auto`, the compared scenarios run under each setting that `auto` can choose on a slow link.
 """
 
 from __future__ import annotations
@@ -21,11 +23,17 @@ import torch.distributed as dist
 
 import pushreduce
 from pushreduce.algorithms.auto import choice
+from pushreduce.algorithms.auto.candidates import CANDIDATES
 from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.communication.runtime import backend
 from pushreduce.communication.runtime.launch import this_launch
 
 RANK, SIZE = this_launch().rank, this_launch().num_ranks
+SETTINGS_OF_AUTO = {
+    f"{family}-{index}": {"algorithm": each.algorithm, **each.settings}
+    for family, candidates in CANDIDATES.items()
+    for index, each in enumerate(candidates)
+}
 _compared, _only_pushreduce = [], []
 
 
@@ -34,6 +42,8 @@ class Side:
     is_ddp: bool
     folder: Path
     """An empty folder for this scenario and side, the same on all ranks."""
+    keywords: dict
+    """The algorithm and its settings, for scenarios that do not choose their own."""
 
 
 def compared(scenario):
@@ -76,14 +86,16 @@ def assert_same_on_all_ranks(model):
         torch.testing.assert_close(other, first, rtol=0, atol=0)
 
 
-def _run(scenarios, *, is_ddp, between):
+def _run(scenarios, *, is_ddp, between, setting=None):
     results, chosen = {}, sys.argv[1:]
     for scenario in scenarios:
         if not chosen or scenario.__name__ in chosen:
-            folder = Path("ddp" if is_ddp else "pushreduce", scenario.__name__).resolve()
+            folder = Path("ddp" if is_ddp else "pushreduce", setting or "", scenario.__name__).resolve()
             folder.mkdir(parents=True, exist_ok=True)
             torch.manual_seed(0)
-            results[scenario.__name__] = scenario(Side(is_ddp, folder))
+            results[scenario.__name__] = scenario(
+                Side(is_ddp, folder, SETTINGS_OF_AUTO.get(setting, {"algorithm": "allreduce"}))
+            )
             dist.barrier()
             between()
     return results
@@ -102,5 +114,10 @@ def main(between=lambda: None):
     for name in os.environ.keys() - before.keys():
         del os.environ[name]
     pushreduce.init()
-    ours = _run([*_compared, *_only_pushreduce], is_ddp=False, between=between)
+    if "--settings-of-auto" in sys.argv:
+        ours = {
+            name: _run(_compared, is_ddp=False, between=between, setting=name) for name in SETTINGS_OF_AUTO
+        }
+    else:
+        ours = _run([*_compared, *_only_pushreduce], is_ddp=False, between=between)
     torch.save({"ddp": under_ddp, "pushreduce": ours}, f"rank{RANK}.pt")

@@ -77,7 +77,7 @@ def make_trainer(side, *own_callbacks, settings=None, **arguments):
     if side.is_ddp:
         strategy = DDPStrategy(cluster_environment=LightningEnvironment(), find_unused_parameters=True)
     else:
-        strategy = PushReduceStrategy(**settings or {"algorithm": "allreduce"})
+        strategy = PushReduceStrategy(**settings or side.keywords)
     return L.Trainer(
         strategy=strategy,
         accelerator="cpu",
@@ -181,7 +181,8 @@ def averages_of_weights(side):
 class Adversarial(L.LightningModule):
     def __init__(self):
         super().__init__()
-        self.generator, self.critic, self.automatic_optimization = nn.Linear(6, 6), nn.Linear(6, 1), False
+        self.generator, self.critic = (nn.Sequential(nn.Linear(6, 6), nn.Linear(6, each)) for each in (6, 1))
+        self.automatic_optimization = False
 
     def training_step(self, batch, _):
         losses = (
@@ -258,6 +259,41 @@ def sync_batchnorm_uses_all_ranks_batches(side):
 
     make_trainer(side, Compare(), max_epochs=1, sync_batchnorm=True).fit(module := Classifier(), loaders()[0])
     assert not isinstance(module.layers[1], nn.SyncBatchNorm)
+
+
+@only_pushreduce
+def averaged_weights_are_validated_and_saved(side):
+    class Swapper(L.Callback):
+        """Swaps its average in before the strategy's own hook runs."""
+
+        def on_train_start(self, trainer, module):
+            self.average = weights(module)
+
+        def on_train_batch_end(self, trainer, module, *_):
+            for name, each in weights(module).items():
+                self.average[name].lerp_(each, 0.2)
+
+        def on_validation_start(self, trainer, module):
+            self.backup = weights(module)
+            module.load_state_dict(self.average)
+
+        def on_validation_end(self, trainer, module):
+            module.load_state_dict(self.backup)
+
+        def on_save_checkpoint(self, trainer, module, checkpoint):
+            checkpoint["state_dict"] = self.average
+
+    class Compare(L.Callback):
+        def on_validation_batch_start(self, trainer, module, *_):
+            assert_same_on_all_ranks(module)
+            validated.append(weights(module))
+
+    for kind in (Swapper, getattr(callbacks, "EMAWeightAveraging", Swapper)):
+        validated, options = [], {"max_epochs": 2, "num_sanity_val_steps": 0, "limit_val_batches": 1}
+        trainer = make_trainer(side, kind(), Compare(), settings={"algorithm": "lasgd"}, **options)
+        trainer.fit(Classifier(normalises=False), *loaders())
+        saved = torch.load(trainer.checkpoint_callback.best_model_path, weights_only=False)
+        torch.testing.assert_close(saved["state_dict"], validated[-1], rtol=0, atol=0)
 
 
 class Stream(IterableDataset):

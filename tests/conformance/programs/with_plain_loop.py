@@ -51,8 +51,15 @@ class Setup:
             self.model, self.optimizer = DistributedDataParallel(model, **for_ddp), optimizer
             self.no_sync, self.consensus = self.model.no_sync, nullcontext
         else:
-            self.model, self.optimizer = model, pushreduce.DistributedOptimizer(optimizer, model, "allreduce")
+            self.model, self.optimizer = (
+                model,
+                pushreduce.DistributedOptimizer(optimizer, model, **side.keywords),
+            )
             self.no_sync, self.consensus = self.optimizer.no_sync, self.optimizer.consensus
+
+    def weights(self):
+        with self.consensus():
+            return weights(getattr(self.model, "module", self.model))
 
     def train(self, steps):
         for step in steps:
@@ -112,7 +119,7 @@ def accumulation_with_an_evaluation_in_the_middle(side):
         run.optimizer.step()
         for parameter in model.parameters():
             parameter.grad.data.zero_()
-    return {"logged": logged, "weights": weights(model)}
+    return {"logged": logged, "weights": run.weights()}
 
 
 @compared
@@ -129,7 +136,7 @@ def an_overflow_on_one_rank(side):
         scaler.step(run.optimizer)
         scaler.update()
         scales.append(scaler.get_scale())
-    return {"scales": scales, "weights": weights(model)}
+    return {"scales": scales, "weights": run.weights()}
 
 
 @compared
@@ -148,7 +155,7 @@ def rank_0_saves_and_all_resume_or_roll_back(side):
         each.optimizer.load_state_dict(optimizer_state)
         net.load_state_dict(model_state)
         each.train(range(7, 10))
-    return {"rolled back": weights(model), "resumed": weights(other), "state": optimizer_state["state"]}
+    return {"rolled back": run.weights(), "resumed": resumed.weights(), "state": optimizer_state["state"]}
 
 
 class Unusual(nn.Module):
@@ -175,18 +182,20 @@ def an_unusual_model(side):
     model = Unusual()
     run = Setup(side, model, sgd(model))
     run.train(range(5))
-    if not side.is_ddp:  # There is one average per step, despite three backward passes.
+    if (
+        not side.is_ddp and run.optimizer.name == "allreduce"
+    ):  # There is one average per step, despite three backward passes.
         assert run.optimizer.algorithm.stats.messages == 5
     safetensors.torch.save_model(model, side.folder / f"{RANK}.safetensors")
     dist.barrier()
     return safetensors.torch.load_file(side.folder / "0.safetensors")
 
 
-class WithHiddenBuffer(nn.Linear):
+class WithHiddenBuffer(nn.Sequential):
     """A model whose buffer is not saved, and changes without an increase of its version counter."""
 
     def __init__(self):
-        super().__init__(6, 2)
+        super().__init__(nn.Linear(6, 6), nn.Linear(6, 2))
         self.register_buffer("centre", torch.zeros(6), persistent=False)
 
     def forward(self, inputs):
@@ -198,8 +207,23 @@ class WithHiddenBuffer(nn.Linear):
 @compared
 def a_buffer_that_changes_unseen(side):
     model = WithHiddenBuffer()
-    Setup(side, model, sgd(model)).train(range(5))
-    return weights(model)
+    run = Setup(side, model, sgd(model))
+    run.train(range(5))
+    return run.weights()
+
+
+@compared
+def the_script_averages_running_statistics(side):
+    """timm does so after each epoch, which reveals the statistics of all ranks."""
+    model = network(nn.BatchNorm1d(8), nn.Tanh(), nn.BatchNorm1d(8, momentum=None))
+    run = Setup(side, model, torch.optim.SGD(model.parameters(), lr=0.01))
+    for epoch in range(2):
+        run.train(range(6 * epoch, 6 * epoch + 6))
+        for name, buffer in model.named_buffers():
+            if "running" in name:
+                dist.all_reduce(buffer)
+                buffer.div_(SIZE)
+    return run.weights()
 
 
 class TwoHeads(nn.Module):
@@ -219,7 +243,7 @@ def unused_parameters(side):
     for step in range(6):
         model.head = (step * RANK) % 2
         run.train([step])
-    return weights(model)
+    return run.weights()
 
 
 @compared
@@ -239,7 +263,7 @@ def writes_between_steps(side):
             logged.append(summed(model(INPUTS)))
             if step != 3:
                 model.load_state_dict(backup)
-    return {"logged": logged, "weights": weights(model)}
+    return {"logged": logged, "weights": run.weights()}
 
 
 @compared
@@ -255,7 +279,7 @@ def a_list_of_optimizers(side):
         for optimizer in optimizers if side.is_ddp else [run.optimizer]:
             optimizer.step()
             optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))
-    return weights(model)
+    return run.weights()
 
 
 @compared

@@ -27,7 +27,7 @@ from pushreduce.integrations import transformers as integration
 
 
 def algorithm_of(side):
-    return None if side.is_ddp else "allreduce"
+    return None if side.is_ddp else side.keywords
 
 
 def assert_equal(first, second):
@@ -85,7 +85,7 @@ def classifier_with_own_optimizer(side):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     callbacks = [transformers.EarlyStoppingCallback(2, early_stopping_threshold=1.0)]
     if not side.is_ddp:
-        optimizer = pushreduce.DistributedOptimizer(optimizer, model, "allreduce")
+        optimizer = pushreduce.DistributedOptimizer(optimizer, model, **side.keywords)
         callbacks.append(integration.PushReduceCallback())
     trainer = hf.trainer_of(
         side.folder,
@@ -287,6 +287,30 @@ def own_data_weights_tokens_as_ddp_does(side):
 
 
 @only_pushreduce
+def own_data_is_scored_as_a_whole_after_training(side):
+    data = [{"input_ids": each["input_ids"], "labels": each["input_ids"]} for each in hf.lines(12)]
+    share = data[4:] if RANK else data[:4]
+    for held_out in (share, {"first": share}, hf.Stream(share), data):
+        arguments = integration.TrainingArguments(
+            str(side.folder), max_steps=1, save_strategy="no", **hf.OPTIONS
+        )
+        trainer = transformers.Trainer(hf.llama(), arguments, train_dataset=share, eval_dataset=held_out)
+        hf.finished(trainer, "lasgd").train()
+        expected = pytest.approx(
+            trainer.model(**torch.utils.data.default_collate(data)).loss.item(), rel=1e-5
+        )
+        name = "eval_first_loss" if isinstance(held_out, dict) else "eval_loss"
+        if RANK == 0 or held_out is not data:
+            assert trainer.evaluate()[name] == expected
+            assert trainer.state.log_history[-1][name] == expected
+        if RANK == 0:  # One rank may still score a whole data set alone.
+            assert trainer.evaluate(list(data))["eval_loss"] == expected
+        else:
+            with pytest.warns(UserWarning, match="only the data that this rank"):
+                trainer.predict(share)
+
+
+@only_pushreduce
 def wrong_set_ups_are_refused(side):
     def with_wrapped_optimizer(*callbacks, **options):
         model = hf.llama()
@@ -340,7 +364,9 @@ class Loop:
         self.net, self.limit = hf.mlp(), limit
         self.own = torch.optim.SGD(self.net.parameters(), lr=0.3, momentum=0.9)
         if algorithm is not None:
-            self.own = pushreduce.DistributedOptimizer(self.own, self.net, algorithm, **settings)
+            self.own = pushreduce.DistributedOptimizer(
+                self.own, self.net, **hf.keywords_of(algorithm), **settings
+            )
         self.consensus = nullcontext if algorithm is None else self.own.consensus
         self.model, self.optimizer, self.scheduler, self.loader, self.held_out = self.accelerator.prepare(
             self.net,

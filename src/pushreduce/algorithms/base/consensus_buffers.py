@@ -1,9 +1,8 @@
 """Pools the model's buffers for the consensus model. During training, the buffers stay local to each worker.
 
-BatchNorm's running statistics are averaged over the workers. The variance of the workers' means is added to the running
-variance, because the variance of a mixture is the mean variance plus the variance of the means. Other floating-point
-buffers are averaged. Each rank keeps its own integer buffers (`num_batches_tracked`) and non-persistent buffers. The
-model can recompute the latter, and their size may differ: a table may have grown with the longest text on that rank.
+Running statistics are averaged over the workers. The variance of the workers' means is added to BatchNorm's running
+variance, because the variance of a mixture is the mean variance plus the variance of the means. Other buffers come from
+rank 0, as under DDP, because the mean of masks, queues or codebooks is not a valid one.
 """
 
 from __future__ import annotations
@@ -12,19 +11,37 @@ import torch
 from torch import nn
 
 from pushreduce import torch_private
+from pushreduce.algorithms.base.differing import differing
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
+from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
 
 
 @torch.no_grad()
 def average_buffers(model: nn.Module, communicator: Communicator) -> None:
-    """Replaces the model's persistent floating-point buffers by the pooled ones, in place. It is collective."""
-    saved = model.state_dict()
-    buffers = {
-        name: buffer for name, buffer in model.named_buffers() if buffer.is_floating_point() and name in saved
+    """Replaces the model's persistent buffers by the pooled ones, in place. It is collective.
+
+    Each rank keeps its own `num_batches_tracked`, which does not affect the model's output.
+    """
+    saved, local = model.state_dict(), rank_local_tensors(model)
+    shared = {
+        name: buffer
+        for name, buffer in model.named_buffers()
+        if name in saved and buffer not in local and not name.endswith("num_batches_tracked")
     }
+    if others := {name: each for name, each in shared.items() if not is_statistic(name, each)}:
+        broadcast_tensors(
+            communicator, list(differing(communicator, others, saved).values()), "consensus.others"
+        )
+    buffers = {name: each for name, each in shared.items() if name not in others}
     if not buffers:
         return
-    own_means = [buffers[name] for name in _running_mean_names(model)]
+    mean_names = [
+        name
+        for name in _running_mean_names(model)
+        if {name, name.removesuffix("mean") + "var"} <= buffers.keys()
+    ]
+    own_means = [buffers[name] for name in mean_names]
     squares = [mean.double().square() for mean in own_means]
     # The message uses float64, because a variance is a difference of nearly equal numbers.
     payload = torch.cat([t.double().reshape(-1) for t in [*buffers.values(), *squares]])
@@ -33,10 +50,15 @@ def average_buffers(model: nn.Module, communicator: Communicator) -> None:
     for buffer, part in zip(buffers.values(), parts, strict=False):
         buffer.copy_(part.view_as(buffer))
     mean_of = dict(zip(buffers, parts, strict=False))
-    for name, square in zip(_running_mean_names(model), parts[len(buffers) :], strict=True):
+    for name, square in zip(mean_names, parts[len(buffers) :], strict=True):
         spread = (square - mean_of[name].square()).clamp_(min=0.0)
         variance = buffers[name.removesuffix("running_mean") + "running_var"]
         variance.add_(spread.view_as(variance))
+
+
+def is_statistic(name: str, buffer: torch.Tensor) -> bool:
+    """Returns whether a buffer holds running statistics. Other libraries' layers use torch's names for them."""
+    return buffer.is_floating_point() and name.rpartition(".")[2] in ("running_mean", "running_var")
 
 
 def _running_mean_names(model: nn.Module) -> list[str]:

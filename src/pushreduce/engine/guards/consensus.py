@@ -1,31 +1,46 @@
-"""Gives all ranks of a script the same valid model inside `consensus()`, and their own models back afterwards."""
+"""Gives all ranks of a script the same valid model inside `consensus()`, and their own models back afterwards.
+
+The algorithm averages the trainable parameters and pools the running statistics. Other buffers and extra state come
+from rank 0 for the duration of the block. Weights that a script derives from the trainable ones, such as a teacher or a
+base model with merged adapters, are replaced by their mean for good, since nothing else keeps them from drifting apart.
+"""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
+import torch
+
 from pushreduce import torch_private
+from pushreduce.algorithms.base.consensus_buffers import is_statistic
+from pushreduce.algorithms.base.differing import checksums_of, differing, is_plain, merge
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
+from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.engine.collectives.coordinator import without_autograd
+from pushreduce.engine.model_state.extra_state import share_extra_state
+from pushreduce.engine.model_state.schedule_free import modes_of, set_modes, training_weights
+from pushreduce.engine.model_state.weight_averages import averages_of_caller, find_averages
 
 if TYPE_CHECKING:
     from pushreduce.engine.guards.worker import GuardedWorker
 
 
 @contextmanager
-def visit(worker: GuardedWorker) -> Iterator[None]:
-    """Replaces the model of a drained worker with the consensus model. It is collective."""
-    algorithm, flat = worker.algorithm, worker.algorithm.parameters
-    own_model = ExitStack()
+def visit(worker: GuardedWorker, averages: Sequence[object] = ()) -> Iterator[None]:
+    """Replaces the model of a drained worker with the consensus model. It is collective.
+
+    Args:
+        averages: See `DistributedOptimizer.consensus`.
+    """
+    algorithm = worker.algorithm
     with without_autograd():
         if algorithm.replicas_are_identical:
             _make_replicas_equal(worker)
-        _enter_with_equal_buffers(worker, own_model)
-        checksum = None if algorithm.replicas_are_identical else flat.checksum()
-        versions = _versions(worker)
+        entered = _Visit(worker, averages)
     worker.is_in_consensus = True
     start = algorithm.communicator.clock.now()
     try:
@@ -34,21 +49,108 @@ def visit(worker: GuardedWorker) -> Iterator[None]:
         worker.is_in_consensus = False
         worker.consensus_seconds += algorithm.communicator.clock.now() - start
         with without_autograd():
-            if not worker.is_closed:
-                flat.reclaim()
-            # Identical replicas keep their parameters anyway, but a loaded model's buffers must stay, too.
-            is_written = _versions(worker) != versions if checksum is None else flat.checksum() != checksum
-            tensors = [*flat.buffers, *algorithm.model.buffers()] if is_written else []
-            written = [tensor.clone() for tensor in tensors]
-            own_model.close()
-            for tensor, value in zip(tensors, written, strict=True):
-                tensor.copy_(value)
-        if is_written and checksum is not None and not worker.has_loaded_state:
+            entered.leave()
+
+
+class _Visit:
+    """One stay in the consensus model, which the constructor begins."""
+
+    def __init__(self, worker: GuardedWorker, averages: Sequence[object]) -> None:
+        self._worker, self._algorithm, self._own_model = worker, worker.algorithm, ExitStack()
+        algorithm, flat = worker.algorithm, worker.algorithm.parameters
+        self._knows_averages = _merge_weights_of_optimizers(worker)
+        lent = self._enter(averages)
+        self._own_model.callback(share_extra_state(algorithm.model, algorithm.communicator))
+        self._restored = list(dict.fromkeys([*filter(is_plain, algorithm.model.buffers()), *lent]))
+        self._checksums = checksums_of(self._restored)
+        self._checksum = None if algorithm.replicas_are_identical else flat.checksum()
+        self._versions = _versions(worker)
+        self._modes = {} if algorithm.replicas_are_identical else modes_of(algorithm)
+        self._weights = [each.clone() for each in flat.buffers] if self._modes else []
+
+    def _enter(self, averages: Sequence[object]) -> list[torch.Tensor]:
+        """Makes all tensors equal, and returns those that hold rank 0's values only until the end of the visit."""
+        algorithm, model = self._algorithm, self._algorithm.model
+        communicator, is_like_ddp = algorithm.communicator, self._worker.early_average is not None
+        members = self._worker.coordinator.members.values()
+        skipped = rank_local_tensors(model).union(*(each.algorithm.parameters.parameters for each in members))
+        frozen = {name: each for name, each in model.named_parameters() if each not in skipped}
+        saved = model.state_dict().keys()
+        lent = {
+            name: each
+            for name, each in model.named_buffers()
+            if each not in skipped and (is_like_ddp or name not in saved or not is_statistic(name, each))
+        }
+        holders = (
+            [] if is_like_ddp else [*averages, *averages_of_caller(), model, *parts_of(algorithm.optimizer)]
+        )
+        merged, copied = find_averages(model, holders, skipped)
+        self._knows_averages |= bool(merged)
+        # Beside identical replicas, frozen parameters differ only if they would under DDP, which saves rank 0's.
+        (lent if algorithm.replicas_are_identical else merged).update(frozen)
+        found = differing(communicator, merged | copied | lent, saved)
+        merge(communicator, [found[name] for name in found if name in merged], algorithm.parameters.device)
+        replaced = [found[name] for name in found if name in lent]
+        for each in replaced:
+            self._own_model.callback(each.data.copy_, each.clone())
+        broadcast_tensors(
+            communicator, [found[name] for name in found if name not in merged], "consensus.rank_0"
+        )
+        self._own_model.enter_context(algorithm.consensus_after_finish())
+        return replaced
+
+    def leave(self) -> None:
+        """Gives the rank its own model back, except for what the script has written. It does not communicate."""
+        worker, flat = self._worker, self._algorithm.parameters
+        if not worker.is_closed:
+            flat.reclaim()
+        modes, is_touched = modes_of(self._algorithm), _versions(worker) != self._versions
+        is_written = is_touched if self._checksum is None else flat.checksum() != self._checksum
+        kept = (
+            [(each, each.clone()) for each in flat.buffers]
+            if is_written and self._checksum is not None
+            else []
+        )
+        set_modes(self._modes)
+        if self._modes and all(map(_differ_by_rounding, flat.buffers, self._weights)):
+            is_written, kept = False, []
+        # A loaded model's buffers stay even if they equal those of the consensus model.
+        changes = zip(self._restored, self._checksums, checksums_of(self._restored), strict=True)
+        kept += [(each, each.clone()) for each, before, now in changes if is_written or before != now]
+        self._own_model.close()
+        set_modes(modes)
+        for tensor, value in kept:
+            tensor.data.copy_(value)
+        if self._checksum is None or worker.has_loaded_state:
+            return
+        if is_written:
             warnings.warn(
                 "parameters were changed inside consensus(), so training continues from them, as it would under "
                 "DDP: if they were meant only for an evaluation, restore them before the block ends",
                 stacklevel=1,
             )
+        elif is_touched and not self._knows_averages and self._algorithm.communicator.size > 1:
+            warnings.warn(
+                "other weights were swapped in inside consensus(), and an average of the weights differs between "
+                "ranks if it is updated outside that block: pass the object that holds it, as in consensus(ema)",
+                stacklevel=1,
+            )
+
+
+def _differ_by_rounding(first: torch.Tensor, second: torch.Tensor) -> bool:
+    """Returns whether a schedule-free optimizer's `eval()` and `train()` can explain the difference."""
+    return bool(torch.dist(first, second) <= 4 * torch.finfo(first.dtype).eps * second.norm())
+
+
+def _merge_weights_of_optimizers(worker: GuardedWorker) -> bool:
+    """Averages the weights that optimizers may swap in, and returns whether there are any."""
+    algorithm, has_any = worker.algorithm, False
+    for each in [] if algorithm.replicas_are_identical else worker.updates.master_weights:
+        with training_weights([algorithm]), each.replacing_other_weights(set(worker.parameters)) as copies:
+            found = differing(algorithm.communicator, copies)
+            merge(algorithm.communicator, found.values(), algorithm.parameters.device)
+            has_any |= bool(copies)
+    return has_any
 
 
 def _make_replicas_equal(worker: GuardedWorker) -> None:
@@ -60,26 +162,6 @@ def _make_replicas_equal(worker: GuardedWorker) -> None:
         flat.copy_to(payload)
         flat.copy_from(communicator.average(payload, f"replicas.{algorithm.number}", out=payload))
         worker.drift.check_now()
-
-
-def _enter_with_equal_buffers(worker: GuardedWorker, stack: ExitStack) -> None:
-    """Enters the consensus with equal buffers on all ranks.
-
-    The algorithm pools the floating-point buffers, and the others come from rank 0. All-reduce SGD takes all from
-    rank 0.
-    """
-    algorithm = worker.algorithm
-    saved = algorithm.model.state_dict().keys()
-    of_rank_0 = [
-        buffer
-        for name, buffer in algorithm.model.named_buffers()
-        if name in saved and (worker.early_average is not None or not buffer.is_floating_point())
-    ]
-    own = [buffer.clone() for buffer in of_rank_0]
-    stack.enter_context(algorithm.consensus_after_finish())
-    for buffer, value in zip(of_rank_0, own, strict=True):
-        buffer.data.copy_(value)
-    broadcast_tensors(algorithm.communicator, of_rank_0, "consensus.rank_0")
 
 
 def _versions(worker: GuardedWorker) -> int:

@@ -8,11 +8,13 @@ tested: it must keep a small change made to a few parameters just before it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import torch
 
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.model_state.schedule_free import mode_of
 
 _SEARCHED_UPDATES = 3
 _NEAR = 0.2
@@ -57,6 +59,30 @@ class MasterWeights:
     def before_saving(self) -> None:
         """Makes master weights agree with the parameters that are saved beside them."""
         self._follow(masters_only=True)
+
+    @contextmanager
+    def replacing_other_weights(self, shared: set[torch.Tensor]) -> Iterator[dict[str, torch.Tensor]]:
+        """Yields the copies that the optimizer may swap in for an evaluation, which master weights are not.
+
+        The caller may change them. The next update takes that change back, so training goes on as it would have.
+        """
+        is_schedule_free = mode_of(self._optimizer) is not None
+        copies, first = {}, dict[torch.Tensor, torch.Tensor]()
+        for key in sorted(self._keys | ({"z"} if is_schedule_free else set())):
+            for index, parameter in enumerate(parameters_of(self._optimizer)):
+                copy = self._optimizer.state.get(parameter, {}).get(key)
+                if (
+                    copy is not None
+                    and parameter in shared
+                    and (is_schedule_free or copy.dtype == parameter.dtype)
+                ):
+                    copies[f"{key}.{index}"] = copy
+                    if parameter in self._left:
+                        first.setdefault(parameter, copy)
+        before = [each.clone() for each in first.values()]
+        yield copies
+        for (parameter, copy), old in zip(first.items(), before, strict=True):
+            self._left[parameter].add_((copy - old).to(parameter))
 
     def after_loading(self) -> None:
         """Forgets the recorded parameters, because a loaded state already matches the loaded parameters."""

@@ -1,0 +1,115 @@
+"""Gives each rank the BatchNorm statistics that it would have under DDP.
+
+DDP copies rank 0's buffers before a forward pass. After a step, a rank thus holds rank 0's history and its own last
+batch, which matters to a script that averages the statistics itself, as timm's does. A copy at that point would make
+every step wait. The statistics are linear in their earlier values, so those travel with the gradients instead, and each
+rank then exchanges its own history for that of rank 0.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+
+from pushreduce import torch_private
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
+from pushreduce.communication.interface.communicator import Communicator, Handle
+
+
+class RunningStatistics:
+    """One rank's side of the exchange. The statistics of rank 0 never change."""
+
+    def __init__(self, model: nn.Module, communicator: Communicator, name: str) -> None:
+        self._communicator, self._name = communicator, name
+        local = rank_local_tensors(model)
+        self._layers: list[Any] = [
+            each
+            for each in model.modules()
+            if isinstance(each, torch_private.BatchNorm)
+            and not isinstance(each, nn.SyncBatchNorm)
+            and each.running_mean is not None
+            and each.num_batches_tracked is not None
+            and local.isdisjoint(each.buffers())
+        ]
+        self._handle: Handle | None = None
+        self._versions: list[int] = []
+        self._layout = self._layout_of(self._tensors())
+        if len({each.device for each in self._tensors()}) != 1:
+            self._layers = []
+            return
+        self._momenta: list[float | None] = []
+        self._remember(self._tensors())
+        widths = torch.tensor([2 * each.running_mean.numel() for each in self._layers], device="cpu")
+        self._layer_of = torch.repeat_interleave(widths).to(self._before.device)
+        self._read_momenta()
+
+    def leave(self, local: set[torch.Tensor]) -> None:
+        """Ends the exchange if the model has since declared some of the statistics rank-local."""
+        if not local.isdisjoint(self._tensors()):
+            self._layers = []
+
+    def send(self) -> None:
+        """Starts to send the statistics with which rank 0 began this step. All ranks must call it."""
+        if self._layers:
+            self.receive()
+            share = (
+                self._before * self._communicator.size
+                if self._communicator.rank == 0
+                else torch.zeros_like(self._before)
+            )
+            self._handle = self._communicator.average_async(share, self._name)
+
+    def receive(self) -> torch.Tensor | None:
+        """Completes the message in flight, if there is one, and returns it."""
+        handle, self._handle = self._handle, None
+        return None if handle is None else handle.wait()
+
+    @torch.no_grad()
+    def end_step(self) -> None:
+        """Corrects the statistics, unless the script has written to them since the last step."""
+        if (of_rank_0 := self.receive()) is None:
+            self._versions = []
+            return
+        tensors = self._tensors()
+        if self._layout_of(tensors) != self._layout:
+            return
+        before, counts, versions = self._before, self._counts, self._versions
+        self._remember(tensors)
+        if self._communicator.rank == 0 or versions != self._versions:
+            return
+        self._read_momenta()
+        remaining = torch.where(
+            self._decays < 0, counts / self._counts, self._decays ** (self._counts - counts)
+        )
+        remaining = torch.where(self._counts > counts, remaining, 0.0)
+        self._before += remaining[self._layer_of] * (of_rank_0 - before)
+        parts = self._before.split([each.numel() for each in tensors])
+        torch_private.foreach_copy_([each.data for each in tensors], list(parts))
+
+    def _tensors(self) -> list[torch.Tensor]:
+        found = (
+            torch_private.buffer_of(each, name)
+            for each in self._layers
+            for name in ("running_mean", "running_var")
+        )
+        return [each for each in found if each is not None]
+
+    @staticmethod
+    def _layout_of(tensors: list[torch.Tensor]) -> list[object]:
+        return [(each.shape, each.device) for each in tensors]
+
+    def _remember(self, tensors: list[torch.Tensor]) -> None:
+        values = torch.cat(tensors)
+        self._before: torch.Tensor = values.to(torch.promote_types(values.dtype, torch.float32))
+        self._counts: torch.Tensor = torch.stack([each.num_batches_tracked for each in self._layers])
+        # BatchNorm's own updates leave the version counters as they are.
+        self._versions = [torch_private.version_of(each) for each in tensors]
+
+    def _read_momenta(self) -> None:
+        """Stores the share of the history that a batch leaves in each layer, or -1 for a cumulative average."""
+        if (momenta := [each.momentum for each in self._layers]) != self._momenta:
+            decays = [-1.0 if each is None else 1.0 - each for each in momenta]
+            self._momenta = momenta
+            self._decays = torch.tensor(decays, dtype=self._before.dtype, device=self._before.device)

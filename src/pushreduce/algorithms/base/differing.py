@@ -1,0 +1,110 @@
+"""Finds the tensors that differ between ranks without sending them, so that only those have to be sent."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterable, Mapping
+from functools import cache
+
+import torch
+
+from pushreduce.communication.interface.broadcast import broadcast_tensors
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
+
+_PIECE_WORDS = 1 << 20
+_MESSAGE_ELEMENTS = 1 << 24
+
+
+def is_plain(tensor: torch.Tensor) -> bool:
+    """Returns whether the tensor's values are an ordinary array in memory."""
+    is_special = tensor.is_meta or tensor.is_quantized or tensor.layout != torch.strided
+    return not (is_special or torch.nn.parameter.is_lazy(tensor)) and type(tensor.data) is torch.Tensor
+
+
+def checksums_of(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """Returns a checksum of each plain tensor. They are computed on the device, since a frozen model may be huge."""
+    factors_on = cache(lambda device: _factors().to(device))
+    sums = []
+    for tensor in tensors:
+        total = torch.zeros((), dtype=torch.int64, device=tensor.device)
+        if tensor.numel() > 0:
+            dense = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,))
+            words = dense.view({1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32))
+            for piece in words.split(_PIECE_WORDS):
+                total = 31 * total + (piece * factors_on(tensor.device)[: len(piece)]).sum()
+        sums.append(total)
+    return torch.stack([each.to(sums[0].device) for each in sums]).tolist() if sums else []
+
+
+@cache
+def _factors() -> torch.Tensor:
+    """Returns a factor for each position. A plain sum would be equal for all masks with the same number of ones."""
+    return torch.randint(
+        1, 1 << 62, (_PIECE_WORDS,), generator=torch.Generator().manual_seed(0), device="cpu"
+    )
+
+
+def differing(
+    communicator: Communicator, tensors: Mapping[str, torch.Tensor], required: Collection[str] = ()
+) -> dict[str, torch.Tensor]:
+    """Returns the plain tensors that all ranks have in the same shape, but with different values. It is collective.
+
+    Raises:
+        UsageError: On all ranks, if the shapes or dtypes of a tensor whose name is `required` differ.
+    """
+    if communicator.size == 1:
+        return {}
+    plain = {name: tensors[name] for name in sorted(tensors) if is_plain(tensors[name])}
+    own = {
+        name: (f"{each.dtype}{list(each.shape)}", checksum, name in required)
+        for (name, each), checksum in zip(plain.items(), checksums_of(plain.values()), strict=True)
+    }
+    if len(set(communicator.allgather(hashlib.sha256(repr(own).encode()).digest()))) == 1:
+        return {}
+    by_rank, found = communicator.allgather(own), {}
+    for name in sorted(set(own).intersection(*by_rank)):
+        layouts, checksums, needs = map(set, zip(*(each[name] for each in by_rank), strict=True))
+        if len(layouts) > 1 and any(needs):
+            raise UsageError(
+                f"{name} is {' or '.join(sorted(layouts))}, depending on the rank, so the ranks have no common model: "
+                "give it one shape, or name it in the model's _ddp_params_and_buffers_to_ignore"
+            )
+        if len(layouts) == 1 and len(checksums) > 1:
+            found[name] = plain[name]
+    return found
+
+
+def merge(communicator: Communicator, tensors: Collection[torch.Tensor], device: torch.device) -> None:
+    """Replaces weights by their mean over the ranks, in messages on `device`. It is collective.
+
+    Masks and counters, which hold only whole numbers, have no valid mean. They get the values of rank 0.
+    """
+    if not tensors:
+        return
+    has_fractions = communicator.allgather(
+        [
+            each.is_floating_point() and each.element_size() > 1 and bool((each != each.round()).any())
+            for each in tensors
+        ]
+    )
+    whole: list[torch.Tensor] = []
+    messages: list[list[torch.Tensor]] = []
+    room = 0
+    for tensor, *votes in zip(tensors, *has_fractions, strict=True):
+        if not any(votes):
+            whole.append(tensor)
+            continue
+        if tensor.numel() > room:
+            messages.append([])
+            room = _MESSAGE_ELEMENTS
+        messages[-1].append(tensor.data)
+        room -= tensor.numel()
+    broadcast_tensors(communicator, whole, "consensus.whole")
+    for index, message in enumerate(messages):
+        own = torch.cat([each.to(device).reshape(-1) for each in message])
+        mean = communicator.average(
+            own.to(torch.promote_types(own.dtype, torch.float32)), f"consensus.merged.{index}"
+        )
+        for tensor, part in zip(message, mean.split([each.numel() for each in message]), strict=True):
+            tensor.copy_(part.view(tensor.shape))

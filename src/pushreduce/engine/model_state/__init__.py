@@ -1,0 +1,1 @@
+"""The state outside the parameters that an algorithm averages, which `consensus()` must make equal as well."""

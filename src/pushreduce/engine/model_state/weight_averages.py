@@ -1,0 +1,125 @@
+"""Finds the averages of the weights (EMA, SWA) that callbacks, optimizers and similar objects keep.
+
+Under DDP they are equal on all ranks. Here, each follows its own rank's weights. They are linear in those, so their
+mean over the ranks is the average of the mean model, and replacing each by that mean leaves all later means unchanged.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from types import FrameType, ModuleType
+from typing import Any
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.base.consensus_buffers import is_statistic
+from pushreduce.algorithms.base.differing import is_plain
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
+
+_DEPTH = 2
+"""It reaches `callback.ema.shadow_params`."""
+_NUM_COMPARED = 4096
+_MIN_COSINE = 0.5
+_AVERAGING_CLASS = re.compile(r"EMA|Ema(?![a-z])|SWA|Averaged|MovingAverage")
+_Named = dict[str, torch.Tensor]
+
+
+def averages_of_caller() -> list[object]:
+    """Returns the averaging objects among the variables of the code that enters `consensus()`, and of its `self`.
+
+    Libraries swap them in through `.data`, which leaves no trace, so a script that failed to pass one would get no
+    warning. They are known by their class names, because a plain copy of the model may be meant to stay as it is.
+    """
+    frame: FrameType = sys._getframe(1)
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in (
+        "pushreduce",
+        "contextlib",
+    ):
+        frame = frame.f_back
+    variables = {**frame.f_globals, **frame.f_locals}
+    values = [*variables.values(), *getattr(variables.get("self"), "__dict__", {}).values()]
+    return [each for each in values if _AVERAGING_CLASS.search(type(each).__name__)]
+
+
+def find_averages(
+    model: nn.Module, holders: Sequence[object], skipped: set[torch.Tensor]
+) -> tuple[_Named, _Named]:
+    """Returns the tensors of the copies of the model that the holders are, or have among their attributes.
+
+    Args:
+        skipped: Tensors that are no copies, such as the parameters of a second model of the same shape.
+
+    Returns:
+        The weights and running statistics, and the other buffers, by names that are the same on all ranks.
+    """
+    weights: _Named = {}
+    buffers: _Named = {}
+    live = [each for each in [*model.parameters(), *model.buffers()] if is_plain(each)]
+    seen, shapes = {each.data_ptr() for each in live}, {each.shape for each in live}
+    local_shapes = {each.shape for each in rank_local_tensors(model)}
+    buffer_names = dict(model.named_buffers()).keys()
+    counts: Counter[str] = Counter()  # Positions would not do, as rank 0 may have more callbacks.
+    for holder in holders:
+        counts[kind := type(holder).__name__] += 1
+        for path, found in _collections(holder, f"{kind}#{counts[kind]}", _DEPTH):
+            local: set[torch.Tensor] = set()
+            if isinstance(found, nn.Module):
+                named, own_buffers = dict(found.named_parameters()), dict(found.named_buffers())
+                if (
+                    found is model
+                    or not named
+                    or any(is_plain(p) and p.shape not in shapes for p in named.values())
+                ):
+                    continue
+                local = local.union(*map(rank_local_tensors, found.modules()))
+            elif _are_weights(list(found.values()), model):
+                named, own_buffers = found, {name: found[name] for name in found.keys() & buffer_names}
+            else:
+                continue
+            for name, each in {**named, **own_buffers}.items():
+                if each in skipped or not is_plain(each) or each.data_ptr() in seen:
+                    continue
+                seen.add(each.data_ptr())
+                # Without a list of its own, only the shape tells which tensors belong to one rank.
+                if not (each in local if local else each.shape in local_shapes):
+                    has_mean = name not in own_buffers or is_statistic(name, each)
+                    (weights if has_mean else buffers)[f"{path}.{name}"] = each
+    return weights, buffers
+
+
+def _collections(value: Any, path: str, depth: int) -> Iterator[tuple[str, nn.Module | _Named]]:
+    """Yields the modules, and the lists and dictionaries of tensors, that are at most `depth` attributes away."""
+    if isinstance(value, nn.Module):
+        yield path, value
+    if isinstance(value, dict | list | tuple):
+        items = value.values() if isinstance(value, dict) else value
+        if items and all(isinstance(each, torch.Tensor) and is_plain(each) for each in items):
+            names = value if all(isinstance(each, str) for each in value) else map(str, range(len(value)))
+            yield path, dict(zip(names, items, strict=True))
+    elif depth > 0 and not isinstance(value, type | ModuleType):
+        for name, each in list(getattr(value, "__dict__", {}).items()):
+            yield from _collections(each, f"{path}.{name}", depth - 1)
+
+
+def _are_weights(tensors: list[torch.Tensor], model: nn.Module) -> bool:
+    """Tells a copy of the weights from other tensors of their shapes, such as gradients or one layer's history."""
+    live = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
+    plain = [each for _, each in live if is_plain(each)]
+    if not Counter(each.shape for each in tensors) <= Counter(each.shape for each in plain):
+        return False
+    if len(tensors) == 1 and sum(each.requires_grad for each in plain) > 1:
+        return False
+    largest = max(tensors, key=lambda each: each.numel() * each.is_floating_point())
+
+    def sample(tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.detach().flatten()[:: tensor.numel() // _NUM_COMPARED + 1].float().cpu()
+
+    return any(
+        torch.cosine_similarity(sample(largest), sample(each), dim=0) > _MIN_COSINE
+        for each in plain
+        if each.shape == largest.shape
+    )
