@@ -204,3 +204,21 @@ def test_a_schedule_free_optimizer_may_switch_on_either_side_of_the_block(settin
     for by_rank in results:
         assert_all_equal(by_rank)
         torch.testing.assert_close(by_rank[0], results[0][0], rtol=0, atol=1e-6)
+
+
+@pytest.mark.parametrize("reloaded", ["model", "optimizer"])
+def test_delayed_updates_survive_a_reload_after_every_step(reloaded):
+    def body(communicator, reloads):
+        model = network()
+        optimizer, start = wrap(communicator, model, "sgd-0"), model[4].weight.detach().clone()
+        owner = model if reloaded == "model" else optimizer
+        for step in range(8):
+            train(model, optimizer, [step])
+            if reloads:
+                owner.load_state_dict(copy.deepcopy(owner.state_dict()))
+        with optimizer.consensus():
+            return torch.dist(model[4].weight.detach(), start)
+
+    moved = SimulatedCluster(2).run(lambda communicator: body(communicator, True))
+    assert_all_equal(moved)
+    assert moved[0] > 0.7 * SimulatedCluster(2).run(lambda communicator: body(communicator, False))[0]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import pickle
 import warnings
 from collections.abc import Callable
 
@@ -33,7 +32,7 @@ def share_extra_state(model: nn.Module, communicator: Communicator) -> Callable[
     def serialised(module: nn.Module) -> bytes | None:
         try:
             return communicator.serialise(module.get_extra_state())
-        except (ValueError, TypeError, AttributeError, pickle.PicklingError):
+        except Exception:  # Each backend, and each object that it refuses, has its own errors.
             warnings.warn(
                 f"the extra state of {type(module).__name__} cannot be sent, so each rank evaluates with its own: if "
                 "it changes during training, return only tensors, numbers, text and containers from get_extra_state()",
