@@ -38,6 +38,7 @@ def averages_of_caller() -> list[object]:
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in (
         "pushreduce",
         "contextlib",
+        "torch",
     ):
         frame = frame.f_back
     variables = {**frame.f_globals, **frame.f_locals}
