@@ -67,7 +67,7 @@ class MasterWeights:
         The caller may change them. The next update takes that change back, so training goes on as it would have.
         """
         is_schedule_free = mode_of(self._optimizer) is not None
-        copies, first = {}, dict[torch.Tensor, torch.Tensor]()
+        copies, first = {}, dict[torch.nn.Parameter, torch.Tensor]()
         for key in sorted(self._keys | ({"z"} if is_schedule_free else set())):
             for index, parameter in enumerate(parameters_of(self._optimizer)):
                 copy = self._optimizer.state.get(parameter, {}).get(key)

@@ -69,7 +69,8 @@ def find_averages(
         for path, found in _collections(holder, f"{kind}#{counts[kind]}", _DEPTH):
             local: set[torch.Tensor] = set()
             if isinstance(found, nn.Module):
-                named, own_buffers = dict(found.named_parameters()), dict(found.named_buffers())
+                named: _Named = dict(found.named_parameters())
+                own_buffers = dict(found.named_buffers())
                 if (
                     found is model
                     or not named
