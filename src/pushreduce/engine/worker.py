@@ -34,14 +34,18 @@ class Worker:
         self, parameters: list[nn.Parameter], build: Callable[[list[nn.Parameter]], Algorithm]
     ) -> None:
         self._build = build
-        self.is_closed = False
-        self.syncs_after_backward = True
+        self.is_closed = self._is_accumulating = False
         self._start(parameters)
 
     @property
     def parameters(self) -> list[nn.Parameter]:
         """The parameters that the algorithm synchronises."""
         return self.algorithm.parameters.parameters
+
+    @property
+    def syncs_after_backward(self) -> bool:
+        """Whether a backward pass may communicate now."""
+        return not self._is_accumulating
 
     def step(self, num_samples: int | None, *, loss_divisor: int | None = None) -> None:
         """Takes a step with the arguments of `Algorithm.step`. If `num_samples` is None, it has no gradient."""
@@ -55,12 +59,12 @@ class Worker:
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         """Returns a context in which `backward()` only accumulates this rank's gradients."""
-        before, self.syncs_after_backward = self.syncs_after_backward, False
+        before, self._is_accumulating = self._is_accumulating, True
         try:
             with self.algorithm.accumulating():
                 yield
         finally:
-            self.syncs_after_backward = before
+            self._is_accumulating = before
 
     def finish(self) -> None:
         """Drains the algorithm, which means that it completes all communication. All ranks must call it."""
@@ -75,10 +79,10 @@ class Worker:
         previous = self.algorithm
         self._stop()
         # The script may have frozen some of them for a while, and a new algorithm would leave those out.
-        frozen = [each.requires_grad_() for each in parameters if not each.requires_grad]
-        self._start(parameters)
-        for each in frozen:
-            each.requires_grad_(False)
+        with unfrozen(parameters):
+            self._start(parameters)
+        if previous.progress.stop_requested:
+            self.algorithm.request_stop()
         self.algorithm.begin_at(previous.progress.samples)
         self.algorithm.stats.add_totals(previous.stats)
 
@@ -92,6 +96,17 @@ class Worker:
 
     def _stop(self) -> None:
         self.algorithm.close()
+
+
+@contextmanager
+def unfrozen(parameters: list[nn.Parameter]) -> Iterator[None]:
+    """Returns a context in which all `parameters` require a gradient."""
+    frozen = [each.requires_grad_() for each in parameters if not each.requires_grad]
+    try:
+        yield
+    finally:
+        for each in frozen:
+            each.requires_grad_(False)
 
 
 def build_algorithm(

@@ -91,6 +91,8 @@ class AllReduceSGD(Algorithm):
 
     replicas_are_identical = True
     gather_async: Callable[[str, bytes], Gathered] | None = None
+    copies_buffers = True
+    """Whether a script's step gives all ranks the buffers of rank 0, like DDP's `broadcast_buffers`."""
 
     def _set_up_worker(self, settings: AllReduceSettings | None, seed: int) -> None:
         self._trainable = self.parameters.parameters
@@ -462,7 +464,8 @@ class AllReduceSGD(Algorithm):
             steps=1,
             num_samples=num_samples,
             holds_mean=holds_mean,
-            changed_buffers=self._buffers.have_changed(),
+            is_edited=holds_mean and self._votes_late and versions_of(self._gradients()) != self._placed,
+            changed_buffers=self.copies_buffers and self._buffers.have_changed(),
             buffer_layout=self._buffers.layout(),
         )
         previous, self._previous_sample = self._previous_sample, None
@@ -494,6 +497,11 @@ class AllReduceSGD(Algorithm):
                 cause,
             )
         self.averages_early = False
+
+    def leave_buffers(self, local: set[torch.Tensor]) -> None:
+        """Stops copying buffers that the model has declared rank-local since the algorithm was created."""
+        if self._acts_like_ddp and not local.isdisjoint(self._buffers.tensors()):
+            self._buffers = WatchedBuffers(self.model)
 
     def _copy_changed_buffers(self, votes: list[Vote]) -> None:
         can_copy = all(each.steps and each.buffer_layout == votes[0].buffer_layout for each in votes)

@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from pushreduce import torch_private
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.communication.interface.host_copy import HostCopy
 
 _NUM_SAMPLED_ELEMENTS = 1024
@@ -22,11 +23,13 @@ class WatchedBuffers:
     """The buffers to copy from rank 0. DDP copies all, but running statistics matter only in `consensus()`."""
 
     def __init__(self, model: nn.Module) -> None:
+        local = rank_local_tensors(model)
         self._places = [
             (module, name)
             for module in model.modules()
             if not isinstance(module, torch_private.NormWithStatistics)
-            for name, _ in module.named_buffers(recurse=False)
+            for name, buffer in module.named_buffers(recurse=False)
+            if buffer not in local
         ]
         self._differs: HostCopy | None = None
         self.accept()

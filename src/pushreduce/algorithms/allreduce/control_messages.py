@@ -18,6 +18,8 @@ from pushreduce.algorithms.base.early_average import Gathered
 from pushreduce.communication.interface.communicator import Communicator, Handle
 
 _NUM_COUNTS = 5
+_NOT_FINITE = 1e100
+"""Stands for NaN or infinity in a sample. It must differ from any value with which a script might replace those."""
 
 
 class Vote(NamedTuple):
@@ -123,7 +125,9 @@ def irregularity(votes: list[Vote]) -> str:
 
 def is_regular(votes: list[Vote]) -> bool:
     """Returns whether all ranks hold the right mean already, so that the step sends no gradients."""
-    return bool(votes) and all(each.holds_mean for each in votes) and not irregularity(votes)
+    # An edit on only some ranks may lie outside the sample.
+    are_alike = len({bool(each.is_edited) for each in votes}) == 1
+    return are_alike and all(each.holds_mean for each in votes) and not irregularity(votes)
 
 
 def batch_sizes(votes: list[Vote]) -> set[int]:
@@ -145,6 +149,6 @@ def samples_differ(votes: list[Vote]) -> bool:
 
 def with_sample(own: Vote, sample: torch.Tensor) -> Vote:
     """Adds a CPU sample of the mean to a vote, which must stay finite because all are read from one average."""
-    sample = sample.nan_to_num(0.0, 0.0, 0.0)
+    sample = sample.nan_to_num(_NOT_FINITE, _NOT_FINITE, _NOT_FINITE)
     total = float(sample @ torch.arange(len(sample), dtype=sample.dtype, device="cpu").cos())
     return own._replace(sampled_norm=float(sample.norm()), sampled_sum=total)

@@ -17,6 +17,7 @@ from pushreduce.algorithms.base.finite import FiniteCheck
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.local_update import LocalUpdater, refuse_closure
 from pushreduce.algorithms.base.progress import DeviceTimer, Progress, Stats, Timed
+from pushreduce.algorithms.base.rank_local import rank_local_tensors, shared_tensors
 from pushreduce.algorithms.base.trainable_set import TrainableSet
 from pushreduce.algorithms.base.waiting import Waits, until
 from pushreduce.communication.interface.broadcast import broadcast_differing
@@ -56,7 +57,7 @@ class Algorithm(ABC):
     `model.to(device)`.
 
     Args:
-        model: the model to train. Tied parameters are synchronised once, and frozen ones are not synchronised.
+        model: the model to train. Tied parameters are synchronised once, and frozen or rank-local ones never.
         optimizer: any torch optimizer over the model's parameters. Its state stays local.
         communicator: this rank's connection to a real or simulated cluster.
         settings: the algorithm's own settings, or None for its defaults.
@@ -90,7 +91,10 @@ class Algorithm(ABC):
         if unknown := shared.keys() - Shared.__annotations__.keys():
             raise TypeError(f"unknown arguments {', '.join(sorted(unknown))}")
         self.model, self.optimizer, self.communicator = model, optimizer, communicator
-        self.parameters = FlatParameters(shared.get("parameters") or model.parameters())
+        local = rank_local_tensors(model)
+        self.parameters = FlatParameters(
+            each for each in shared.get("parameters") or model.parameters() if each not in local
+        )
         self.updater = LocalUpdater(
             optimizer,
             self.parameters.parameters,
@@ -119,7 +123,7 @@ class Algorithm(ABC):
         self._algorithm_group = group_of(communicator)
         self.number = self._algorithm_group.join()
         """The index of this algorithm among those that this process runs on the communicator."""
-        broadcast_differing(communicator, [*model.parameters(), *model.buffers()], "initial")
+        broadcast_differing(communicator, shared_tensors(model), "initial")
         self._set_up_worker(settings, seed)
 
     # -- methods that a training loop calls ------------------------------------------------------------------------
@@ -194,7 +198,8 @@ class Algorithm(ABC):
     def consensus_after_finish(self) -> Iterator[None]:
         """Does the same as `consensus()` for a caller that has just called `finish()`. It is collective."""
         # Buffers are remembered by identity, because an evaluation may replace one, such as a table of positions.
-        own_buffers = [(buffer, buffer.clone()) for buffer in self.model.buffers()]
+        local = rank_local_tensors(self.model)
+        own_buffers = [(buffer, buffer.clone()) for buffer in self.model.buffers() if buffer not in local]
         with self._parameters_averaged():
             average_buffers(self.model, self.communicator)
             self._in_consensus = True
@@ -282,6 +287,10 @@ class Algorithm(ABC):
                     "resume from an earlier state with a lower learning rate"
                 )
         self._late_reads.read_all()
+
+    def has_outdated_parameters(self) -> bool:
+        """Returns whether the optimizer's groups have changed, or one of its parameters has been unfrozen."""
+        return self._trainable_set.has_changed()
 
     def refuse_moved_parameters(self) -> None:
         """Raises ValueError if the optimizer's parameters are no longer the synchronised ones."""

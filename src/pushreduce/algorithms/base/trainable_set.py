@@ -11,6 +11,7 @@ from typing import NoReturn
 import torch
 from torch import nn
 
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.flat import FlatParameters
 
@@ -35,10 +36,9 @@ class TrainableSet:
         self._model, self._optimizer = model, optimizer
         self._in_optimizer = self._find_in_optimizer()
         self._ids = list(map(id, self._in_optimizer))
-        synchronised_ids = set(map(id, synchronised.parameters))
-        self._others = [
-            parameter for parameter in self._in_optimizer if id(parameter) not in synchronised_ids
-        ]
+        self._num_groups = len(optimizer.param_groups)
+        may_train = {*synchronised.parameters, *rank_local_tensors(model)}
+        self._others = [parameter for parameter in self._in_optimizer if parameter not in may_train]
         for parameter in self._others:
             if parameter.requires_grad:
                 raise UsageError(
@@ -50,10 +50,17 @@ class TrainableSet:
         """Raises a ValueError that names the tensor if the set has changed or a parameter has left the flat buffer."""
         if (
             list(map(torch.Tensor.data_ptr, synchronised.parameters)) != synchronised.addresses
-            or list(map(id, self._find_in_optimizer())) != self._ids
-            or any(parameter.requires_grad for parameter in self._others)
+            or self._has_other_parameters()
         ):
             self._refuse(synchronised)
+
+    def has_changed(self) -> bool:
+        """Returns whether the optimizer trains other parameters now, or has another number of groups."""
+        return len(self._optimizer.param_groups) != self._num_groups or self._has_other_parameters()
+
+    def _has_other_parameters(self) -> bool:
+        is_unfrozen = any(parameter.requires_grad for parameter in self._others)
+        return is_unfrozen or list(map(id, self._find_in_optimizer())) != self._ids
 
     def _refuse(self, synchronised: FlatParameters) -> NoReturn:
         for moved, address in zip(synchronised.parameters, synchronised.addresses, strict=True):

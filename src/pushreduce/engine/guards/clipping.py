@@ -8,16 +8,61 @@ sets the limit for the mean instead.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Iterable
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import torch
 
-from pushreduce import patches
+from pushreduce import patches, torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
+from pushreduce.algorithms.components.combined_optimizer import parameters_of
+from pushreduce.communication.interface.errors import UsageError
+
+_TOLERANCE = 0.01
+"""The relative change of the norm that may be due to rounding in bfloat16."""
 
 _in_use: WeakSet[DeferredClipping] = WeakSet()
+
+
+class _Request:
+    """One call of `clip_grad_norm_`, and the gradients as it found them."""
+
+    def __init__(self, parameters: list[torch.Tensor], limit: float, norm: torch.Tensor) -> None:
+        self._parameters, self.limit = parameters, limit
+        self._norm = norm.clone()  # The script may reduce the original in place.
+        self._seen = [(ref(each), torch_private.version_of(each)) for each in _gradients_of(parameters)]
+        self._sample = self._take_sample()
+
+    def is_outdated(self) -> bool:
+        """Returns whether the gradients have changed since, as far as that shows without waiting for a GPU."""
+        now = _gradients_of(self._parameters)
+        return (
+            len(now) != len(self._seen)
+            or any(
+                each is not seen() or torch_private.version_of(each) != version
+                for each, (seen, version) in zip(now, self._seen, strict=True)
+            )
+            or self._take_sample() != self._sample
+        )
+
+    def refuse_other_norm(self) -> None:
+        """Raises UsageError if clipping now would not do what the call would have done."""
+        before, now = float(self._norm), float(torch.nn.utils.get_total_norm(_gradients_of(self._parameters)))
+        if now > 0 and abs(now - before) > _TOLERANCE * before and max(before, now) > self.limit:
+            raise UsageError(
+                "the gradients were changed after clip_grad_norm_, which this algorithm applies only to their mean in "
+                "step(): scale, unscale or mask them before you clip"
+            )
+
+    def _take_sample(self) -> bytes:
+        """Returns a few elements on a CPU, because a write through `.data` changes no version."""
+        last = _gradients_of(self._parameters[-1:])
+        if not last or last[0].device.type != "cpu" or last[0].is_sparse:
+            return b""
+        return last[0].detach().flatten()[:: last[0].numel() // 64 + 1].double().numpy().tobytes()
 
 
 class DeferredClipping:
@@ -25,23 +70,49 @@ class DeferredClipping:
 
     def __init__(self, algorithm: Algorithm) -> None:
         self._algorithm, self._own_limit = algorithm, algorithm.updater.max_grad_norm
-        self._requested: float | None = None
+        self._local = rank_local_tensors(algorithm.model)
+        self.request: _Request | None = None
+        """The call that the next step carries out."""
+        self._has_compared = False
         patches.install("torch.nn.utils:clip_grad_norm_", _clip_later)
         _in_use.add(self)
 
     def before_step(self) -> None:
-        limits = [each for each in (self._own_limit, self._requested) if each is not None]
-        self._algorithm.updater.max_grad_norm, self._requested = min(limits, default=None), None
+        request, self.request = self.request, None
+        limits = [] if self._own_limit is None else [self._own_limit]
+        if request is not None:
+            if not self._has_compared or request.is_outdated():
+                self._has_compared = True
+                request.refuse_other_norm()
+            limits.append(request.limit)
+        self._algorithm.updater.max_grad_norm = min(limits, default=None)
 
     def close(self) -> None:
         _in_use.discard(self)
 
-    def _takes(self, with_gradients: set[torch.Tensor], limit: float) -> bool:
-        own = {each for each in self._algorithm.parameters.parameters if each.grad is not None}
-        if not own or own != with_gradients:
-            return False
-        self._requested = limit
-        return True
+    def _covers(self, with_gradients: set[torch.Tensor]) -> bool:
+        # The optimizer may have parameters that the algorithm takes on only in the coming step.
+        own = {
+            *self._algorithm.parameters.parameters,
+            *parameters_of(self._algorithm.optimizer),
+        } - self._local
+        return bool(with_gradients) and with_gradients == {each for each in own if each.grad is not None}
+
+    def _take(self, request: _Request) -> None:
+        if self.request is not None and self.request.is_outdated():
+            warnings.warn(
+                f"rank {self._algorithm.communicator.rank} did not call step() after clip_grad_norm_, which under this "
+                "algorithm returns each rank's own norm, so the other ranks may have stepped and its scheduler and "
+                "collective calls may now lag: always call step() after clipping, and pass skip_non_finite=True",
+                stacklevel=4,
+            )
+        elif self.request is not None:
+            request.limit = min(request.limit, self.request.limit)
+        self.request = request
+
+
+def _gradients_of(parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    return [gradient for each in parameters if (gradient := each.grad) is not None]
 
 
 def _clip_later(
@@ -54,8 +125,12 @@ def _clip_later(
 ) -> torch.Tensor:
     parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
     if _in_use and float(norm_type) == 2.0 and math.isfinite(max_norm):
-        with_gradients = {each for each in parameters if each.grad is not None}
-        if any(each._takes(with_gradients, float(max_norm)) for each in _in_use):
-            gradients = [each.grad for each in parameters if each.grad is not None]
-            return torch.nn.utils.get_total_norm(gradients, norm_type, *arguments, **keywords)
+        with_gradients = [each for each in parameters if each.grad is not None]
+        for each in _in_use:
+            if each._covers(set(with_gradients)):
+                norm = torch.nn.utils.get_total_norm(
+                    _gradients_of(parameters), norm_type, *arguments, **keywords
+                )
+                each._take(_Request(with_gradients, float(max_norm), norm))
+                return norm
     return original(parameters, max_norm, norm_type, *arguments, **keywords)

@@ -19,11 +19,22 @@ from torch.distributed.algorithms.join import JoinHook
 from torch.nn.parallel import DistributedDataParallel
 
 from pushreduce import patches, torch_private
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.rank_local import IGNORED
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.collectives.coordinator import Coordinator
+from pushreduce.engine.guards.conventions import Conventions
 
 
 class Synchroniser(Protocol):
     """An object that synchronises some parameters instead of DDP."""
+
+    algorithm: Algorithm
+    conventions: Conventions
+    coordinator: Coordinator
+    is_in_consensus: bool
+
+    def finish(self) -> None: ...
 
     @property
     def parameters(self) -> list[nn.Parameter]: ...
@@ -32,13 +43,22 @@ class Synchroniser(Protocol):
 
 
 _synchronisers: WeakSet[Synchroniser] = WeakSet()
-_active_wrappers: WeakSet[DistributedDataParallel] = WeakSet()
+_wrappers: WeakSet[DistributedDataParallel] = WeakSet()
 
 
 class PassiveDDP(DistributedDataParallel):
     """A wrapper that has the attributes of DDP, on which trainers rely, but has no reducer and sends nothing."""
 
+    _forward_required_sync = True
+
+    @property
+    def only_accumulates(self) -> bool:
+        """Whether `require_backward_grad_sync` is off, and was off in the forward pass, where DDP reads it."""
+        return not (self.require_backward_grad_sync or self._forward_required_sync)
+
     def forward(self, *inputs: Any, **keywords: Any) -> Any:
+        if torch.is_grad_enabled():
+            self._forward_required_sync = self.require_backward_grad_sync
         if self.device_ids:
             device = torch.device(self.device_type, self.device_ids[0])
             (inputs,), (keywords,) = torch_private.inputs_to_device(inputs, keywords, device, False)
@@ -46,15 +66,29 @@ class PassiveDDP(DistributedDataParallel):
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        with ExitStack() as stack:
+        with super().no_sync(), ExitStack() as stack:
             for synchroniser in _synchronisers_of(self.module):
                 stack.enter_context(synchroniser.no_sync())
             yield
 
     @contextmanager
-    def join(self, *_: Any, **__: Any) -> Iterator[None]:
-        """Does nothing, because ranks may always take different numbers of steps."""
+    def join(
+        self,
+        divide_by_initial_world_size: bool = True,
+        enable: bool = True,
+        throw_on_early_termination: bool = False,
+    ) -> Iterator[None]:
+        """Calls `finish()` at the end, so that a rank with fewer batches gets the others' last updates."""
+        if enable and throw_on_early_termination:
+            warnings.warn(
+                "throw_on_early_termination has no effect, because ranks with more batches can train on: to stop "
+                "together, give all ranks the same number of batches",
+                stacklevel=3,
+            )
         yield
+        for each in sorted(_synchronisers_of(self.module), key=lambda each: each.algorithm.number):
+            if enable and not each.is_in_consensus:
+                each.finish()
 
     def join_hook(self, **_: Any) -> JoinHook:
         """Returns an empty hook for torch's `Join`, which Accelerate uses. There are no all-reduces to shadow."""
@@ -74,10 +108,46 @@ class PassiveDDP(DistributedDataParallel):
         return {}
 
     def _ddp_init_helper(self, *_: Any, **__: Any) -> None:
-        """Does nothing. DDP would create its reducer here."""
+        """Checks the constructor's arguments. DDP would create its reducer here."""
+        if self.mixed_precision is not None:
+            raise UsageError("DDP's mixed_precision needs DDP's own all-reduce: use torch.autocast instead")
+        self._update_process_group(self.process_group)
+        self.parameters_to_ignore = set(getattr(self.module, IGNORED, ()))
+        self._assign_modules_buffers()
+        _wrappers.add(self)
+        for synchroniser in _synchronisers_of(self.module):
+            synchroniser.conventions.wrappers.add(self)
 
-    def _set_static_graph(self) -> None:
-        """Does nothing, because the setting affects only the reducer."""
+    def _update_process_group(self, new_process_group: Any) -> None:
+        size = torch.distributed.get_world_size(new_process_group)
+        if any(each.coordinator.communicator.size > size for each in _synchronisers_of(self.module)):
+            raise UsageError(
+                "DDP's process_group or device_mesh holds only some of the ranks over which DistributedOptimizer "
+                "averages: remove that argument, or start a separate job for each group"
+            )
+        self.process_group = new_process_group
+
+    def _register_buffer_comm_hook(self, *_: Any, **__: Any) -> NoReturn:
+        raise UsageError(
+            "DDP's buffer hook would never run, because DistributedOptimizer does the communication: put the buffers "
+            f"in the model's {IGNORED}, and reduce them in your loop"
+        )
+
+    def _register_fused_optim(self, *_: Any, **__: Any) -> NoReturn:
+        raise UsageError(
+            "DDP's fused optimizer needs DDP's own all-reduce: remove it, and call step() of DistributedOptimizer"
+        )
+
+    def _get_ddp_logging_data(self) -> dict[str, Any]:
+        return {}
+
+    def _do_nothing(self, *_: Any, **__: Any) -> None:
+        """Replaces the methods that only tune the reducer, or that would add all-reduces beside it."""
+
+    _register_builtin_comm_hook = register_comm_hook
+    _set_static_graph = _set_sparse_metadata = _set_ddp_runtime_logging_sample_rate = _do_nothing
+    _register_delay_all_reduce_hook = _register_accum_grad_hook = _do_nothing
+    _remove_autograd_hooks = _check_reducer_finalized = _do_nothing
 
     def __getstate__(self) -> dict[str, Any]:
         return {name: value for name, value in vars(self).items() if name != "process_group"}
@@ -93,9 +163,13 @@ def watch_wrappers() -> None:
     def on_registration(parent: nn.Module, name: str, model: nn.Module | None) -> None:
         if name != "module" or model is None or not isinstance(parent, DistributedDataParallel):
             return
-        synchronised = {each for synchroniser in _synchronisers for each in synchroniser.parameters}
+        # These include rank-local parameters, and those that have just been unfrozen.
+        synchronisers = _synchronisers_of(model)
+        covered = {
+            each for synchroniser in synchronisers for each in synchroniser.conventions.model.parameters()
+        }
         if type(parent) is DistributedDataParallel and all(
-            each in synchronised for each in model.parameters() if each.requires_grad
+            each in covered for each in model.parameters() if each.requires_grad
         ):
             parent.__class__ = PassiveDDP
             # The optimizer has broadcast them already.
@@ -103,7 +177,13 @@ def watch_wrappers() -> None:
                 name for name, _ in [*model.named_parameters(), *model.named_buffers()]
             }
         else:
-            _active_wrappers.add(parent)
+            _wrappers.add(parent)
+            if synchronisers:
+                warnings.warn(
+                    f"{type(parent).__name__} all-reduces gradients that DistributedOptimizer synchronises too, as it "
+                    "is a subclass of DDP or has further parameters: remove it, and give DistributedOptimizer all",
+                    stacklevel=4,
+                )
 
     patches.at_undo(nn.modules.module.register_module_module_registration_hook(on_registration).remove)
     patches.at_undo(watch_wrappers.cache_clear)
@@ -115,10 +195,9 @@ def register(synchroniser: Synchroniser, model: nn.Module) -> None:
     _synchronisers.add(synchroniser)
     own = set(synchroniser.parameters)
     wrappers = [each for each in model.modules() if isinstance(each, DistributedDataParallel)]
-    if any(
-        not isinstance(wrapper, PassiveDDP) and not own.isdisjoint(wrapper.parameters())
-        for wrapper in [*wrappers, *_active_wrappers]
-    ):
+    wrappers = [each for each in [*wrappers, *_wrappers] if not own.isdisjoint(each.parameters())]
+    synchroniser.conventions.wrappers.update(each for each in wrappers if isinstance(each, PassiveDDP))
+    if not all(isinstance(each, PassiveDDP) for each in wrappers):
         warnings.warn(
             "the model is already wrapped in DistributedDataParallel, whose all-reduce in every step defeats the "
             "purpose of DistributedOptimizer: remove DDP, or make the optimizer before accelerator.prepare()",

@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.rank_local import rank_local_tensors, shared_tensors
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.flat import FlatParameters
 
@@ -45,8 +46,8 @@ def refuse_sharded(model: nn.Module, *optimizers: torch.optim.Optimizer) -> None
 
 def layout_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[object]:
     """Returns the shapes, dtypes, `requires_grad` flags and group sizes, which must be the same on all ranks."""
-    tensors = [*model.parameters(), *model.buffers()]
-    groups = [len(group["params"]) for group in optimizer.param_groups]
+    tensors, local = shared_tensors(model), rank_local_tensors(model)
+    groups = [sum(each not in local for each in group["params"]) for group in optimizer.param_groups]
     return [[(tuple(each.shape), str(each.dtype), each.requires_grad) for each in tensors], groups]
 
 

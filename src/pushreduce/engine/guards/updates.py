@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -16,6 +17,7 @@ from pushreduce.algorithms.components.combined_optimizer import parameters_of, p
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.master_weights import MasterWeights
+from pushreduce.engine.guards.rank_local import LocalParameters
 
 
 class Updates:
@@ -32,7 +34,8 @@ class Updates:
         self._optimizer, self._drift = algorithm.optimizer, drift
         self._parts, has_others = parts_of(self._optimizer), algorithm.communicator.size > 1
         self._needs_the_algorithm = has_others and not is_averaged_in_backward
-        self._is_updating = False
+        self._is_updating = self._has_updated = False
+        self._local = LocalParameters(algorithm)
         self.master_weights = [
             MasterWeights(each, is_vital=not algorithm.replicas_are_identical)
             for each in self._parts
@@ -60,6 +63,15 @@ class Updates:
 
         return refuse
 
+    @contextmanager
+    def stepping(self) -> Iterator[None]:
+        """Surrounds a step of the algorithm, and makes sure that it updates the rank-local parameters."""
+        self._has_updated = False
+        self._local.before_step()
+        yield
+        if not self._has_updated:
+            self._local.update_alone(self._run_optimizer)
+
     def close(self) -> None:
         for hook in self._hooks:
             hook.remove()
@@ -67,6 +79,10 @@ class Updates:
     def _update(self) -> None:
         if self._drift is not None:
             self._drift.before_update()
+        self._has_updated = True
+        self._run_optimizer()
+
+    def _run_optimizer(self) -> None:
         for part in self._parts:
             if isinstance(part, torch.optim.SparseAdam):  # Its gradients were averaged as dense tensors.
                 for parameter in parameters_of(part):

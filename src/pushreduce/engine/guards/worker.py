@@ -14,17 +14,21 @@ from torch import nn
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage
+from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.flat import FlatParameters
-from pushreduce.engine.collectives.coordinator import RESTART, Coordinator
+from pushreduce.engine.collectives.coordinator import RESTART, Coordinator, without_autograd
 from pushreduce.engine.collectives.sync_batchnorm import synchronise_batchnorm
 from pushreduce.engine.guards import ddp
 from pushreduce.engine.guards.backward_hook import BackwardHook
+from pushreduce.engine.guards.carry_over import Places, moved_common, places_in, take_residuals
 from pushreduce.engine.guards.clipping import DeferredClipping
 from pushreduce.engine.guards.consensus import visit
+from pushreduce.engine.guards.conventions import Conventions
 from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.parameters import refuse_sharded, warn_of_uncovered
+from pushreduce.engine.guards.rank_local import refuse_only_local, without_gradients, without_local
 from pushreduce.engine.guards.replaced_weights import replaced_weights_of
 from pushreduce.engine.guards.restart import (
     LoadedState,
@@ -33,8 +37,9 @@ from pushreduce.engine.guards.restart import (
     is_needed,
     restart,
 )
+from pushreduce.engine.guards.unfreezing import KnownParameters, follow
 from pushreduce.engine.guards.updates import Updates
-from pushreduce.engine.worker import Worker
+from pushreduce.engine.worker import Worker, unfrozen
 
 
 class GuardedWorker(Worker):
@@ -60,12 +65,22 @@ class GuardedWorker(Worker):
         """The time that the script's own code has spent inside `consensus()`."""
         self.at_drain: Callable[[], None] = lambda: None
         """Called on all ranks at the end of every drain."""
-        super().__init__(self._claim_parameters(), build)
+        self.at_growth: Callable[[], None] = lambda: None
+        """Called on all ranks when training continues with further parameters."""
+        self.loaded_places: Places | None = None
+        """The parameters for which `loaded` was saved, if it says so."""
+        refuse_only_local(model, optimizer)
+        self.conventions = Conventions(model)
+        with self.conventions.noting_overwritten(coordinator.communicator.rank):
+            super().__init__(self._claim_parameters(), build)
         for other in workers_of(self.coordinator):
             if other is not self and not set(self.parameters).isdisjoint(other.parameters):
                 other._retire()
         algorithm = self.algorithm
-        broadcast_optimizer_state(algorithm.communicator, optimizer, always=algorithm.replicas_are_identical)
+        with without_local(model, optimizer):
+            broadcast_optimizer_state(
+                algorithm.communicator, optimizer, always=algorithm.replicas_are_identical
+            )
         ddp.register(self, model)
         if coordinator.communicator.size > 1:
             has_layers = synchronise_batchnorm(model, coordinator, algorithm.parameters.device)
@@ -80,6 +95,10 @@ class GuardedWorker(Worker):
     def has_loaded_state(self) -> bool:
         return self.loaded is not None
 
+    @property
+    def syncs_after_backward(self) -> bool:
+        return not self._is_accumulating and self.conventions.requires_gradient_sync()
+
     def of_same_model(self) -> list[GuardedWorker]:
         """Returns this worker and the others that were created for the same model."""
         return [each for each in workers_of(self.coordinator) if each._model is self._model]
@@ -91,7 +110,7 @@ class GuardedWorker(Worker):
 
         The first worker of a model takes all of them. A later worker takes its optimizer's parameters from the first.
         """
-        own, of_others = set(parameters_of(self._optimizer)), set()
+        own, of_others = set(parameters_of(self._optimizer)), rank_local_tensors(self._model)
         for other in workers_of(self.coordinator):
             if not own.isdisjoint(other.parameters) and own.isdisjoint(parameters_of(other._optimizer)):
                 other._give_up(own)
@@ -120,7 +139,8 @@ class GuardedWorker(Worker):
         self._replaced = replaced_weights_of(flat) if self.early_average is None else None
         self.drift = None
         self._clipping: DeferredClipping | None = None
-        self._hook: BackwardHook | None = None
+        self._hooks: list[BackwardHook] = []
+        self.known = KnownParameters(algorithm)
         if algorithm.replicas_are_identical and not is_alone:
             self.drift = DriftCheck(communicator, flat, f"drift.{algorithm.number}", algorithm.name_of)
             early = self.early_average
@@ -129,18 +149,18 @@ class GuardedWorker(Worker):
                 self._clipping = DeferredClipping(algorithm)
             if early is not None and (early.averages_early or early.sends_tentatively) and can_wait:
                 calls = early.before_accumulating, self._after_gradient, self._after_backward
-                self._hook = BackwardHook(flat.parameters, algorithm.number, *calls)
+                self._hooks = [BackwardHook(flat.parameters, algorithm.number, *calls), self._watch_frozen()]
             if early is not None and self.coordinator.direct is not None:
                 early.gather_async = self.coordinator.direct.gather_async
-        is_like_ddp = self._hook is not None and self._clipping is None
+        is_like_ddp = bool(self._hooks) and self._clipping is None
         self.updates = Updates(algorithm, self.drift, is_averaged_in_backward=is_like_ddp)
 
     def _stop(self) -> None:
         super()._stop()
         self.coordinator.members.pop(self.algorithm.number)
         self.updates.close()
-        if self._hook is not None:
-            self._hook.remove()
+        for hook in self._hooks:
+            hook.remove()
         if self._clipping is not None:
             self._clipping.close()
 
@@ -157,6 +177,54 @@ class GuardedWorker(Worker):
         if self.is_closed:
             raise RuntimeError("the optimizer has been closed: make another DistributedOptimizer")
 
+    # -- changes to the set of parameters --------------------------------------------------------------------------
+
+    def rebuild(self, parameters: list[nn.Parameter]) -> None:
+        if self.algorithm.has_outdated_parameters():
+            self._claim_parameters()
+            parameters = self.known.wanted()
+        clipping = self._clipping
+        with self.known.keeping_buffers():
+            super().rebuild(parameters)
+        if clipping is not None and self._clipping is not None:
+            self._clipping.request = clipping.request
+
+    def has_state_of_other_parameters(self) -> bool:
+        """Returns whether `loaded` was saved while other parameters of this model were synchronised."""
+        if self.loaded is None or self.loaded_places is None:
+            return False
+        own, names = places_in(self.algorithm), dict(unwrapped(self._model).named_parameters())
+        is_renamed = self.loaded_places.keys() - names.keys() and [*own.values()] == [
+            *self.loaded_places.values()
+        ]
+        return own != self.loaded_places and not is_renamed
+
+    def _follow_optimizer(self, *, in_step: bool) -> None:
+        if self.is_in_consensus or not self.algorithm.has_outdated_parameters():
+            return
+        if in_step or not self.known.has_foreign():  # The script may be about to wrap a larger model.
+            with self.coordinator.lock, without_autograd():
+                follow(self)
+            if self.coordinator.communicator.size > 1:
+                synchronise_batchnorm(self._model, self.coordinator, self.algorithm.parameters.device)
+
+    def _watch_frozen(self) -> BackwardHook:
+        """Returns a hook for a backward pass that reaches only parameters which have just been unfrozen."""
+
+        def at_end() -> None:
+            if self.algorithm.has_outdated_parameters():
+                self._after_backward()
+
+        frozen = [
+            each
+            for each in self._model.parameters()
+            if type(each) is nn.Parameter
+            and each.is_floating_point()
+            and not (each.requires_grad or each.is_inference())
+        ]
+        with unfrozen(frozen):
+            return BackwardHook(frozen, self.algorithm.number, lambda: False, lambda _: None, at_end)
+
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def step(self, num_samples: int | None, *, loss_divisor: int | None = None) -> None:
@@ -164,6 +232,7 @@ class GuardedWorker(Worker):
         with self.coordinator.lock:
             if not self._has_stepped:
                 self._check_first_step()
+            self._follow_optimizer(in_step=True)
             self._restart_if_needed()
             if self._replaced is not None:
                 self._replaced.note_write()
@@ -173,13 +242,16 @@ class GuardedWorker(Worker):
                 return
             if self._clipping is not None:
                 self._clipping.before_step()
-            with self.coordinator.stepping(self.algorithm, "step()"):
+            self.conventions.before_step(self.algorithm)
+            with self.coordinator.stepping(self.algorithm, "step()"), self.updates.stepping():
                 super().step(num_samples, loss_divisor=loss_divisor)
             if self._replaced is not None:
                 self._replaced.note_step()
 
     def average_gradients(self) -> None:
         """Averages the gradients now, if the algorithm can and has not done so yet."""
+        if self.early_average is not None and self.early_average.averages_early:
+            self._follow_optimizer(in_step=True)
         early = self.early_average
         if early is not None and early.averages_early and not early.is_averaged and not self.is_in_consensus:
             with self.coordinator.lock:
@@ -199,6 +271,7 @@ class GuardedWorker(Worker):
 
     def _check_first_step(self) -> None:
         refuse_sharded(self._model)  # a trainer may have sharded it after the optimizer was made
+        self.conventions.check_first_step(self.algorithm)
         covered = {
             each for worker in workers_of(self.coordinator) for each in parameters_of(worker._optimizer)
         }
@@ -213,6 +286,7 @@ class GuardedWorker(Worker):
         self.refuse_closed()
         if self.is_in_consensus:
             raise RuntimeError("finish() was called inside consensus(): leave consensus() first")
+        self._follow_optimizer(in_step=False)
         self.coordinator.meet("finish()", drains=[self.algorithm.number])
 
     def request_restart(self) -> None:
@@ -253,6 +327,8 @@ class GuardedWorker(Worker):
             must_restart = must_restart or replaced.are_changed()
         if must_restart:
             has_state, (samples, own, _) = self.loaded is not None, self.loaded or LoadedState()
+            if self.has_state_of_other_parameters():
+                own = None
             is_loaded = has_state or (replaced is not None and replaced.are_loaded())
             self._report = Report(
                 flat.checksum(), is_loaded or not self._has_stepped, has_state, samples, own is not None
@@ -261,20 +337,19 @@ class GuardedWorker(Worker):
             if replaced is not None and not self._report.is_deliberate:
                 replaced.note_write()  # a write that comes in every step must not cause a drain in every step
         self._deferred = DeferredChange(flat) if may_defer else None
-        gradients = [parameter.grad for parameter in self.parameters]
-        for parameter in self.parameters:
-            parameter.grad = None
         # The drain may apply gradients that are in flight, which belong to the state from before the load.
         keeps_state = self.loaded is not None and self.algorithm.is_in_flight
         state = (
             {key: copy.deepcopy(each) for key, each in self._optimizer.state.items()} if keeps_state else None
         )
-        yield
+        with (
+            without_gradients([*self.parameters, *parameters_of(self._optimizer)]),
+            self.known.earlier_groups(),
+        ):
+            yield
         if state is not None:
             self._optimizer.state.clear()
             self._optimizer.state.update(state)
-        for parameter, gradient in zip(self.parameters, gradients, strict=True):
-            parameter.grad = gradient
         if self.early_average is not None:
             self.early_average.after_finish()
 
@@ -283,13 +358,21 @@ class GuardedWorker(Worker):
 
     def after_drain(self, reports: Sequence[Report | None], steps_behind: int, *, defers: bool) -> None:
         self._steps_to_skip = 0
+        places, self.loaded_places = (
+            self.loaded_places if self.has_state_of_other_parameters() else None,
+            None,
+        )
         loaded, written, self.loaded, self._written = self.loaded, self._written, None, []
         if self.drift is not None:
             self.drift.settle()
         if is_needed(self.algorithm, reports):
             for buffer, values in zip(self.algorithm.parameters.buffers, written, strict=False):
                 buffer.copy_(values)
+            if loaded and loaded.common and places:
+                loaded = loaded._replace(common=moved_common(self.algorithm, loaded.common, places))
             restart(self.algorithm, reports, loaded)
+            if loaded and loaded.own and places:
+                take_residuals(self.algorithm, loaded.own, places)
             if not all(reports) and steps_behind > 0:
                 # Otherwise this rank would stay behind, and take its last steps on its own data alone.
                 self._steps_to_skip = steps_behind
@@ -318,6 +401,8 @@ class GuardedWorker(Worker):
         """
         self.refuse_closed()
         workers = [each for each in self.of_same_model() if not each.is_in_consensus]
+        for each in workers:
+            each._follow_optimizer(in_step=False)
         if workers:
             self.coordinator.meet("consensus()", drains=[each.algorithm.number for each in workers])
         with ExitStack() as stack:

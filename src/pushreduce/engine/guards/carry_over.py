@@ -1,0 +1,74 @@
+"""Carries an algorithm's state over to another set of parameters, such as the larger one after unfreezing.
+
+The outer momentum and the residuals of compression stay with their parameters, and begin at zero for new ones. Copies
+of the weights begin at the consensus model, and low-rank bases are found again.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.rank_local import unwrapped
+
+Places = dict[str, list[int]]
+"""For each parameter's name, its index in an algorithm and the range of its elements in a payload."""
+
+
+def places_in(algorithm: Algorithm) -> Places:
+    """Returns the places of the synchronised parameters that are part of the model."""
+    names = {each: name for name, each in unwrapped(algorithm.model).named_parameters()}
+    places, first = {}, 0
+    for buffer in algorithm.parameters.buffers:
+        for index, each in enumerate(algorithm.parameters.parameters):
+            if each.dtype == buffer.dtype:
+                if each in names:
+                    places[names[each]] = [index, first, first + each.numel()]
+                first += each.numel()
+    return places
+
+
+def moved_common(
+    algorithm: Algorithm, common: Mapping[str, torch.Tensor], old: Places
+) -> dict[str, torch.Tensor]:
+    """Returns a `common_state` that has the places `old`, rearranged for `algorithm`."""
+    moved, pairs = dict(common), _pairs(algorithm, old)
+    for name, own in algorithm.common_state().items():
+        if name in common and own.shape == (algorithm.parameters.num_elements,):
+            moved[name] = torch.zeros_like(own)
+            for before, now in pairs:
+                moved[name][now[1] : now[2]].copy_(common[name][before[1] : before[2]])
+    return moved
+
+
+def take_residuals(algorithm: Algorithm, state: Mapping[str, Any], old: Places) -> None:
+    """Copies the residuals of a `state_dict` with the places `old`, for the parameters that are still compressed."""
+    own, pairs = algorithm.state_dict(), _pairs(algorithm, old)
+    for source, target in zip([state, *state.get("slots", [])], [own, *own.get("slots", [])], strict=False):
+        for before, now in pairs:
+            saved, live = source.get("rests", {}).get(before[0]), target.get("rests", {}).get(now[0])
+            if saved is not None and live is not None and saved.shape == live.shape:
+                live.copy_(saved)
+
+
+def carry_over(
+    algorithm: Algorithm, state: Mapping[str, Any], common: Mapping[str, torch.Tensor], old: Places
+) -> None:
+    """Gives a new algorithm the state of the one that it replaces. All ranks must call it."""
+    # Without these counts, a warm-up would begin again.
+    if counts := {key: state[key] for key in ("round", "num_averaged_steps") if key in state}:
+        algorithm.load_state_dict(copy.deepcopy(algorithm.state_dict()) | counts)
+    take_residuals(algorithm, state, old)
+    moved = moved_common(algorithm, common, old)
+    for name, own in algorithm.common_state().items():
+        if name in moved and moved[name].shape == own.shape:
+            own.copy_(moved[name])
+
+
+def _pairs(algorithm: Algorithm, old: Places) -> list[tuple[list[int], list[int]]]:
+    pairs = [(old[name], now) for name, now in places_in(algorithm).items() if name in old]
+    return [(before, now) for before, now in pairs if before[2] - before[1] == now[2] - now[1]]

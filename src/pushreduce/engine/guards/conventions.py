@@ -1,0 +1,90 @@
+"""Reads the attributes by which a script controls DDP.
+
+A script that has dropped its wrapper sets them on the model itself, and a compiled model passes them on to that model.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from weakref import WeakSet
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.rank_local import IGNORED, rank_local_tensors, unwrapped
+from pushreduce.communication.interface.broadcast import digest_of
+from pushreduce.communication.interface.errors import UsageError
+
+
+class Conventions:
+    """The attributes of one model and of its passive wrappers."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model = unwrapped(model)
+        self.wrappers: WeakSet[nn.Module] = WeakSet()
+        self._overwritten: set[str] = set()
+
+    def requires_gradient_sync(self) -> bool:
+        """Returns False if `require_backward_grad_sync` says that this backward pass only accumulates."""
+        if not vars(self.model).get("require_backward_grad_sync", True):
+            return False
+        return not self.wrappers or not any(each.only_accumulates for each in self.wrappers)
+
+    @contextmanager
+    def noting_overwritten(self, rank: int) -> Iterator[None]:
+        """Surrounds the first broadcast, since a script may say only afterwards that buffers are each rank's own."""
+        before = self._digests() if rank > 0 else {}
+        yield
+        if before:
+            self._overwritten = {name for name, _ in before.items() - self._digests().items()}
+
+    def check_first_step(self, algorithm: Algorithm) -> None:
+        """Raises UsageError if the script has asked for something that cannot be done any more, or not at all."""
+        if algorithm.communicator.size == 1:
+            return
+        local = rank_local_tensors(self.model)
+        for each in algorithm.parameters.parameters:
+            if each in local:
+                raise UsageError(
+                    f"{algorithm.name_of(each)} was put in {IGNORED} after DistributedOptimizer had copied it from "
+                    "rank 0: set that list before you wrap the optimizer"
+                )
+            if algorithm.replicas_are_identical and hasattr(each, "_in_backward_optimizers"):
+                raise UsageError(
+                    f"{algorithm.name_of(each)} is updated inside backward(), before its gradient is averaged: remove "
+                    "_apply_optimizer_in_backward, and give the parameter to the wrapped optimizer"
+                )
+        if isinstance(algorithm, AllReduceSGD):
+            algorithm.leave_buffers(local)
+        for name, buffer in self.model.named_buffers():
+            if name in self._overwritten and (buffer in local or not self._copies_buffers()):
+                warnings.warn(
+                    f"buffer '{name}' is not to be broadcast, but DistributedOptimizer has replaced it by that of rank "
+                    f"0: to keep each rank's own, put it in the model's {IGNORED} before you wrap the optimizer",
+                    stacklevel=1,
+                )
+                break
+
+    def before_step(self, algorithm: Algorithm) -> None:
+        if isinstance(algorithm, AllReduceSGD):  # No other algorithm copies buffers during training.
+            algorithm.copies_buffers = self._copies_buffers()
+
+    def _copies_buffers(self) -> bool:
+        return all(
+            vars(each).get("forward_sync_buffers", vars(each).get("broadcast_buffers", True))
+            for each in (self.model, *self.wrappers)
+        )
+
+    def _digests(self) -> dict[str, bytes]:
+        return {
+            name: digest_of(each)
+            for name, each in self.model.named_buffers()
+            if type(each) is torch.Tensor
+            and each.layout == torch.strided
+            and each.numel()
+            and not each.is_meta
+        }

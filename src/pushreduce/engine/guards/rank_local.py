@@ -1,0 +1,83 @@
+"""Trains the parameters that a model keeps apart on each rank, although they share an optimizer with the others."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.finite import sum_of
+from pushreduce.algorithms.base.rank_local import IGNORED, rank_local_tensors
+from pushreduce.algorithms.components.combined_optimizer import parameters_of
+from pushreduce.communication.interface.errors import UsageError
+
+
+class LocalParameters:
+    """The rank-local parameters of an algorithm's optimizer."""
+
+    def __init__(self, algorithm: Algorithm) -> None:
+        local, trained = rank_local_tensors(algorithm.model), parameters_of(algorithm.optimizer)
+        self._algorithm, self._limit = algorithm, algorithm.updater.max_grad_norm
+        self._parameters = [each for each in trained if each in local]
+
+    def before_step(self) -> None:
+        """Applies `max_grad_norm` and `skip_non_finite`. A joint norm would scale the ranks' means differently."""
+        if not (gradients := self._gradients()):
+            return
+        if self._algorithm.updater.skip_non_finite and not math.isfinite(sum_of(gradients)):
+            for each in self._parameters:
+                each.grad = None
+        elif self._limit is not None:
+            norm = torch.nn.utils.get_total_norm(gradients)
+            torch.nn.utils.clip_grads_with_norm_(self._parameters, self._limit, norm)
+
+    def update_alone(self, update: Callable[[], None]) -> None:
+        """Updates them in a step that has not run the optimizer, as when a pipeline fills or a host's leader does."""
+        if self._gradients():
+            with without_gradients(self._algorithm.parameters.parameters):
+                update()
+
+    def _gradients(self) -> list[torch.Tensor]:
+        return [each.grad for each in self._parameters if each.grad is not None]
+
+
+def refuse_only_local(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    """Raises UsageError if the optimizer has nothing to synchronise."""
+    if (local := rank_local_tensors(model)) and local.issuperset(parameters_of(optimizer)):
+        raise UsageError(
+            f"all parameters of this optimizer are in {IGNORED}: use it without DistributedOptimizer, or make them "
+            "a group of the model's other optimizer"
+        )
+
+
+@contextmanager
+def without_gradients(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
+    """Sets the gradients aside, so that no update uses or changes them."""
+    gradients = {each: each.grad for each in parameters}
+    for parameter in gradients:
+        parameter.grad = None
+    try:
+        yield
+    finally:
+        for parameter, gradient in gradients.items():
+            parameter.grad = gradient
+
+
+@contextmanager
+def without_local(model: nn.Module, optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    """Takes the rank-local parameters and their state out of the optimizer, so that a broadcast leaves them alone."""
+    local = rank_local_tensors(model)
+    states = {each: optimizer.state.pop(each) for each in local if each in optimizer.state}
+    groups = [(group, group["params"]) for group in optimizer.param_groups]
+    for group, parameters in groups:
+        group["params"] = [each for each in parameters if each not in local]
+    try:
+        yield
+    finally:
+        for group, parameters in groups:
+            group["params"] = parameters
+        optimizer.state.update(states)
