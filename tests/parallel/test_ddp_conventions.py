@@ -126,6 +126,20 @@ def test_a_nan_that_only_one_rank_removes_from_the_mean_stops_all(index, through
     SimulatedCluster(2).run(body)
 
 
+def test_a_rank_does_not_wait_forever_for_one_that_has_removed_a_nan_unnoticed():
+    def body(communicator):
+        optimizer = wrap(communicator, model := nn.Linear(4096, 1, bias=False), algorithm="allreduce")
+        model.weight.grad = 1 / torch.arange(-4095.0, 1)[None]
+        optimizer.synchronize()
+        if communicator.rank == 0:
+            model.weight.grad.data[0, -1] = 0
+        optimizer.step()
+        optimizer.finish()
+
+    with pytest.raises(FloatingPointError, match="other ranks have gone on"):
+        SimulatedCluster(2).run(body)
+
+
 @with_settings(["compressed", "sgd-0", "powersgd"])
 @pytest.mark.parametrize("through_data", [False, True])
 def test_scaling_after_a_deferred_clip_is_refused_if_it_matters(settings, through_data):

@@ -69,6 +69,8 @@ logger = logging.getLogger(__name__)
 
 _NUM_SAMPLED_TENSORS, _NUM_SAMPLED_ELEMENTS = 16, 1024
 _NUM_EXACT_ROUNDS = 4
+_NON_FINITE_SECONDS = 20.0
+"""How long a failing rank waits for the others, whose script may have repaired their gradients unnoticed."""
 
 
 class AllReduceSGD(Algorithm):
@@ -555,7 +557,13 @@ class AllReduceSGD(Algorithm):
             super()._refuse_non_finite(step)  # Only the update overflowed.
         own = torch.zeros(self.communicator.size, device="cpu")
         own[self.communicator.rank] = not math.isfinite(self._own_sums.get(step, self._sum_of_own()))
-        ranks = self.communicator.average(own, self._name("non_finite")).nonzero().flatten().tolist()
+        handle = self.communicator.average_async(own, self._name("non_finite"))
+        if self._acts_like_ddp and not self.communicator.wait_until(handle.done, _NON_FINITE_SECONDS):
+            raise FloatingPointError(
+                f"the gradient at step {step} is not finite on rank {self.communicator.rank}, but other ranks have "
+                "gone on: change .grad in the same way on all ranks, or pass skip_non_finite=True"
+            )
+        ranks = handle.wait().nonzero().flatten().tolist()
         whose = f"on rank {', '.join(map(str, ranks))}" if ranks else "as a sum over the ranks"
         if is_late and not ranks:
             whose += ", or its update overflowed"

@@ -7,7 +7,7 @@ by one for the new parameters, which starts at the consensus model and takes ove
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -37,12 +37,12 @@ class KnownParameters:
         self._in_optimizer = set(parameters_of(self._optimizer))
         self._buffer_names = {name for name, _ in self._model.named_buffers()}
 
-    def wanted(self) -> list[nn.Parameter]:
+    def wanted(self, further: Iterable[nn.Parameter] = ()) -> list[nn.Parameter]:
         """Returns the parameters to synchronise now, in the order that a newly wrapped optimizer would give them."""
         before, trained = self._algorithm.parameters.parameters, set(parameters_of(self._optimizer))
         # A trainer that resumes may restore a group before it unfreezes it.
         added = {each for each in trained - self._in_optimizer if each.is_floating_point()}
-        wanted = {*before, *added, *(each for each in trained if each.requires_grad)}
+        wanted = {*before, *added, *further, *(each for each in trained if each.requires_grad)}
         local = rank_local_tensors(self._model)
         in_order = dict.fromkeys([*self._model.parameters(), *(each for each in before if each in trained)])
         return [each for each in in_order if each in wanted and each not in local]

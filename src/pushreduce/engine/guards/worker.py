@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
@@ -182,12 +182,18 @@ class GuardedWorker(Worker):
     def rebuild(self, parameters: list[nn.Parameter]) -> None:
         if self.algorithm.has_outdated_parameters():
             self._claim_parameters()
-            parameters = self.known.wanted()
+            parameters = self.known.wanted(parameters)
         clipping = self._clipping
         with self.known.keeping_buffers():
             super().rebuild(parameters)
         if clipping is not None and self._clipping is not None:
             self._clipping.request = clipping.request
+
+    def parameters_with(self, names: Collection[str]) -> list[nn.Parameter]:
+        """Returns the parameters to synchronise, including the named ones even if they are still frozen."""
+        return self.known.wanted(
+            each for name, each in unwrapped(self._model).named_parameters() if name in names
+        )
 
     def has_state_of_other_parameters(self) -> bool:
         """Returns whether `loaded` was saved while other parameters of this model were synchronised."""
