@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import nn
 
@@ -17,10 +17,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.guards.carry_over import carry_over, places_in
-
-if TYPE_CHECKING:
-    from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.collectives.coordinator import Coordinator
 
 _CALL = "the first step after unfreezing or add_param_group()"
 
@@ -51,6 +48,46 @@ class KnownParameters:
         """Returns whether the optimizer has gained a trainable tensor that is not in the model."""
         known = {*self._model.parameters(), *self._algorithm.parameters.parameters}
         return any(each.requires_grad and each not in known for each in parameters_of(self._optimizer))
+
+    def agree_on(self, wanted: list[nn.Parameter], coordinator: Coordinator) -> None:
+        """Drains the algorithm, and checks the change. It is collective.
+
+        Raises:
+            UsageError: On all ranks, if they have made different changes, or if a new tensor cannot be synchronised.
+        """
+        algorithm, index_of = self._algorithm, {each: index for index, each in enumerate(wanted)}
+        layout = (
+            [
+                (name, each.shape, each.dtype)
+                for name, each in algorithm.model.named_parameters()
+                if each in index_of
+            ],
+            [
+                [index_of[each] for each in group["params"] if each in index_of]
+                for group in algorithm.optimizer.param_groups
+            ],
+        )
+        others = [each.algorithm for each in coordinator.members.values() if each.algorithm is not algorithm]
+        is_shared = any(
+            index_of.keys() & each.parameters.parameters & set(parameters_of(each.optimizer))
+            for each in others
+        )
+        own = hashlib.sha256(repr(layout).encode()).hexdigest(), self.has_foreign(), is_shared
+        layouts, foreign, shared = zip(*coordinator.meet(_CALL, own, drains=[algorithm.number]), strict=True)
+        if any(foreign):
+            raise UsageError(
+                "the optimizer has gained a tensor that is not a parameter of the model, so it would not be synchronised: "
+                "add it to the model"
+            )
+        if any(shared):
+            raise UsageError(
+                "two wrapped optimizers now train the same parameter: give each parameter to one"
+            )
+        if len(set(layouts)) > 1:
+            raise UsageError(
+                "the ranks have unfrozen or added different parameters: make the same change on all ranks, and use one "
+                "seed if they are chosen at random"
+            )
 
     @contextmanager
     def earlier_groups(self) -> Iterator[None]:
@@ -88,76 +125,7 @@ class KnownParameters:
                 buffer.data = values
 
 
-def follow(worker: GuardedWorker) -> None:
-    """Replaces the worker's algorithm by one for the parameters that the optimizer trains now. It is collective.
-
-    Raises:
-        UsageError: On all ranks, if they have made different changes, or if a new tensor cannot be synchronised.
-    """
-    previous, wanted = worker.algorithm, worker.known.wanted()
-    # A state that was saved after such a change waits for the new algorithm.
-    waiting, its_places = (
-        (worker.loaded if worker.has_state_of_other_parameters() else None),
-        worker.loaded_places,
-    )
-    if waiting is not None:
-        worker.loaded = waiting._replace(own=None, common=None)
-    _meet(worker, wanted)
-    own_weights = [(each, each.clone()) for each in wanted if waiting is not None]
-    state, common, places = previous.state_dict(), previous.common_state(), places_in(previous)
-    master_weights, has_grown = worker.updates.master_weights, not set(wanted) <= set(worker.parameters)
-    _move_to_consensus(previous)
-    worker.rebuild(wanted)
-    if type(worker.algorithm) is type(previous):  # Before its first step, auto may choose another.
-        carry_over(worker.algorithm, state, common, places)
-        worker.updates.master_weights = master_weights
-    for parameter, values in own_weights:
-        parameter.data.copy_(values)
-    worker.loaded, worker.loaded_places = waiting, its_places if waiting else None
-    if has_grown and waiting is None:
-        worker.at_growth()
-
-
-def _meet(worker: GuardedWorker, wanted: list[nn.Parameter]) -> None:
-    """Drains the algorithm, and checks the change."""
-    algorithm, index_of = worker.algorithm, {each: index for index, each in enumerate(wanted)}
-    layout = (
-        [
-            (name, each.shape, each.dtype)
-            for name, each in algorithm.model.named_parameters()
-            if each in index_of
-        ],
-        [
-            [index_of[each] for each in group["params"] if each in index_of]
-            for group in algorithm.optimizer.param_groups
-        ],
-    )
-    is_shared = any(
-        other is not worker
-        and not index_of.keys().isdisjoint(
-            set(other.parameters) & set(parameters_of(other.algorithm.optimizer))
-        )
-        for other in worker.of_same_model()
-    )
-    own = hashlib.sha256(repr(layout).encode()).hexdigest(), worker.known.has_foreign(), is_shared
-    layouts, foreign, shared = zip(
-        *worker.coordinator.meet(_CALL, own, drains=[algorithm.number]), strict=True
-    )
-    if any(foreign):
-        raise UsageError(
-            "the optimizer has gained a tensor that is not a parameter of the model, so it would not be synchronised: "
-            "add it to the model"
-        )
-    if any(shared):
-        raise UsageError("two wrapped optimizers now train the same parameter: give each parameter to one")
-    if len(set(layouts)) > 1:
-        raise UsageError(
-            "the ranks have unfrozen or added different parameters: make the same change on all ranks, and use one "
-            "seed if they are chosen at random"
-        )
-
-
-def _move_to_consensus(algorithm: Algorithm) -> None:
+def move_to_consensus(algorithm: Algorithm) -> None:
     """Keeps the progress of all workers, since a new algorithm starts from the weights of rank 0."""
     if algorithm.replicas_are_identical:
         return

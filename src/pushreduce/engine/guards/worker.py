@@ -22,7 +22,7 @@ from pushreduce.engine.collectives.coordinator import RESTART, Coordinator, with
 from pushreduce.engine.collectives.sync_batchnorm import synchronise_batchnorm
 from pushreduce.engine.guards import ddp
 from pushreduce.engine.guards.backward_hook import BackwardHook
-from pushreduce.engine.guards.carry_over import Places, moved_common, places_in, take_residuals
+from pushreduce.engine.guards.carry_over import Places, carry_over, moved_common, places_in, take_residuals
 from pushreduce.engine.guards.clipping import DeferredClipping
 from pushreduce.engine.guards.consensus import visit
 from pushreduce.engine.guards.conventions import Conventions
@@ -37,7 +37,7 @@ from pushreduce.engine.guards.restart import (
     is_needed,
     restart,
 )
-from pushreduce.engine.guards.unfreezing import KnownParameters, follow
+from pushreduce.engine.guards.unfreezing import KnownParameters, move_to_consensus
 from pushreduce.engine.guards.updates import Updates
 from pushreduce.engine.worker import Worker, unfrozen
 
@@ -195,7 +195,7 @@ class GuardedWorker(Worker):
             each for name, each in unwrapped(self._model).named_parameters() if name in names
         )
 
-    def has_state_of_other_parameters(self) -> bool:
+    def _has_state_of_other_parameters(self) -> bool:
         """Returns whether `loaded` was saved while other parameters of this model were synchronised."""
         if self.loaded is None or self.loaded_places is None:
             return False
@@ -210,9 +210,32 @@ class GuardedWorker(Worker):
             return
         if in_step or not self.known.has_foreign():  # The script may be about to wrap a larger model.
             with self.coordinator.lock, without_autograd():
-                follow(self)
+                self._replace_algorithm()
             if self.coordinator.communicator.size > 1:
                 synchronise_batchnorm(self._model, self.coordinator, self.algorithm.parameters.device)
+
+    def _replace_algorithm(self) -> None:
+        """Replaces the algorithm by one for the parameters that the optimizer trains now. It is collective."""
+        previous, wanted = self.algorithm, self.known.wanted()
+        # A state that was saved after such a change waits for the new algorithm.
+        waiting = self.loaded if self._has_state_of_other_parameters() else None
+        its_places = self.loaded_places if waiting else None
+        if waiting is not None:
+            self.loaded = waiting._replace(samples=None, own=None, common=None)
+        self.known.agree_on(wanted, self.coordinator)
+        own_weights = [(each, each.clone()) for each in wanted if waiting is not None]
+        state, common, places = previous.state_dict(), previous.common_state(), places_in(previous)
+        master_weights, has_grown = self.updates.master_weights, not set(wanted) <= set(self.parameters)
+        move_to_consensus(previous)
+        self.rebuild(wanted)
+        if type(self.algorithm) is type(previous):  # Before its first step, auto may choose another.
+            carry_over(self.algorithm, state, common, places)
+            self.updates.master_weights = master_weights
+        for parameter, values in own_weights:
+            parameter.data.copy_(values)
+        self.loaded, self.loaded_places = waiting, its_places
+        if has_grown and waiting is None:
+            self.at_growth()
 
     def _watch_frozen(self) -> BackwardHook:
         """Returns a hook for a backward pass that reaches only parameters which have just been unfrozen."""
@@ -333,7 +356,7 @@ class GuardedWorker(Worker):
             must_restart = must_restart or replaced.are_changed()
         if must_restart:
             has_state, (samples, own, _) = self.loaded is not None, self.loaded or LoadedState()
-            if self.has_state_of_other_parameters():
+            if self._has_state_of_other_parameters():
                 own = None
             is_loaded = has_state or (replaced is not None and replaced.are_loaded())
             self._report = Report(
@@ -365,7 +388,7 @@ class GuardedWorker(Worker):
     def after_drain(self, reports: Sequence[Report | None], steps_behind: int, *, defers: bool) -> None:
         self._steps_to_skip = 0
         places, self.loaded_places = (
-            self.loaded_places if self.has_state_of_other_parameters() else None,
+            self.loaded_places if self._has_state_of_other_parameters() else None,
             None,
         )
         loaded, written, self.loaded, self._written = self.loaded, self._written, None, []
