@@ -502,8 +502,8 @@ class AllReduceSGD(Algorithm):
 
     def leave_buffers(self, local: set[torch.Tensor]) -> None:
         """Stops copying buffers that the model has declared rank-local since the algorithm was created."""
-        if self._acts_like_ddp and not local.isdisjoint(self._buffers.tensors()):
-            self._buffers = WatchedBuffers(self.model)
+        if self._acts_like_ddp:
+            self._buffers.leave(local)
 
     def _copy_changed_buffers(self, votes: list[Vote]) -> None:
         can_copy = all(each.steps and each.buffer_layout == votes[0].buffer_layout for each in votes)

@@ -39,6 +39,10 @@ class WatchedBuffers:
         buffers = (torch_private.buffer_of(module, name) for module, name in self._places)
         return [each for each in buffers if each is not None and not each.is_complex()]
 
+    def leave(self, local: set[torch.Tensor]) -> None:
+        """Stops watching these buffers."""
+        self._places = [each for each in self._places if torch_private.buffer_of(*each) not in local]
+
     def layout(self) -> int:
         """Returns a checksum of the buffers' shapes and dtypes."""
         return zlib.crc32(repr([(each.shape, each.dtype) for each in self.tensors()]).encode())

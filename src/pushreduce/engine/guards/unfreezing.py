@@ -76,8 +76,8 @@ class KnownParameters:
         layouts, foreign, shared = zip(*coordinator.meet(_CALL, own, drains=[algorithm.number]), strict=True)
         if any(foreign):
             raise UsageError(
-                "the optimizer has gained a tensor that is not a parameter of the model, so it would not be synchronised: "
-                "add it to the model"
+                "the optimizer has gained a tensor that is not a parameter of the model, so it would not be "
+                "synchronised: add it to the model"
             )
         if any(shared):
             raise UsageError(
