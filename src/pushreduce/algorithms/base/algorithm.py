@@ -15,12 +15,12 @@ from pushreduce import torch_private
 from pushreduce.algorithms.base.consensus_buffers import average_buffers
 from pushreduce.algorithms.base.finite import FiniteCheck
 from pushreduce.algorithms.base.group import group_of
+from pushreduce.algorithms.base.initial_model import broadcast_model
 from pushreduce.algorithms.base.local_update import LocalUpdater, refuse_closure
 from pushreduce.algorithms.base.progress import DeviceTimer, Progress, Stats, Timed
-from pushreduce.algorithms.base.rank_local import rank_local_tensors, shared_tensors
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.base.trainable_set import TrainableSet
 from pushreduce.algorithms.base.waiting import Waits, until
-from pushreduce.communication.interface.broadcast import broadcast_differing
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.host_copy import LateReads
@@ -123,7 +123,7 @@ class Algorithm(ABC):
         self._algorithm_group = group_of(communicator)
         self.number = self._algorithm_group.join()
         """The index of this algorithm among those that this process runs on the communicator."""
-        broadcast_differing(communicator, shared_tensors(model), "initial")
+        broadcast_model(communicator, model)
         self._set_up_worker(settings, seed)
 
     # -- methods that a training loop calls ------------------------------------------------------------------------

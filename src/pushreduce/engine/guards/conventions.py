@@ -69,7 +69,7 @@ class Conventions:
                 )
                 break
 
-    def before_step(self, algorithm: Algorithm) -> None:
+    def apply_to(self, algorithm: Algorithm) -> None:
         if isinstance(algorithm, AllReduceSGD):  # No other algorithm copies buffers during training.
             algorithm.copies_buffers = self._copies_buffers()
 

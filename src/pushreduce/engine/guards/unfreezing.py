@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm
@@ -112,17 +113,9 @@ class KnownParameters:
                 for removed in self._in_optimizer - group_of.keys():  # Torch cannot save such a state.
                     part.state.pop(removed, None)
 
-    @contextmanager
-    def keeping_buffers(self) -> Iterator[None]:
-        """Empties the known buffers, whose values and sizes are each rank's own, so that only new ones are sent."""
-        kept = [(each, each.data) for name, each in self._model.named_buffers() if name in self._buffer_names]
-        for buffer, values in kept:
-            buffer.data = values.new_empty(0)
-        try:
-            yield
-        finally:
-            for buffer, values in kept:
-                buffer.data = values
+    def buffers(self) -> set[torch.Tensor]:
+        """Returns the buffers that are not new. Their values and even their sizes are each rank's own by now."""
+        return {each for name, each in self._model.named_buffers() if name in self._buffer_names}
 
 
 def move_to_consensus(algorithm: Algorithm) -> None:

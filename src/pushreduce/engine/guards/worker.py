@@ -14,6 +14,7 @@ from torch import nn
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage
+from pushreduce.algorithms.base.initial_model import keeping
 from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.agreement import build_on_all
@@ -184,7 +185,7 @@ class GuardedWorker(Worker):
             self._claim_parameters()
             parameters = self.known.wanted(parameters)
         clipping = self._clipping
-        with self.known.keeping_buffers():
+        with keeping(self.known.buffers()):
             super().rebuild(parameters)
         if clipping is not None and self._clipping is not None:
             self._clipping.request = clipping.request
@@ -271,7 +272,7 @@ class GuardedWorker(Worker):
                 return
             if self._clipping is not None:
                 self._clipping.before_step()
-            self.conventions.before_step(self.algorithm)
+            self.conventions.apply_to(self.algorithm)
             with self.coordinator.stepping(self.algorithm, "step()"), self.updates.stepping():
                 super().step(num_samples, loss_divisor=loss_divisor)
             if self._replaced is not None:
@@ -285,6 +286,7 @@ class GuardedWorker(Worker):
         if early is not None and early.averages_early and not early.is_averaged and not self.is_in_consensus:
             with self.coordinator.lock:
                 self._restart_if_needed()
+                self.conventions.apply_to(self.algorithm)
                 with self.coordinator.stepping(self.algorithm, "backward()"), torch.no_grad():
                     early.average_gradients()
 
