@@ -7,13 +7,14 @@ of the weights begin at the consensus model, and low-rank bases are found again.
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.rank_local import unwrapped
+from pushreduce.engine.guards.restart import LoadedState, Report, restart
 
 Places = dict[str, list[int]]
 """For each parameter's name, its index in an algorithm and the range of its elements in a payload."""
@@ -32,7 +33,41 @@ def places_in(algorithm: Algorithm) -> Places:
     return places
 
 
-def moved_common(
+def carry_over(
+    algorithm: Algorithm, state: Mapping[str, Any], common: Mapping[str, torch.Tensor], old: Places
+) -> None:
+    """Gives a new algorithm the state of the one that it replaces. All ranks must call it."""
+    # Without these counts, a warm-up would begin again.
+    if counts := {key: state[key] for key in ("round", "num_averaged_steps") if key in state}:
+        algorithm.load_state_dict(copy.deepcopy(algorithm.state_dict()) | counts)
+    _take_residuals(algorithm, state, old)
+    moved = _moved_common(algorithm, common, old)
+    for name, own in algorithm.common_state().items():
+        if name in moved and moved[name].shape == own.shape:
+            own.copy_(moved[name])
+
+
+def restart_from_other_parameters(
+    algorithm: Algorithm, reports: Sequence[Report | None], loaded: LoadedState, old: Places
+) -> None:
+    """Does the same as `restart` for a state that was saved with the places `old`."""
+    common, without_own = (
+        loaded.common or {},
+        [each and each._replace(has_own_state=False) for each in reports],
+    )
+    if loaded.own and all(each and each.has_own_state and each.samples == loaded.samples for each in reports):
+        restart(algorithm, without_own, None)
+        carry_over(algorithm, loaded.own, common, old)
+    else:
+        restart(algorithm, without_own, loaded._replace(common=_moved_common(algorithm, common, old)))
+
+
+def _pairs(algorithm: Algorithm, old: Places) -> list[tuple[list[int], list[int]]]:
+    pairs = [(old[name], now) for name, now in places_in(algorithm).items() if name in old]
+    return [(before, now) for before, now in pairs if before[2] - before[1] == now[2] - now[1]]
+
+
+def _moved_common(
     algorithm: Algorithm, common: Mapping[str, torch.Tensor], old: Places
 ) -> dict[str, torch.Tensor]:
     """Returns a `common_state` that has the places `old`, rearranged for `algorithm`."""
@@ -45,7 +80,7 @@ def moved_common(
     return moved
 
 
-def take_residuals(algorithm: Algorithm, state: Mapping[str, Any], old: Places) -> None:
+def _take_residuals(algorithm: Algorithm, state: Mapping[str, Any], old: Places) -> None:
     """Copies the residuals of a `state_dict` with the places `old`, for the parameters that are still compressed."""
     own, pairs = algorithm.state_dict(), _pairs(algorithm, old)
     for source, target in zip([state, *state.get("slots", [])], [own, *own.get("slots", [])], strict=False):
@@ -53,22 +88,3 @@ def take_residuals(algorithm: Algorithm, state: Mapping[str, Any], old: Places) 
             saved, live = source.get("rests", {}).get(before[0]), target.get("rests", {}).get(now[0])
             if saved is not None and live is not None and saved.shape == live.shape:
                 live.copy_(saved)
-
-
-def carry_over(
-    algorithm: Algorithm, state: Mapping[str, Any], common: Mapping[str, torch.Tensor], old: Places
-) -> None:
-    """Gives a new algorithm the state of the one that it replaces. All ranks must call it."""
-    # Without these counts, a warm-up would begin again.
-    if counts := {key: state[key] for key in ("round", "num_averaged_steps") if key in state}:
-        algorithm.load_state_dict(copy.deepcopy(algorithm.state_dict()) | counts)
-    take_residuals(algorithm, state, old)
-    moved = moved_common(algorithm, common, old)
-    for name, own in algorithm.common_state().items():
-        if name in moved and moved[name].shape == own.shape:
-            own.copy_(moved[name])
-
-
-def _pairs(algorithm: Algorithm, old: Places) -> list[tuple[list[int], list[int]]]:
-    pairs = [(old[name], now) for name, now in places_in(algorithm).items() if name in old]
-    return [(before, now) for before, now in pairs if before[2] - before[1] == now[2] - now[1]]

@@ -23,7 +23,12 @@ from pushreduce.engine.collectives.coordinator import RESTART, Coordinator, with
 from pushreduce.engine.collectives.sync_batchnorm import synchronise_batchnorm
 from pushreduce.engine.guards import ddp
 from pushreduce.engine.guards.backward_hook import BackwardHook
-from pushreduce.engine.guards.carry_over import Places, carry_over, moved_common, places_in, take_residuals
+from pushreduce.engine.guards.carry_over import (
+    Places,
+    carry_over,
+    places_in,
+    restart_from_other_parameters,
+)
 from pushreduce.engine.guards.clipping import DeferredClipping
 from pushreduce.engine.guards.consensus import visit
 from pushreduce.engine.guards.conventions import Conventions
@@ -223,6 +228,8 @@ class GuardedWorker(Worker):
         its_places = self.loaded_places if waiting else None
         if waiting is not None:
             self.loaded = waiting._replace(samples=None, own=None, common=None)
+        elif self.loaded is not None:  # The run that saved it went through the next drain with it.
+            self.coordinator.meet(RESTART, drains=[self.algorithm.number])
         self.known.agree_on(wanted, self.coordinator)
         own_weights = [(each, each.clone()) for each in wanted if waiting is not None]
         state, common, places = previous.state_dict(), previous.common_state(), places_in(previous)
@@ -358,8 +365,6 @@ class GuardedWorker(Worker):
             must_restart = must_restart or replaced.are_changed()
         if must_restart:
             has_state, (samples, own, _) = self.loaded is not None, self.loaded or LoadedState()
-            if self._has_state_of_other_parameters():
-                own = None
             is_loaded = has_state or (replaced is not None and replaced.are_loaded())
             self._report = Report(
                 flat.checksum(), is_loaded or not self._has_stepped, has_state, samples, own is not None
@@ -399,11 +404,10 @@ class GuardedWorker(Worker):
         if is_needed(self.algorithm, reports):
             for buffer, values in zip(self.algorithm.parameters.buffers, written, strict=False):
                 buffer.copy_(values)
-            if loaded and loaded.common and places:
-                loaded = loaded._replace(common=moved_common(self.algorithm, loaded.common, places))
-            restart(self.algorithm, reports, loaded)
-            if loaded and loaded.own and places:
-                take_residuals(self.algorithm, loaded.own, places)
+            if loaded and places:
+                restart_from_other_parameters(self.algorithm, reports, loaded, places)
+            else:
+                restart(self.algorithm, reports, loaded)
             if not all(reports) and steps_behind > 0:
                 # Otherwise this rank would stay behind, and take its last steps on its own data alone.
                 self._steps_to_skip = steps_behind
