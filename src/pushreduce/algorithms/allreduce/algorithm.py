@@ -69,6 +69,8 @@ logger = logging.getLogger(__name__)
 
 _NUM_SAMPLED_TENSORS, _NUM_SAMPLED_ELEMENTS = 16, 1024
 _NUM_EXACT_ROUNDS = 4
+_NON_FINITE_SECONDS = 20.0
+"""How long a failing rank waits for the others, whose script may have repaired their gradients unnoticed."""
 
 
 class AllReduceSGD(Algorithm):
@@ -91,6 +93,8 @@ class AllReduceSGD(Algorithm):
 
     replicas_are_identical = True
     gather_async: Callable[[str, bytes], Gathered] | None = None
+    copies_buffers = True
+    """Whether a script's step gives all ranks the buffers of rank 0, like DDP's `broadcast_buffers`."""
 
     def _set_up_worker(self, settings: AllReduceSettings | None, seed: int) -> None:
         self._trainable = self.parameters.parameters
@@ -462,7 +466,8 @@ class AllReduceSGD(Algorithm):
             steps=1,
             num_samples=num_samples,
             holds_mean=holds_mean,
-            changed_buffers=self._buffers.have_changed(),
+            is_edited=holds_mean and self._votes_late and versions_of(self._gradients()) != self._placed,
+            changed_buffers=self.copies_buffers and self._buffers.have_changed(),
             buffer_layout=self._buffers.layout(),
         )
         previous, self._previous_sample = self._previous_sample, None
@@ -494,6 +499,11 @@ class AllReduceSGD(Algorithm):
                 cause,
             )
         self.averages_early = False
+
+    def leave_buffers(self, local: set[torch.Tensor]) -> None:
+        """Stops copying buffers that the model has declared rank-local since the algorithm was created."""
+        if self._acts_like_ddp:
+            self._buffers.leave(local)
 
     def _copy_changed_buffers(self, votes: list[Vote]) -> None:
         can_copy = all(each.steps and each.buffer_layout == votes[0].buffer_layout for each in votes)
@@ -547,7 +557,13 @@ class AllReduceSGD(Algorithm):
             super()._refuse_non_finite(step)  # Only the update overflowed.
         own = torch.zeros(self.communicator.size, device="cpu")
         own[self.communicator.rank] = not math.isfinite(self._own_sums.get(step, self._sum_of_own()))
-        ranks = self.communicator.average(own, self._name("non_finite")).nonzero().flatten().tolist()
+        handle = self.communicator.average_async(own, self._name("non_finite"))
+        if self._acts_like_ddp and not self.communicator.wait_until(handle.done, _NON_FINITE_SECONDS):
+            raise FloatingPointError(
+                f"the gradient at step {step} is not finite on rank {self.communicator.rank}, but other ranks have "
+                "gone on: change .grad in the same way on all ranks, or pass skip_non_finite=True"
+            )
+        ranks = handle.wait().nonzero().flatten().tolist()
         whose = f"on rank {', '.join(map(str, ranks))}" if ranks else "as a sum over the ranks"
         if is_late and not ranks:
             whose += ", or its update overflowed"

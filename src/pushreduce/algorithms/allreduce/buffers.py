@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from pushreduce import torch_private
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.communication.interface.host_copy import HostCopy
 
 _NUM_SAMPLED_ELEMENTS = 1024
@@ -22,11 +23,13 @@ class WatchedBuffers:
     """The buffers to copy from rank 0. DDP copies all, but running statistics matter only in `consensus()`."""
 
     def __init__(self, model: nn.Module) -> None:
+        local = rank_local_tensors(model)
         self._places = [
             (module, name)
             for module in model.modules()
             if not isinstance(module, torch_private.NormWithStatistics)
-            for name, _ in module.named_buffers(recurse=False)
+            for name, buffer in module.named_buffers(recurse=False)
+            if buffer not in local
         ]
         self._differs: HostCopy | None = None
         self.accept()
@@ -35,6 +38,10 @@ class WatchedBuffers:
         """Returns the buffers as they are now."""
         buffers = (torch_private.buffer_of(module, name) for module, name in self._places)
         return [each for each in buffers if each is not None and not each.is_complex()]
+
+    def leave(self, local: set[torch.Tensor]) -> None:
+        """Stops watching these buffers."""
+        self._places = [each for each in self._places if torch_private.buffer_of(*each) not in local]
 
     def layout(self) -> int:
         """Returns a checksum of the buffers' shapes and dtypes."""
