@@ -8,6 +8,7 @@ nav:
   - Guide:
       - Installation: docs/install.md
       - Your own training loop: docs/your_own_loop.md
+      - DDP's arguments and attributes: docs/ddp.md
       - Training: docs/training.md
       - Your own data: docs/own_data.md
       - Fine-tuning: docs/fine_tuning.md

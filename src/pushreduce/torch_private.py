@@ -2,6 +2,7 @@
 
 Four subclasses also override or call private methods of their base classes: `PassiveDDP`, `ProcessGroupOverMPI`,
 `SyncBatchNorm`, and `DistributedOptimizer` with `_step_supports_amp_scaling`.
+`engine/resuming/distributed_checkpoint.py` patches four private functions.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ steps, the ranks choose again with the measured time, and replace the algorithm 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from itertools import islice
 from statistics import fmean, median_low
@@ -28,6 +28,7 @@ from pushreduce.communication.runtime.devices.gpus import synchronise
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.collectives.coordinator import RESTART, without_autograd
 from pushreduce.engine.guards.backward_hook import BackwardHook
+from pushreduce.engine.guards.rank_local import without_local
 from pushreduce.engine.guards.restart import broadcast_optimizer_state
 from pushreduce.engine.guards.worker import GuardedWorker
 
@@ -173,6 +174,14 @@ class AutomaticChoice:
         Raises:
             UsageError: if training has begun with a choice that does not fit the remaining parameters.
         """
+        if self._parameters is not None and not set(parameters) <= set(self._parameters):
+            # What was measured for a small head says little about a whole model.
+            rate, self._chooser = (
+                self._chooser.learning_rate,
+                Chooser(self._communicator, self._model, self._optimizer),
+            )
+            self._chooser.learning_rate = rate
+            self._rate_check = _RateCheck(self._chooser, self._optimizer)
         self._parameters = parameters
         if not self._has_begun:
             self.chosen = self._choose()
@@ -228,8 +237,12 @@ class AutomaticChoice:
         if len(set(counts)) > 1:  # All count again, so that they are ready in the same step.
             self._step_seconds, self._last_end = [], None
 
-    def resume(self, worker: GuardedWorker, saved: Chosen) -> None:
-        """Returns to the choice in a state that is being loaded. It is collective, unless that choice is in use."""
+    def resume(self, worker: GuardedWorker, saved: Chosen, trained: Collection[str] = ()) -> None:
+        """Returns to the choice in a state that is being loaded. It is collective, unless that choice is in use.
+
+        Args:
+            trained: The names of the parameters that the choice was made for. The script may unfreeze them later.
+        """
         if self.is_final and saved[:2] == self.chosen[:2]:
             return
         if worker.is_in_consensus:
@@ -242,13 +255,16 @@ class AutomaticChoice:
             raise UsageError(
                 "the ranks have loaded states for which auto chose differently: load those of one run"
             )
-        self._adopt(worker, saved, "when the loaded state was trained, ")
+        self._adopt(worker, saved, "when the loaded state was trained, ", trained)
         if self._communicator.rank == 0 and (warning := self._chooser.warning_about(*saved[:2])):
             warnings.warn(warning, stacklevel=1)
 
-    def _adopt(self, worker: GuardedWorker, chosen: Chosen, when: str = "") -> None:
+    def _adopt(
+        self, worker: GuardedWorker, chosen: Chosen, when: str = "", trained: Collection[str] = ()
+    ) -> None:
         before, self.chosen = self.chosen, chosen
         self.is_final = self._has_begun = True
+        worker.at_growth = self._choose_again
         if self._passes is not None:
             self._passes.hook.remove()
         if self._communicator.rank == 0:
@@ -257,15 +273,19 @@ class AutomaticChoice:
             return
         were_identical = worker.algorithm.replicas_are_identical
         with worker.coordinator.lock, without_autograd():
-            # A new algorithm would give all ranks the BatchNorm statistics of rank 0.
-            with _keeping_buffers(self._model):
-                worker.rebuild(worker.parameters)
+            worker.rebuild(worker.parameters_with(trained))
             if worker.algorithm.replicas_are_identical and not were_identical:
                 for state in self._optimizer.state.values():  # The mean gradients are dense.
                     state.update(
                         {key: each.to_dense() for key, each in state.items() if torch.is_tensor(each)}
                     )
-                broadcast_optimizer_state(self._communicator, self._optimizer, always=True)
+                with without_local(self._model, self._optimizer):
+                    broadcast_optimizer_state(self._communicator, self._optimizer, always=True)
+
+    def _choose_again(self) -> None:
+        """Times further steps, because unfreezing has changed both the size of messages and the step time."""
+        if self.is_final:
+            self.is_final, self._step_seconds, self._last_end, self._passes = False, [], None, None
 
     def _choose(self) -> Chosen:
         choice = self._chooser.choose(self._chosen_for_seconds, self._parameters, self._num_passes)

@@ -333,15 +333,19 @@ class DistributedOptimizer(torch.optim.Optimizer):
     # -- collective calls ------------------------------------------------------------------------------------------
 
     @uncompiled
-    def consensus(self) -> AbstractContextManager[None]:
+    def consensus(self, *averages: object) -> AbstractContextManager[None]:
         """Returns a context in which the model holds the consensus weights, for evaluation or saving.
 
         The consensus model is the mean of all workers' models, and is identical on all ranks. All ranks must enter the
         context, even if only one of them uses the model. On entry, all communication in flight is completed. On exit,
         each worker gets its own weights back, unless you changed the parameters inside the context, for example with
         `load_state_dict`. In that case training continues from the changed parameters.
+
+        Args:
+            *averages: Averages of the weights (EMA, SWA) that each rank updates from its own model. Each is a module, a
+                list or dictionary of tensors, or an object that holds one. They are replaced by their mean over ranks.
         """
-        return uncompiled_context(self._worker.consensus)
+        return uncompiled_context(lambda: self._worker.consensus(*averages))
 
     @uncompiled
     def finish(self) -> None:

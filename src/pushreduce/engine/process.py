@@ -14,6 +14,7 @@ from pushreduce.engine import trainers
 from pushreduce.engine.collectives import tensors
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards import ddp
+from pushreduce.engine.uncompiled import uncompiled
 
 if TYPE_CHECKING:
     N = TypeVar("N", float, torch.Tensor)
@@ -130,6 +131,7 @@ def local_size() -> int:
     return own_communicator().local_size
 
 
+@uncompiled
 def mean(value: N, *, communicator: Communicator | None = None) -> N:
     """Averages a number or a tensor over all ranks, for example a loss or a metric.
 

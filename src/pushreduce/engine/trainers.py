@@ -1,4 +1,4 @@
-"""Loads the support for Accelerate and Transformers if a script uses them, without importing either library.
+"""Loads the support for Accelerate, Transformers and torch's distributed checkpoints, without importing them.
 
 A script can pass a `DistributedOptimizer` to those libraries without importing anything else from this package. Their
 set-up must be checked in that case too.
@@ -20,8 +20,10 @@ from weakref import WeakSet
 import torch
 
 from pushreduce import patches
+from pushreduce.engine.resuming import plain_optimizer
 
 _SUPPORT = {
+    "torch.distributed.checkpoint": "pushreduce.engine.resuming.distributed_checkpoint",
     "accelerate.accelerator": "pushreduce.integrations.accelerate",
     "transformers.trainer": "pushreduce.integrations.transformers",
 }
@@ -42,6 +44,7 @@ def register(optimizer: torch.optim.Optimizer) -> None:
 @cache
 def load_support() -> None:
     """Loads the support for the libraries that are imported now or later."""
+    plain_optimizer.install()
     sys.meta_path.insert(0, finder := _LaterImports())
     patches.at_undo(lambda: sys.meta_path.remove(finder) if finder in sys.meta_path else None)
     for library, support in _SUPPORT.items():

@@ -18,13 +18,15 @@ from pushreduce.engine.collectives import tensors
 from pushreduce.engine.collectives.coordinator import Coordinator, coordinator_of
 from pushreduce.engine.guards import restart
 from pushreduce.engine.guards.worker import workers_of
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.engine.resuming.plain_optimizer import keeper_of
+from pushreduce.engine.uncompiled import uncompiled
 
 T = TypeVar("T")
 _Function = Callable[[torch.Tensor], torch.Tensor]
 Average, Sum, Min, Max, Product = "mean", "sum", "min", "max", "product"
 
 
+@uncompiled
 def allreduce(
     tensor: torch.Tensor, average: bool | None = None, name: str | None = None, *, op: str = Average
 ) -> torch.Tensor:
@@ -47,6 +49,7 @@ def allreduce(
     return _Linear.apply(tensor, reduce, reduce) if op in (Average, Sum) else reduce(tensor)
 
 
+@uncompiled
 def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
     """Concatenates the tensors of all ranks along the first dimension, in rank order.
 
@@ -69,6 +72,7 @@ def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
     )
 
 
+@uncompiled
 def broadcast(tensor: torch.Tensor, root_rank: int = 0, name: str | None = None) -> torch.Tensor:
     """Sends one rank's tensor to all ranks.
 
@@ -87,6 +91,7 @@ def broadcast(tensor: torch.Tensor, root_rank: int = 0, name: str | None = None)
     )
 
 
+@uncompiled
 def allgather_object(obj: T, name: str | None = None) -> list[T]:
     """Gathers one Python object from every rank.
 
@@ -101,6 +106,7 @@ def allgather_object(obj: T, name: str | None = None) -> list[T]:
     return _coordinator().meet("allgather_object()", obj)
 
 
+@uncompiled
 def broadcast_object(obj: T, root_rank: int = 0, name: str | None = None) -> T:
     """Sends one rank's Python object to all ranks.
 
@@ -117,6 +123,7 @@ def broadcast_object(obj: T, root_rank: int = 0, name: str | None = None) -> T:
     return _coordinator().meet(f"broadcast_object() from rank {root_rank}", own)[root_rank]
 
 
+@uncompiled
 def barrier() -> None:
     """Waits until all ranks have called this function."""
     _coordinator().meet("barrier()")
@@ -152,8 +159,8 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
     """
     _meet_for_rank_0("broadcast_optimizer_state()", root_rank)
     restart.broadcast_optimizer_state(process.own_communicator(), optimizer, always=True)
-    if isinstance(optimizer, DistributedOptimizer):
-        optimizer.reset()
+    if (keeper := keeper_of(optimizer)) is not None:
+        keeper.worker.request_restart()
 
 
 def _meet_for_rank_0(name: str, root_rank: int) -> None:
@@ -177,6 +184,7 @@ class _Linear(torch.autograd.Function):
         return context.transposed(gradient), None, None
 
 
+@uncompiled
 def _mean(gradient: torch.Tensor) -> torch.Tensor:
     return tensors.reduce(_coordinator(), "the backward pass of a collective call", gradient, Average)
 

@@ -52,6 +52,7 @@ from pushreduce.algorithms.allreduce.control_messages import (
     samples_differ,
     with_sample,
 )
+from pushreduce.algorithms.allreduce.running_statistics import RunningStatistics
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage, Gathered
@@ -135,6 +136,7 @@ class AllReduceSGD(Algorithm):
         self._hooks: list[RemovableHandle] = []
         if self._acts_like_ddp:
             # The caller has the hooks, because it knows which backward passes only accumulate.
+            self._statistics = RunningStatistics(self.model, self.communicator, self._name("statistics"))
             self._buffers = WatchedBuffers(self.model)
         elif self.communicator.size > 1:  # A single rank's gradients are already the mean.
             self._hooks = [
@@ -168,6 +170,9 @@ class AllReduceSGD(Algorithm):
         agreed = self._read(messages)
         # After the update, a broadcast would wait for a GPU to compute it.
         self._copy_changed_buffers(agreed.votes)
+        if self._acts_like_ddp:
+            with self._timed("blocked_seconds"):
+                self._statistics.end_step()
         if own.holds_mean and needs_own_gradients(agreed.votes):
             self._take_back_mean(agreed.votes)
         if any(each.averages for each in agreed.votes):  # Those ranks will send again in their own step().
@@ -439,6 +444,8 @@ class AllReduceSGD(Algorithm):
         if irregularity(agreed.votes):
             self._discard_round()
             return
+        if self.copies_buffers and all(each.averages for each in agreed.votes):
+            self._statistics.send()
         self._place_means(agreed, 1)
         self.is_averaged = True
         self._placed, self._placed_sample = versions_of(self._gradients()), self._sample()
@@ -456,6 +463,8 @@ class AllReduceSGD(Algorithm):
         return True
 
     def after_finish(self) -> None:
+        if self._acts_like_ddp:
+            self._statistics.receive()
         if self._mean_is_outdated:
             self._mean_is_outdated = False
             self.before_accumulating()
@@ -504,6 +513,7 @@ class AllReduceSGD(Algorithm):
         """Stops copying buffers that the model has declared rank-local since the algorithm was created."""
         if self._acts_like_ddp:
             self._buffers.leave(local)
+            self._statistics.leave(local)
 
     def _copy_changed_buffers(self, votes: list[Vote]) -> None:
         can_copy = all(each.steps and each.buffer_layout == votes[0].buffer_layout for each in votes)

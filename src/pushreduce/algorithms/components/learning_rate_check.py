@@ -49,7 +49,8 @@ class LearningRateCheck:
             self._has_warned = True
             logger.warning(
                 "rank %d trains at a learning rate of %.6g, but the mean of all ranks is %.6g: average the "
-                "scheduler's input, such as a loss, over the ranks, and step it equally often on all of them",
+                "scheduler's input, such as a loss, over the ranks, and step it equally often on all of them, also "
+                "after a non-finite gradient (pass skip_non_finite=True instead of omitting that step)",
                 self._rank,
                 own,
                 mean,

@@ -35,6 +35,8 @@ _Base: Any = dist.ProcessGroup  # its type hints describe the C++ overloads, whi
 class ProcessGroupOverMPI(_Base):
     """A group of all ranks. The methods have the names and arguments that torch.distributed calls."""
 
+    _device_types: Sequence[torch.device] = ()  # Torch's property is empty too, but it cannot be set.
+
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._rank, self._size = coordinator.communicator.rank, coordinator.communicator.size

@@ -8,6 +8,7 @@ from functools import partial
 import torch
 
 from pushreduce import torch_private
+from pushreduce.engine.uncompiled import uncompiled
 
 _touched: dict[BackwardHook, None] = {}
 """The hooks whose parameters the present backward pass has reached."""
@@ -35,6 +36,7 @@ class BackwardHook:
         self._order, self._at_end = order, at_end
         self._pass = -1
 
+        @uncompiled
         def before(index: int, _: torch.Tensor) -> None:
             # A hook that the script has registered later may still change the gradient, so this one moves to the end.
             hooks, key = self._handles[index].hooks_dict_ref(), self._handles[index].id
@@ -43,6 +45,7 @@ class BackwardHook:
             if before_gradient():
                 self._touch()
 
+        @uncompiled
         def after(index: int, _: torch.Tensor) -> None:
             self._touch()
             after_gradient(index)
@@ -64,6 +67,7 @@ class BackwardHook:
             _at_end_of_this_pass()
 
     @staticmethod
+    @uncompiled
     def _pass_has_ended() -> None:
         # Re-entrant activation checkpointing runs a pass of its own inside a node of the outer pass.
         if (node := torch_private.current_autograd_node()) is not None:

@@ -20,6 +20,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.uncompiled import uncompiled
 
 _TOLERANCE = 0.01
 """The relative change of the norm that may be due to rounding in bfloat16."""
@@ -115,6 +116,7 @@ def _gradients_of(parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
     return [gradient for each in parameters if (gradient := each.grad) is not None]
 
 
+@uncompiled
 def _clip_later(
     original: Callable[..., Any],
     parameters: torch.Tensor | Iterable[torch.Tensor],

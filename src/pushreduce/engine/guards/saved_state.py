@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -10,6 +11,7 @@ from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import migrate_algorithm_state
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.guards.carry_over import Places, places_in
 from pushreduce.engine.guards.restart import SIZES_KEY, LoadedState, sizes_of
 from pushreduce.settings.format_version import check_format, with_format
 
@@ -39,6 +41,8 @@ def save(worker: GuardedWorker, algorithm_name: str, *, with_own: bool) -> dict[
             "algorithm": algorithm_name,
             "samples": algorithm.progress.samples if samples is None else samples,
             "own": own if with_own else None,
+            # As one string, it stays whole and in order in checkpoints that flatten dictionaries.
+            "places": json.dumps(worker.loaded_places if worker.loaded else places_in(algorithm)),
             "rank": algorithm.communicator.rank,
             "size": algorithm.communicator.size,
             **({"common": common} if common else {}),
@@ -65,6 +69,7 @@ def load(worker: GuardedWorker, algorithm_name: str, part: dict[str, Any] | None
         own = migrate_algorithm_state(own)
         own = torch_private.tree_map_only(torch.Tensor, lambda each: each.to("cpu", copy=True), own)
     common = {name: each.clone() for name, each in part.get("common", {}).items()}
+    worker.loaded_places = places_of(part)
     worker.loaded = LoadedState(part["samples"], own, common)
     if not algorithm.is_in_flight:
         algorithm.progress.agreed_samples = part["samples"]
@@ -79,3 +84,8 @@ def own_state_in(part: dict[str, Any], communicator: Communicator) -> dict[str, 
     if part["samples"] == 0 or (part.get("rank", place[0]), part.get("size", place[1])) != place:
         return None
     return part.get("own")
+
+
+def places_of(part: dict[str, Any]) -> Places | None:
+    """Returns the parameters for which a result of `save` was made. Earlier releases did not record them."""
+    return json.loads(part.get("places") or "null")

@@ -46,6 +46,7 @@ from pushreduce.engine.guards.restart import (
 )
 from pushreduce.engine.guards.unfreezing import KnownParameters, move_to_consensus
 from pushreduce.engine.guards.updates import Updates
+from pushreduce.engine.model_state.schedule_free import training_weights
 from pushreduce.engine.worker import Worker, unfrozen
 
 
@@ -67,6 +68,7 @@ class GuardedWorker(Worker):
         self._report: Report | None = None
         self._written: list[torch.Tensor] = []
         self._has_stepped = False
+        self._checksum_at_restart: int | None = None
         self._steps_to_skip = 0
         self.consensus_seconds = 0.0
         """The time that the script's own code has spent inside `consensus()`."""
@@ -126,8 +128,11 @@ class GuardedWorker(Worker):
         return [each for each in self._model.parameters() if each.requires_grad and each not in of_others]
 
     def _give_up(self, unwanted: set[nn.Parameter]) -> None:
+        # A state that was loaded before training is for the parameters that remain.
+        waiting, self.loaded = (None, self.loaded) if self._has_stepped else (self.loaded, None)
         self.finish()
         self.rebuild([each for each in self.parameters if each not in unwanted])
+        self.loaded = waiting
 
     def _retire(self) -> None:
         """Ends this worker, because a later one has moved its parameters into another buffer."""
@@ -329,7 +334,8 @@ class GuardedWorker(Worker):
         if self.is_in_consensus:
             raise RuntimeError("finish() was called inside consensus(): leave consensus() first")
         self._follow_optimizer(in_step=False)
-        self.coordinator.meet("finish()", drains=[self.algorithm.number])
+        with training_weights(each.algorithm for each in workers_of(self.coordinator)):
+            self.coordinator.meet("finish()", drains=[self.algorithm.number])
 
     def request_restart(self) -> None:
         """Makes the algorithm restart at the next step or drain, from the parameters as they are then."""
@@ -373,13 +379,19 @@ class GuardedWorker(Worker):
             self._report = Report(
                 flat.checksum(), is_loaded or not self._has_stepped, has_state, samples, own is not None
             )
-            self._written = [buffer.clone() for buffer in flat.buffers]
+            # Delayed updates would never arrive if a script reloads its present state after every step.
+            is_stuck = (
+                self._report.checksum == self._checksum_at_restart
+                and replaced is not None
+                and not replaced.are_changed()
+            )
+            self._written = [] if is_stuck else [buffer.clone() for buffer in flat.buffers]
             if replaced is not None and not self._report.is_deliberate:
                 replaced.note_write()  # a write that comes in every step must not cause a drain in every step
         self.held.before_drain()
         self._deferred = DeferredChange(flat) if may_defer else None
         # The drain may apply gradients that are in flight, which belong to the state from before the load.
-        keeps_state = self.loaded is not None and self.algorithm.is_in_flight
+        keeps_state = bool(self._written) and self.loaded is not None and self.algorithm.is_in_flight
         state = (
             {key: copy.deepcopy(each) for key, each in self._optimizer.state.items()} if keeps_state else None
         )
@@ -413,6 +425,8 @@ class GuardedWorker(Worker):
                 restart_from_other_parameters(self.algorithm, reports, loaded, places)
             else:
                 restart(self.algorithm, reports, loaded)
+            if self.algorithm.replicas_are_identical:
+                self._checksum_at_restart = self.algorithm.parameters.checksum()
             if not all(reports) and steps_behind > 0:
                 # Otherwise this rank would stay behind, and take its last steps on its own data alone.
                 self._steps_to_skip = steps_behind
@@ -435,7 +449,7 @@ class GuardedWorker(Worker):
     # -- the consensus model ---------------------------------------------------------------------------------------
 
     @contextmanager
-    def consensus(self) -> Iterator[None]:
+    def consensus(self, *averages: object) -> Iterator[None]:
         """Replaces the worker's model with the consensus model. All ranks must enter it. A nested use does nothing.
 
         It also covers the other workers of the same model, which hold its remaining parameters.
@@ -445,10 +459,11 @@ class GuardedWorker(Worker):
         for each in workers:
             each._follow_optimizer(in_step=False)
         if workers:
-            self.coordinator.meet("consensus()", drains=[each.algorithm.number for each in workers])
+            with training_weights(each.algorithm for each in workers):
+                self.coordinator.meet("consensus()", drains=[each.algorithm.number for each in workers])
         with ExitStack() as stack:
             for each in workers:
-                stack.enter_context(visit(each))
+                stack.enter_context(visit(each, averages))
             yield
 
 

@@ -93,7 +93,7 @@ class PartKeeper:
         with keeping_own(
             algorithm.model, self.optimizer, is_rebuilt and is_own(part, algorithm.communicator)
         ):
-            automatic.resume(self.worker, chosen)
+            automatic.resume(self.worker, chosen, saved_state.places_of(part) or ())
         return part
 
 
