@@ -5,5 +5,6 @@
 - `automatic_choice` times the steps for `auto`, and applies its choice.
 - `host_worker` makes the ranks of a host one worker of the algorithm.
 - `guards` keeps a script and its algorithm from overwriting each other's changes to the model.
+- `model_state` finds the state outside the averaged parameters, and `resuming` supports the ways of loading a state.
 - `collectives` runs a script's own collective calls without disturbing the algorithm.
 """
