@@ -79,5 +79,6 @@ class BackwardHook:
             hook._at_end()
 
 
+@uncompiled
 def _at_end_of_this_pass() -> None:
     torch_private.at_end_of_backward_pass(BackwardHook._pass_has_ended)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping, Sequence
+from itertools import cycle
 from typing import Any
 
 import torch
@@ -39,7 +40,9 @@ def carry_over(
     """Gives a new algorithm the state of the one that it replaces. All ranks must call it."""
     # Without these counts, a warm-up would begin again.
     if counts := {key: state[key] for key in ("round", "num_averaged_steps") if key in state}:
-        algorithm.load_state_dict(copy.deepcopy(algorithm.state_dict()) | counts)
+        fresh = copy.deepcopy(algorithm.state_dict())
+        _take_rate_ratios(fresh, state)
+        algorithm.load_state_dict(fresh | counts)
     _take_residuals(algorithm, state, old)
     moved = _moved_common(algorithm, common, old)
     for name, own in algorithm.common_state().items():
@@ -78,6 +81,13 @@ def _moved_common(
             for before, now in pairs:
                 moved[name][now[1] : now[2]].copy_(common[name][before[1] : before[2]])
     return moved
+
+
+def _take_rate_ratios(fresh: dict[str, Any], state: Mapping[str, Any]) -> None:
+    """Keeps the unit of each group's SlowMo momentum. New groups come last, and a single group stores no ratio."""
+    for ratios, before in zip(fresh.get("rate_ratios", ()), cycle(state.get("rate_ratios", [[1.0]]))):
+        if len(before) <= len(ratios):
+            ratios[: len(before)] = before
 
 
 def _take_residuals(algorithm: Algorithm, state: Mapping[str, Any], old: Places) -> None:

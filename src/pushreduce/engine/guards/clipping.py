@@ -19,7 +19,6 @@ from pushreduce import patches, torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
-from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.uncompiled import uncompiled
 
 _TOLERANCE = 0.01
@@ -49,14 +48,10 @@ class _Request:
             or self._take_sample() != self._sample
         )
 
-    def refuse_other_norm(self) -> None:
-        """Raises UsageError if clipping now would not do what the call would have done."""
+    def has_other_norm(self) -> bool:
+        """Returns whether the script has scaled or masked the gradients since. It waits for a GPU."""
         before, now = float(self._norm), float(torch.nn.utils.get_total_norm(_gradients_of(self._parameters)))
-        if now > 0 and abs(now - before) > _TOLERANCE * before and max(before, now) > self.limit:
-            raise UsageError(
-                "the gradients were changed after clip_grad_norm_, which this algorithm applies only to their mean in "
-                "step(): scale, unscale or mask them before you clip"
-            )
+        return now > 0 and abs(now - before) > _TOLERANCE * before
 
     def _take_sample(self) -> bytes:
         """Returns a few elements on a CPU, because a write through `.data` changes no version."""
@@ -74,7 +69,7 @@ class DeferredClipping:
         self._local = rank_local_tensors(algorithm.model)
         self.request: _Request | None = None
         """The call that the next step carries out."""
-        self._has_compared = False
+        self._num_suspected, self._has_warned = 0, False
         patches.install("torch.nn.utils:clip_grad_norm_", _clip_later)
         _in_use.add(self)
 
@@ -82,14 +77,26 @@ class DeferredClipping:
         request, self.request = self.request, None
         limits = [] if self._own_limit is None else [self._own_limit]
         if request is not None:
-            if not self._has_compared or request.is_outdated():
-                self._has_compared = True
-                request.refuse_other_norm()
+            self._warn_if_changed(request)
             limits.append(request.limit)
         self._algorithm.updater.max_grad_norm = min(limits, default=None)
 
     def close(self) -> None:
         _in_use.discard(self)
+
+    def _warn_if_changed(self, request: _Request) -> None:
+        """Each rank sees only its own norm, so an error could stop some ranks while the others wait for them."""
+        if self._has_warned or (self._num_suspected > 0 and not request.is_outdated()):
+            return
+        self._num_suspected += 1
+        # A harmless edit may come in every step, so the comparisons get rarer.
+        if self._num_suspected.bit_count() == 1 and request.has_other_norm():
+            self._has_warned = True
+            warnings.warn(
+                "the gradients were changed after clip_grad_norm_, but this algorithm clips their mean only in step(), "
+                "so unlike under DDP the limit applies to the changed ones: scale or mask them before you clip",
+                stacklevel=1,
+            )
 
     def _covers(self, with_gradients: set[torch.Tensor]) -> bool:
         # The optimizer may have parameters that the algorithm takes on only in the coming step.

@@ -23,7 +23,12 @@ from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.engine.collectives.coordinator import without_autograd
 from pushreduce.engine.model_state.extra_state import share_extra_state
 from pushreduce.engine.model_state.schedule_free import modes_of, set_modes, training_weights
-from pushreduce.engine.model_state.weight_averages import averages_of_caller, find_averages
+from pushreduce.engine.model_state.weight_averages import (
+    averages_of_caller,
+    find_averages,
+    is_unknown,
+    warn_of_unknown,
+)
 
 if TYPE_CHECKING:
     from pushreduce.engine.guards.worker import GuardedWorker
@@ -82,13 +87,16 @@ class _Visit:
             if each not in skipped and (is_like_ddp or name not in saved or not is_statistic(name, each))
         }
         holders = (
-            [] if is_like_ddp else [*averages, *averages_of_caller(), model, *parts_of(algorithm.optimizer)]
+            [] if is_like_ddp else [*averages, model, *parts_of(algorithm.optimizer), *averages_of_caller()]
         )
         merged, copied = find_averages(model, holders, skipped)
-        self._knows_averages |= bool(merged)
+        self._knows_averages |= not all(map(is_unknown, merged))
         # Beside identical replicas, frozen parameters differ only if they would under DDP, which saves rank 0's.
         (lent if algorithm.replicas_are_identical else merged).update(frozen)
         found = differing(communicator, merged | copied | lent, saved)
+        if not algorithm.replicas_are_identical:
+            warn_of_unknown(name for name in found if is_unknown(name) and name in merged)
+        found = {name: each for name, each in found.items() if not is_unknown(name)}
         merge(communicator, [found[name] for name in found if name in merged], algorithm.parameters.device)
         replaced = [found[name] for name in found if name in lent]
         for each in replaced:

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import re
 import sys
+import warnings
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from types import FrameType, ModuleType
+from collections.abc import Iterable, Iterator, Sequence
+from types import FrameType, ModuleType, SimpleNamespace
 from typing import Any
 
 import torch
@@ -25,14 +26,25 @@ _DEPTH = 2
 _NUM_COMPARED = 4096
 _MIN_COSINE = 0.5
 _AVERAGING_CLASS = re.compile(r"EMA|Ema(?![a-z])|SWA|Averaged|MovingAverage")
+_AVERAGING_NAME = re.compile(r"(^|[_.])(ema|swa|shadow|polyak|avg|averaged?)s?(_|\d|$)", re.IGNORECASE)
+_MAX_TENSORS = 100_000
+"""A longer list holds data, and would take long to search."""
 _Named = dict[str, torch.Tensor]
 
 
+class _Averages(SimpleNamespace):
+    """The caller's variables whose names say that they are averages."""
+
+
+class _Others(SimpleNamespace):
+    """Its other modules, lists and dictionaries. A copy of the weights among them is reported, but never changed."""
+
+
 def averages_of_caller() -> list[object]:
-    """Returns the averaging objects among the variables of the code that enters `consensus()`, and of its `self`.
+    """Returns the possible averages among the variables of the code that enters `consensus()`, and of its `self`.
 
     Libraries swap them in through `.data`, which leaves no trace, so a script that failed to pass one would get no
-    warning. They are known by their class names, because a plain copy of the model may be meant to stay as it is.
+    warning. They are known by their own or their class's name, because another copy may be meant to stay as it is.
     """
     frame: FrameType = sys._getframe(1)
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in (
@@ -42,8 +54,34 @@ def averages_of_caller() -> list[object]:
     ):
         frame = frame.f_back
     variables = {**frame.f_globals, **frame.f_locals}
-    values = [*variables.values(), *getattr(variables.get("self"), "__dict__", {}).values()]
-    return [each for each in values if _AVERAGING_CLASS.search(type(each).__name__)]
+    variables |= {
+        f"self.{name}": each for name, each in getattr(variables.get("self"), "__dict__", {}).items()
+    }
+    objects, averages, others = [], _Averages(), _Others()
+    for name, each in sorted(variables.items()):
+        if _AVERAGING_CLASS.search(type(each).__name__):
+            objects.append(each)
+        elif _AVERAGING_NAME.search(name):
+            vars(averages)[name] = each
+        elif issubclass(type(each), nn.Module | dict | list | tuple):
+            vars(others)[name] = each
+    return [*objects, averages, others]
+
+
+def is_unknown(name: str) -> bool:
+    """Returns whether a tensor from `find_averages` is part of a copy that may or may not be an average."""
+    return name.startswith(f"{_Others.__name__}#")
+
+
+def warn_of_unknown(names: Iterable[str]) -> None:
+    """Names the variables that hold these tensors, which are unknown and differ between ranks."""
+    paths = [name.split(".")[1:] for name in names]
+    for variable in sorted({".".join(path[: 1 + (path[0] == "self")]) for path in paths}):
+        warnings.warn(
+            f"'{variable}' holds a copy of the weights that differs between ranks: if you evaluate or save it, call "
+            f"consensus({variable}), which replaces it by its mean",
+            stacklevel=1,
+        )
 
 
 def find_averages(
@@ -99,7 +137,9 @@ def _collections(value: Any, path: str, depth: int) -> Iterator[tuple[str, nn.Mo
         yield path, value
     if isinstance(value, dict | list | tuple):
         items = value.values() if isinstance(value, dict) else value
-        if items and all(isinstance(each, torch.Tensor) and is_plain(each) for each in items):
+        if 0 < len(items) <= _MAX_TENSORS and all(
+            isinstance(each, torch.Tensor) and is_plain(each) for each in items
+        ):
             names = value if all(isinstance(each, str) for each in value) else map(str, range(len(value)))
             yield path, dict(zip(names, items, strict=True))
     elif depth > 0 and not isinstance(value, type | ModuleType):

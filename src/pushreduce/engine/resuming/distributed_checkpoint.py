@@ -7,6 +7,7 @@ script imports that package.
 
 from __future__ import annotations
 
+import re
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import wait
@@ -19,6 +20,7 @@ from torch.distributed.checkpoint import DefaultSavePlanner
 from torch.optim import Optimizer
 
 from pushreduce import patches, torch_private
+from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.engine.collectives.process_group import ProcessGroupOverMPI
 from pushreduce.engine.guards.restart import SIZES_KEY
@@ -142,6 +144,24 @@ def _save_and_wait(original: Callable[..., Any], *arguments: Any, **keywords: An
 def _plan_saving(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> None:
     _prefer_rank_0(self)
     original(self, *arguments, **keywords)
+    if not self.is_coordinator:  # A rank that writes a checkpoint of its own coordinates it.
+        _warn_of_rank_local([str(key) for key, each in self.state_dict.items() if type(each) is torch.Tensor])
+
+
+def _warn_of_rank_local(keys: list[str]) -> None:
+    """Reports a rank-local tensor whose key lacks the rank's number, since torch stores each key only once."""
+    for keeper in list(plain_optimizer.keepers):
+        model, rank = unwrapped(keeper.worker.algorithm.model), keeper.worker.algorithm.communicator.rank
+        local, named = rank_local_tensors(model), [*model.named_parameters(), *model.named_buffers()]
+        for name in (name for name, each in named if each in local):
+            prefixes = (key.removesuffix(name) for key in keys if f".{key}".endswith(f".{name}"))
+            if any(rank not in map(int, re.findall(r"\d+", each)) for each in prefixes):
+                warnings.warn(
+                    f"'{name}' is rank-local, but torch.distributed.checkpoint keeps only one rank's value of each "
+                    'key: save such tensors and their optimizer state under a key such as f"rank{rank}"',
+                    stacklevel=1,
+                )
+                return
 
 
 def _prefer_rank_0(planner: Any) -> None:
@@ -187,6 +207,19 @@ def _make_room(target: Any, stored: _Stored) -> None:
             target[key]["own"] = own
     if keys and target.get("state") == {}:
         target["state"] = _empty(_below(stored, "state"))
+    elif keys and isinstance(target.get("state"), dict):
+        _warn_of_unread(target, _below(stored, "state"))
+
+
+def _warn_of_unread(target: dict[str, Any], stored: _Stored) -> None:
+    """Torch creates, and therefore reads, no state for a parameter of the optimizer that is still frozen."""
+    in_groups = {str(each) for group in target.get("param_groups", ()) for each in group["params"]}
+    if unread := (in_groups - set(map(str, target["state"]))) & {str(path[0]) for path in stored if path}:
+        warnings.warn(
+            f"torch.distributed.checkpoint does not read the optimizer's saved state for parameter {min(unread)}, "
+            "which has none here: if it is to be trained, unfreeze it before you call get_state_dict()",
+            stacklevel=1,
+        )
 
 
 def _children(value: Any) -> list[tuple[str | int, Any]]:
