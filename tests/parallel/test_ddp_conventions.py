@@ -142,7 +142,7 @@ def test_a_rank_does_not_wait_forever_for_one_that_has_removed_a_nan_unnoticed()
 
 @with_settings(["compressed", "sgd-0", "powersgd"])
 @pytest.mark.parametrize("through_data", [False, True])
-def test_scaling_after_a_deferred_clip_is_refused_if_it_matters(settings, through_data):
+def test_scaling_after_a_deferred_clip_is_reported(settings, through_data):
     def body(communicator):
         optimizer = wrap(communicator, model := network(), **settings)
 
@@ -153,12 +153,11 @@ def test_scaling_after_a_deferred_clip_is_refused_if_it_matters(settings, throug
                 (each.grad.data if through_data else each.grad).div_(4)
             optimizer.step()
 
-        step(1e6)
-        with pytest.raises(ValueError, match="before you clip"):
-            step(0.1)
+        step(0.1)
         optimizer.finish()
 
-    SimulatedCluster(2).run(body)
+    with pytest.warns(UserWarning, match="before you clip"):
+        SimulatedCluster(2).run(body)
 
 
 @pytest.mark.parametrize("name", ["compressed", "sgd-0"])
