@@ -63,7 +63,7 @@ def register_exit_handler() -> None:
 
 def _shut_down_after_success() -> None:
     """After a failure, multiprocessing has yet to print the traceback, which must not wait for the other ranks."""
-    error = sys.exception()
+    error = sys.exc_info()[1]
     if error is None or (isinstance(error, SystemExit) and not error.code):
         _shut_down_at_exit()
 
