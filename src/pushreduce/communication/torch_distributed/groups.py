@@ -37,12 +37,12 @@ class Groups:
             store = store.underlying_store
         self._is_tcp = isinstance(store, dist.TCPStore)
         if isinstance(store, dist.TCPStore):
-            keepalive.for_port(store.port)
+            keepalive.for_server(store.host, store.port)
 
     def gloo(self, name: str, members: Sequence[int]) -> Any:
         """Returns a new gloo group of `members`. Its name must not have been used before."""
         store = dist.PrefixStore(name, self._store)
-        with keepalive.for_new_sockets():
+        with keepalive.for_new_sockets(opens_listener=True):
             options = torch_private.gloo_options(self._address, timedelta(seconds=_SECONDS_TO_CONNECT))
             group = dist.ProcessGroupGloo(store, members.index(self._rank), len(members), options)
         torch_private.set_timeout(group, FOREVER)
@@ -59,5 +59,8 @@ class Groups:
             )
             return dist.ProcessGroupNCCL(store, rank, size, torch_private.nccl_options(FOREVER))
 
-        with keepalive.for_new_sockets():
-            return nccl_probe.Probe(dist.PrefixStore(name, self._store), rank, size, device).open(create)
+        probe = nccl_probe.Probe(dist.PrefixStore(name, self._store), rank, size, device)
+        own = keepalive.own_addresses()
+        of_all = " ".join(probe.allgather("addresses", " ".join(own))).split()
+        with keepalive.for_new_sockets(peers=set(of_all) - own):
+            return probe.open(create)

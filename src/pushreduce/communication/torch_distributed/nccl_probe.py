@@ -53,8 +53,8 @@ class Probe:
         return self._groups[0]
 
     def _find_mismatch(self) -> str:
-        versions = self._allgather("version", nccl.version())
-        gpus = self._allgather("gpu", str(torch.cuda.get_device_properties(self._device).uuid))
+        versions = self.allgather("version", nccl.version())
+        gpus = self.allgather("gpu", str(torch.cuda.get_device_properties(self._device).uuid))
         if not all(versions):
             return f"torch has no NCCL on rank {versions.index('')}: install a build that has it"
         if len(set(gpus)) < len(gpus):
@@ -85,7 +85,7 @@ class Probe:
         if own := outcome[0] if outcome else f"did not answer within {_SECONDS_TO_ANSWER:g} s":
             # Only the first problem is kept, because it causes the others.
             self._store.compare_set("problem", "", f"NCCL {own} on rank {self._rank}: {_REMEDY}")
-        return self._store.get("problem").decode() if any(self._allgather(name, own)) else ""
+        return self._store.get("problem").decode() if any(self.allgather(name, own)) else ""
 
     def _gives_right_results(self, group: Any) -> bool:
         are_right = []
@@ -112,7 +112,8 @@ class Probe:
             thread.start()
             thread.join(_SECONDS_TO_ABORT)
 
-    def _allgather(self, name: str, value: str) -> list[str]:
+    def allgather(self, name: str, value: str) -> list[str]:
+        """Returns each rank's value. A name can be used only once."""
         keys = [f"gathered/{name}/{rank}" for rank in range(self._size)]
         self._store.set(keys[self._rank], value)
         while not self._store.check(keys):  # A blocking call would keep other threads from the store.

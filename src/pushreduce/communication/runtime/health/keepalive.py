@@ -6,10 +6,12 @@ listening socket passes its options on to the connections that it accepts later,
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import chain
 
 _IDLE_SECONDS = 30
 _NUM_PROBES = 127
@@ -17,16 +19,69 @@ _NUM_PROBES = 127
 
 
 @contextmanager
-def for_new_sockets() -> Iterator[None]:
-    """Enables keepalive on the sockets that the process opens during the block."""
+def for_new_sockets(*, opens_listener: bool = False, peers: Collection[str] = ()) -> Iterator[None]:
+    """Enables keepalive on the listeners that a library opens during the block, and on what they have accepted.
+
+    The script's threads may open sockets meanwhile, so other connections and Python's own sockets are left alone.
+
+    Args:
+        opens_listener: whether the library always does. If only one is found, that saves the search for its owner.
+        peers: addresses to which new connections count as well, for a library that closes its listeners.
+    """
     before = _open_sockets()
     yield
-    _enable(descriptor for name, descriptor in _open_sockets().items() if name not in before)
+    new = _ends(descriptor for name, descriptor in _open_sockets().items() if name not in before)
+    if peers or sum(peer is None for _, peer in new.values()) > opens_listener:
+        for descriptor in _held_by_python():
+            new.pop(descriptor, None)
+    ports = {port for port, peer in new.values() if peer is None}
+    _enable(each for each, (port, peer) in new.items() if port in ports or (peer and peer[0] in peers))
 
 
-def for_port(port: int) -> None:
-    """Enables keepalive on the process's sockets that have this port at either end."""
-    _enable(_open_sockets().values(), port)
+def for_server(host: str, port: int) -> None:
+    """Enables keepalive on the process's connections to a server, and on the server's sockets if they are here."""
+    addresses: set[str] = set()
+    with suppress(OSError):
+        addresses = {_plain(str(each[4][0])) for each in socket.getaddrinfo(host, port)}
+    is_here = any(each.startswith("127.") for each in addresses) or bool(addresses & own_addresses())
+    _enable(
+        descriptor
+        for descriptor, (own_port, peer) in _ends(_open_sockets().values()).items()
+        if (is_here and own_port == port) or (peer and peer[0] in addresses and peer[1] == port)
+    )
+
+
+def own_addresses() -> set[str]:
+    """Returns the IP addresses of this host."""
+    import psutil
+
+    found = chain.from_iterable(psutil.net_if_addrs().values())
+    return {_plain(each.address) for each in found if each.family in (socket.AF_INET, socket.AF_INET6)}
+
+
+def _plain(address: str) -> str:
+    return address.removeprefix("::ffff:").partition("%")[0]
+
+
+def _held_by_python() -> list[int]:
+    # An object refers to its class. The search takes time in proportion to the number of all objects.
+    found = gc.get_referrers(socket.socket, *socket.socket.__subclasses__())
+    return [
+        each.fileno()
+        for each in found
+        if issubclass(type(each), socket.socket) and type(each) is not _Borrowed
+    ]
+
+
+def _ends(descriptors: Iterable[int]) -> dict[int, tuple[int, tuple[str, int] | None]]:
+    """Returns each TCP socket's own port, and its peer's address and port. A listener has no peer."""
+    found = {}
+    for descriptor in descriptors:
+        with suppress(OSError), _borrowed(descriptor) as each:  # It may be closed, or not yet connected.
+            each.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)  # This fails for other protocols.
+            peer = None if each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) else each.getpeername()
+            found[descriptor] = each.getsockname()[1], (_plain(peer[0]), peer[1]) if peer else None
+    return found
 
 
 def _open_sockets() -> dict[str, int]:
@@ -39,23 +94,25 @@ def _open_sockets() -> dict[str, int]:
     return found
 
 
-def _enable(descriptors: Iterable[int], port: int | None = None) -> None:
+def _enable(descriptors: Iterable[int]) -> None:
     for descriptor in descriptors:
-        with suppress(OSError), _borrowed(descriptor) as each:  # It may have been closed, or not use TCP.
+        with suppress(OSError), _borrowed(descriptor) as each:  # It may have been closed.
             is_frequent = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) <= _IDLE_SECONDS
-            if is_frequent and each.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
-                continue
-            if port is None or port == each.getsockname()[1] or port == each.getpeername()[1]:
+            if not (is_frequent and each.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)):
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _IDLE_SECONDS)
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _IDLE_SECONDS)
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _NUM_PROBES)
                 each.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
+class _Borrowed(socket.socket):
+    """A socket that is only being examined, so Python is not its owner."""
+
+
 @contextmanager
 def _borrowed(descriptor: int) -> Iterator[socket.socket]:
     # With this type, Python leaves the socket's blocking mode alone even after `socket.setdefaulttimeout`.
-    borrowed = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+    borrowed = _Borrowed(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
     try:
         yield borrowed
     finally:
