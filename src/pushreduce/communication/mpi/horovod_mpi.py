@@ -283,9 +283,9 @@ class HorovodHandle:
 
 
 def _conflict_with_script() -> str:
-    # Only a group of all ranks is known to all, and they must come to the same result without a message.
+    # The ranks must come to the same result without a message, so a group that only some know of cannot count.
     sizes = nccl.sizes_of_scripts_groups()
-    return nccl.USED_BY_SCRIPT if sizes and hvd.size() in sizes else ""
+    return nccl.USED_BY_SCRIPT if nccl.is_left_to_script or (sizes and hvd.size() in sizes) else ""
 
 
 def _as_steps(start: Callable[..., int], source: torch.Tensor, result: torch.Tensor) -> Steps:

@@ -62,7 +62,8 @@ class Scheduler:
             num_bytes *= compressed.size  # A batch holds every rank's message at once.
         form = f"{operation.kind} of {sent}"
         form += " on a GPU" if operation.is_on_gpu else ""
-        if operation.is_on_gpu and not compressed and self._may_use_nccl and nccl.sizes_of_scripts_groups():
+        would_use_nccl = operation.is_on_gpu and not compressed and self._may_use_nccl
+        if would_use_nccl and (nccl.is_left_to_script or nccl.sizes_of_scripts_groups()):
             self._ranks.isend(["script has NCCL"], 0)
         self._posted[operation.name] = operation
         self._ranks.isend(["posted", operation.name, form, source.numel(), num_bytes, operation.is_on_gpu], 0)

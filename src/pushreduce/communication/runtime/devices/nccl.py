@@ -20,6 +20,9 @@ USED_BY_SCRIPT = (
     'pushreduce.init() provides, or give yours the backend "gloo"'
 )
 
+is_left_to_script = False
+"""Whether any rank's script has made an NCCL group. All ranks set it together, while no average is in flight."""
+
 _INTERFACES = Path("/sys/class/net")
 _TUNNEL_TYPES = {512, 768, 769, 776, 778, 65534}
 """Linux's hardware types for PPP, three kinds of IP in IP, GRE, and none, which WireGuard and TUN devices have."""
@@ -50,8 +53,11 @@ def sizes_of_scripts_groups() -> list[int]:
     Two groups can deadlock unless all ranks launch their operations in the same order. Ours start in the background,
     and many of the script's cannot be intercepted, such as those of a DDP wrapper. So only one side may use NCCL.
     """
+    # Torch lists a group under the backend that was asked for, even if our default group has made one of its own kind.
     return [
-        group.size() for group, backends in torch_private.backends_by_group().items() if "nccl" in backends
+        group.size()
+        for group, backends in torch_private.backends_by_group().items()
+        if "nccl" in backends and group.name() != "pushreduce"
     ]
 
 
