@@ -29,6 +29,7 @@ TARGETS = (
     "torch.distributed.checkpoint.default_planner:DefaultLoadPlanner.set_up_planner",
     "torch.distributed:init_process_group",
     "torch.distributed:new_group",
+    "torch.distributed.distributed_c10d:_new_process_group_helper",
     *(f"torch.distributed:{name}" for name in COLLECTIVES),
     "accelerate.accelerator:Accelerator.prepare",
     "accelerate.accelerator:Accelerator.prepare_optimizer",

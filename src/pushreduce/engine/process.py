@@ -11,7 +11,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime import connection, launch
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.engine import trainers
-from pushreduce.engine.collectives import tensors
+from pushreduce.engine.collectives import nccl_handover, tensors
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards import ddp
 from pushreduce.engine.uncompiled import uncompiled
@@ -61,6 +61,7 @@ def init(
             )
         shutdown.install_exception_hook(usage_errors_in_one_line=True)
         coordinator = coordinator_of(_communicator)
+        nccl_handover.watch_groups(coordinator)
         if process_group and torch.distributed.is_available():
             from pushreduce.engine.collectives.process_group import start
 

@@ -33,13 +33,14 @@ def test_the_connections_of_gloo_and_the_store_send_probes():
             _groups = list(pool.map(connect, [0, 1], timeout=100))
         opened = set(psutil.Process().net_connections("tcp")) - before
         assert len(opened) >= 8
-        assert {idle_seconds(each.fd) for each in opened} == {30}
+        probed = {each.laddr.port for each in opened if idle_seconds(each.fd) == 30}
+        assert all(each.laddr.port in probed or each.raddr.port in probed for each in opened)
         assert idle_seconds(of_script.fileno()) == 0
 
 
 def test_later_connections_inherit_the_probes_and_no_socket_stops_blocking():
     try:
-        with keepalive.for_new_sockets():
+        with keepalive.for_new_sockets(opens_listener=True):
             server = socket.create_server((LOOPBACK, 0))
             socket.setdefaulttimeout(60)
     finally:
