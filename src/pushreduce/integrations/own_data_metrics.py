@@ -41,7 +41,13 @@ class OwnDataMetrics:
         assert self._rendezvous is not None
         self._dataset, self._is_training = self._trainer.eval_dataset, False
         ranks = self._rendezvous.communicator
-        marks = ranks.allgather(None if self._dataset is None else _mark_of(self._dataset, ranks.rank))
+        first, second = (
+            _mark_of(self._dataset),
+            _mark_of(self._dataset),
+        )  # Examples may be augmented at random.
+        marks = ranks.allgather(first if first == second else None)
+        if None in marks:  # One rank may evaluate alone, so none can wait for the others. They warn instead.
+            self._dataset = None
         self._is_split = None not in marks and len(set(marks)) > 1
 
     def combine(self, metrics: dict[str, Any]) -> None:
@@ -93,12 +99,13 @@ def warn_of_own_share(rank: int) -> None:
         )
 
 
-def _mark_of(dataset: Any, rank: int) -> int:
-    """Returns a checksum of a few examples. Reading a stream could use it up, so it counts as this rank's own."""
+def _mark_of(dataset: Any) -> int | None:
+    """Returns a checksum of a few examples, or None for a stream, which reading could use up."""
     if isinstance(dataset, dict):
-        return hash(tuple(_mark_of(each, rank) for each in dataset.values()))
+        marks = tuple(map(_mark_of, dataset.values()))
+        return None if None in marks else hash(marks)
     if isinstance(dataset, torch.utils.data.IterableDataset) or not hasattr(dataset, "__len__"):
-        return rank
+        return None
     examples = [dataset[index] for index in range(0, len(dataset), len(dataset) // 4 + 1)]
     leaves = torch_private.tree_leaves(
         [dict(each) if isinstance(each, Mapping) else each for each in examples]

@@ -19,7 +19,8 @@ def digest_of(tensor: torch.Tensor) -> bytes:
     """Returns a hash of the bits of a dense tensor's elements, in row-major order. It waits for the tensor's device."""
     digest = hashlib.sha256()
     for piece in tensor.detach().contiguous().view(-1).view(torch.uint8).split(_HASHED_BYTES):
-        digest.update(piece.cpu().numpy().data)
+        # Memory that NumPy has seen can never be resized, which the observers of quantisation do to their buffers.
+        digest.update(piece.to("cpu", copy=True).numpy().data)
     return digest.digest()[:16]
 
 

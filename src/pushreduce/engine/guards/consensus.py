@@ -99,6 +99,16 @@ class _Visit:
         found = {name: each for name, each in found.items() if not is_unknown(name)}
         merge(communicator, [found[name] for name in found if name in merged], algorithm.parameters.device)
         replaced = [found[name] for name in found if name in lent]
+        if masks := [
+            name
+            for name in found
+            if "mask" in name and name in saved and not algorithm.replicas_are_identical
+        ]:
+            warnings.warn(
+                f"the ranks train with different values of {masks[0]}, and the consensus model has those of rank 0: "
+                "compute masks inside consensus(), where all ranks have the same weights",
+                stacklevel=1,
+            )
         for each in replaced:
             self._own_model.callback(each.data.copy_, each.clone())
         broadcast_tensors(

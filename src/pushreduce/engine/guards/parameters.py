@@ -26,6 +26,7 @@ _SHARDING = {
 }
 
 _MIN_PER_PARAMETER, _MIN_IN_ALL = 8, 512
+_MAX_ROWS = 1 << 18
 
 
 def refuse_sharded(model: nn.Module, *optimizers: torch.optim.Optimizer) -> None:
@@ -83,3 +84,26 @@ class ParameterSample:
         """Returns a copy of the current values, of shape [parameters, elements], on the parameters' device."""
         pairs = zip(self._flat.buffers, self._indices, strict=True)
         return torch.cat([buffer[index].to(self._flat.payload_dtype) for buffer, index in pairs])
+
+
+class RowSample:
+    """One element of each row of the matrices, along a diagonal, so that it shows a write to a single row."""
+
+    def __init__(self, flat: FlatParameters) -> None:
+        self._flat, self._indices = flat, []
+        for buffer in flat.buffers:
+            parts, first = [torch.zeros(min(len(buffer), 1), dtype=torch.int64, device="cpu")], 0
+            for each in (each for each in flat.parameters if each.dtype == buffer.dtype):
+                if each.dim() > 1 and each.numel() > 0:
+                    width = each.numel() // len(each)
+                    rows = torch.arange(0, len(each), len(each) // _MAX_ROWS + 1, device="cpu")
+                    parts.append(first + rows * width + rows % width)
+                first += each.numel()
+            self._indices.append(torch.cat(parts).to(flat.device))
+
+    def take(self) -> torch.Tensor:
+        """Returns a copy of the current values, as a vector on the parameters' device."""
+        pairs = zip(self._flat.buffers, self._indices, strict=True)
+        return torch.cat(
+            [buffer.index_select(0, index).to(self._flat.payload_dtype) for buffer, index in pairs]
+        )

@@ -19,19 +19,26 @@ from torch import nn
 from pushreduce import patches, torch_private
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.host_copy import HostCopy
-from pushreduce.engine.guards.parameters import ParameterSample
+from pushreduce.engine.guards.parameters import ParameterSample, RowSample
 
 _TIMES_THE_USUAL = 4.0
 """A change counts as a replacement above this multiple of the usual one. A clamp undoes at most one step."""
 _MEMORY = 0.9
+_WEIGHT_OF_ROW = 8.0
+"""This multiple of a step's largest change in any row is about the distance by which it moves the other sample."""
 _in_use: WeakSet[ReplacedWeights] = WeakSet()
 
 
 class ReplacedWeights:
-    """Compares a sample of the parameters with the values that the algorithm last wrote."""
+    """Compares a sample of the parameters with the values that the algorithm last wrote.
 
-    def __init__(self, flat: FlatParameters) -> None:
+    Args:
+        watches_rows: Whether replacing a single row counts too. An outer optimizer would multiply such a write.
+    """
+
+    def __init__(self, flat: FlatParameters, *, watches_rows: bool = False) -> None:
         self._parameters, self._sample = set(flat.parameters), ParameterSample(flat)
+        self._rows = RowSample(flat) if watches_rows else None
         self._usual = 0.0
         """The largest recent movement by a step or by a write."""
         self.has_seen_write = False
@@ -73,13 +80,18 @@ class ReplacedWeights:
     def accept(self) -> None:
         """Takes the present values as the reference."""
         self._left = self._sample.take()
+        if self._rows is not None:
+            self._left_rows = self._rows.take()
         self._has_loaded = self._load_has_changed_them = False
 
     def _distance(self) -> float:
         return float(self._distance_on_device())
 
     def _distance_on_device(self) -> torch.Tensor:
-        return torch.dist(self._sample.take(), self._left)
+        distance = torch.dist(self._sample.take(), self._left)
+        if self._rows is None:
+            return distance
+        return distance.maximum(_WEIGHT_OF_ROW * self._rows.take().sub_(self._left_rows).abs_().max())
 
     def _note_load(self, module: nn.Module) -> None:
         if not self._parameters.isdisjoint(module.parameters()):
@@ -95,12 +107,12 @@ class ReplacedDeviceWeights(ReplacedWeights):
     it was a replacement, all later steps read the distance at once, because the script may repeat it.
     """
 
-    def __init__(self, flat: FlatParameters) -> None:
+    def __init__(self, flat: FlatParameters, *, watches_rows: bool = False) -> None:
         self._write: torch.Tensor | None = None
         self._last_step: HostCopy | None = None
         self._always_checks = self._follows_step = self._is_replaced = False
         self._versions: list[int] = []
-        super().__init__(flat)
+        super().__init__(flat, watches_rows=watches_rows)
 
     def can_skip_check(self) -> bool:
         self._read_last_step()
@@ -152,9 +164,11 @@ class ReplacedDeviceWeights(ReplacedWeights):
         self._count_step(step)
 
 
-def replaced_weights_of(flat: FlatParameters) -> ReplacedWeights:
+def replaced_weights_of(flat: FlatParameters, *, watches_rows: bool = False) -> ReplacedWeights:
     """Returns the check that suits the parameters' device."""
-    return (ReplacedDeviceWeights if flat.device.type == "cuda" else ReplacedWeights)(flat)
+    return (ReplacedDeviceWeights if flat.device.type == "cuda" else ReplacedWeights)(
+        flat, watches_rows=watches_rows
+    )
 
 
 def _load_and_report(original: Callable[..., Any], self: nn.Module, *arguments: Any, **keywords: Any) -> Any:

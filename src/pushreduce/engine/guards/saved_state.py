@@ -69,6 +69,8 @@ def load(worker: GuardedWorker, algorithm_name: str, part: dict[str, Any] | None
         own = migrate_algorithm_state(own)
         own = torch_private.tree_map_only(torch.Tensor, lambda each: each.to("cpu", copy=True), own)
     common = {name: each.clone() for name, each in part.get("common", {}).items()}
+    if part["samples"] == 0:  # Torch's own state is empty then, so a script has no reason to copy it.
+        common = {name: each.zero_() for name, each in common.items()}
     worker.loaded_places = places_of(part)
     worker.loaded = LoadedState(part["samples"], own, common)
     if not algorithm.is_in_flight:

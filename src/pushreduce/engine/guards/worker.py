@@ -148,7 +148,10 @@ class GuardedWorker(Worker):
         self.coordinator.members[algorithm.number] = self
         flat, is_alone = algorithm.parameters, communicator.size == 1
         self.early_average = algorithm if isinstance(algorithm, EarlyAverage) else None
-        self._replaced = replaced_weights_of(flat) if self.early_average is None else None
+        has_outer_step = getattr(getattr(algorithm, "settings", None), "outer", "none") != "none"
+        self._replaced = (
+            replaced_weights_of(flat, watches_rows=has_outer_step) if self.early_average is None else None
+        )
         self.held = HeldEntries(flat.parameters)
         self.drift = None
         self._clipping: DeferredClipping | None = None
