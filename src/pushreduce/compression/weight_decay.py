@@ -14,6 +14,8 @@ from __future__ import annotations
 import torch
 
 _NUM_FIRST_COLUMNS = 8
+_MAX_DECAY_PER_CHANGE = 2.0
+"""The largest |a c| / |change|. A row that has shrunk by more, such as a pruned one, says nothing about the others."""
 
 
 def remove_decay(change: torch.Tensor, weights: torch.Tensor, num_steps: int) -> torch.Tensor:
@@ -31,8 +33,10 @@ def remove_decay(change: torch.Tensor, weights: torch.Tensor, num_steps: int) ->
     ):
         return change.new_zeros(())
     factors = _factors(change, weights, tolerance)
-    factor = factors.amax().nan_to_num_(neginf=0.0)  # A row that has not changed at all takes precedence.
-    change.addcmul_(weights, factor, value=-1).masked_fill_(factors >= factor - tolerance, 0.0)
+    limit = change.norm().div_(weights.norm()).mul_(-_MAX_DECAY_PER_CHANGE)
+    # Rows that a script resets decay less than the others. But a row that has not changed at all takes precedence.
+    factor = torch.where(factors >= limit, factors, 0.0).amin().mul_(factors.amax() < 0)
+    change.addcmul_(weights, factor, value=-1).masked_fill_(factors.sub_(factor).abs_() <= tolerance, 0.0)
     return factor
 
 

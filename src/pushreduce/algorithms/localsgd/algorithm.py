@@ -31,6 +31,7 @@ outer step may cover fewer than H local steps.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from itertools import compress
 from typing import Any
 
@@ -49,11 +50,10 @@ from pushreduce.algorithms.localsgd.group_rates import GroupRates
 from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.compression.compressors import load_states
-from pushreduce.compression.differences import undo_rounding
 
 _NUM_COMPARED = 509
+_PIECE_ELEMENTS = 1 << 22
 _MAX_REPLICA_DISTANCE = 2.0**-10
 """The relative distance from which the workers' copies of y are made equal again. Rounding to bfloat16 does more."""
 
@@ -107,6 +107,8 @@ class LocalSGD(WeightAveraging):
                 f"--outer {settings.outer} keeps a residual per parameter, so it needs whole ones in each fragment: "
                 f"give at most --num-fragments {len(self.parameters.parameters)}"
             )
+        # A mean of more than two equal weights is rounded, but a mean of zeros is not.
+        self._sends_changes = settings.outer != "none" and not self._is_compressed and communicator.size > 2
         self._isotropic = self._find_isotropic()
         # Whether a local step has followed each fragment's last message.
         self._has_progress = dict.fromkeys(self._fragments, False)
@@ -185,6 +187,8 @@ class LocalSGD(WeightAveraging):
 
     def _take_snapshot(self, fragment: Fragment) -> None:
         super()._take_snapshot(fragment)
+        if self._sends_changes:
+            fragment.sent.sub_(self._outer_weights[fragment.first :][: fragment.num_elements])
         if self._keeps_residual and fragment.compressed is not None:
             # Without this, the rounds of `finish()` would use up the residual.
             fragment.compressed.abstains = not self._has_progress[fragment]
@@ -223,8 +227,9 @@ class LocalSGD(WeightAveraging):
 
     def _apply_mean(self, fragment: Fragment) -> None:
         first, mean = fragment.first, fragment.mean
-        if self.settings.outer != "none" and not self._is_compressed:
-            undo_rounding(mean, self._outer_weights[first:][: len(mean)], self.communicator.size)
+        if self._sends_changes:
+            for each in (mean, fragment.sent) if self._keeps_sent else (mean,):
+                each.add_(self._outer_weights[first:][: len(mean)])
         if fragment in self._group_rates:
             self._mean_rates = self._group_rates[fragment].receive() or self._mean_rates
         if self._have_moved(fragment):  # Otherwise momentum alone would move the mean at every finish().
@@ -381,17 +386,28 @@ class LocalSGD(WeightAveraging):
         flat, communicator = self.parameters, self.communicator
         if len(set(communicator.allgather(flat.checksum()))) == 1:
             return True
-        parts = self._outer_weights.split([len(buffer) for buffer in flat.buffers])
-        pieces = (pair for both in zip(flat.buffers, parts, strict=True) for pair in in_cpu_pieces(*both))
-        if not all(communicator.allgather(all(torch.equal(x, y.to(x.dtype)) for x, y in pieces))):
+        # Entries that a script has written, such as pruned weights, are not at y. All workers must agree on them.
+        written = [
+            _sum_of_bits(x.masked_fill(x == y, torch.inf)) for x, y in self._weights_and_outer_weights()
+        ]
+        if len(set(communicator.allgather(hash(tuple(torch.stack(written).tolist()))))) > 1:
             return False
         sample = self._outer_weights[:: flat.num_elements // _NUM_COMPARED + 1].cpu().double()
         mean = communicator.average(sample.clone(), self._name("replicas.sample"))
         if any(communicator.allgather(bool(sample.dist(mean) > _MAX_REPLICA_DISTANCE * mean.norm()))):
+            are_at_y = [x == y for x, y in self._weights_and_outer_weights()]
             communicator.broadcast(self._outer_weights, self._name("replicas"))
-            flat.copy_from(self._outer_weights)
+            for is_at_y, (x, y) in zip(are_at_y, self._weights_and_outer_weights(), strict=True):
+                torch.where(is_at_y, y, x, out=x)
             self._predict_outer_weights()
         return True
+
+    def _weights_and_outer_weights(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        """Yields matching pieces of x and y, both in the dtype of x."""
+        buffers = self.parameters.buffers
+        for buffer, outer in zip(buffers, self._outer_weights.split(list(map(len, buffers))), strict=True):
+            for x, y in zip(buffer.split(_PIECE_ELEMENTS), outer.split(_PIECE_ELEMENTS), strict=True):
+                yield x, y.to(x.dtype)
 
     def _state(self) -> dict[str, Any]:
         outer = {"outer_weights": self._outer_weights, "outer_momentum": self._outer_momentum}
@@ -438,3 +454,7 @@ class LocalSGD(WeightAveraging):
         self._outer_momentum.zero_()
         if self._keeps_residual:
             load_states(self._compressors, {})
+
+
+def _sum_of_bits(values: torch.Tensor) -> torch.Tensor:
+    return values.view(torch.int16 if values.element_size() == 2 else torch.int32).sum()

@@ -62,17 +62,19 @@ class CompressedMean:
     def take_decay(self, changes: Vector, weights: Vector) -> Vector:
         """Subtracts each worker's decay of `weights` [d] from its `changes` [n, d], and returns the mean decay [d].
 
-        A matrix's factor is the largest by which a whole row has shrunk. Nothing remains of such a row's change.
+        A matrix's factor is that of the whole row that has shrunk most, or 0 if a row is unchanged. Nothing remains of
+        such a row's change. A row does not count if that decay would be more than twice the matrix's change.
         """
         decay = np.zeros_like(weights)
         for (own, rows), worker in product(map(self._places.__getitem__, self._decaying), changes):
             change, before = worker[own].reshape(rows, -1), weights[own].reshape(rows, -1)
             ratios = _ratio(change, before)
             is_even = before.all(axis=1) & (np.ptp(ratios, axis=1) < _ROUNDING) & (ratios[:, 0] < _ROUNDING)
+            is_even &= -ratios[:, 0] * np.linalg.norm(before) <= 2 * np.linalg.norm(change)
             if is_even.any():
-                factor = ratios[is_even, 0].max()
+                factor = ratios[is_even, 0].min() * (ratios[is_even, 0].max() < -_ROUNDING)
                 change -= factor * before
-                change[is_even & (ratios[:, 0] > factor - _ROUNDING)] = 0.0
+                change[is_even & (abs(ratios[:, 0] - factor) < _ROUNDING)] = 0.0
                 decay[own] += factor * weights[own] / len(changes)
         return decay
 

@@ -2,7 +2,7 @@
 
 An algorithm sees the weights after the optimizer's update and before the script undoes it. During training that does
 no harm, because the script also undoes whatever the algorithm adds. But no reset follows a drain, so those entries are
-put back here.
+put back here. For the same reason, a parameter that the script clamps to a fixed range is clamped again.
 
 Finding them takes a copy of the parameter, so only parameters that the script writes to are followed. Checksums before
 and after the script's turn show which those are. They are taken now and then, and after any sign of a new write.
@@ -37,15 +37,32 @@ class _Followed:
         self._has_moved = torch.zeros_like(self.is_held)
         self.has_undone = self.is_held.new_zeros(())
         self.num_idle_checks = 0
+        self._follows_step = False
+        self._extent = self._extent_after_step = _extent_of(self.values)
+        self.limits = torch.full_like(self._extent, torch.inf)
+        """The extent to which the script clamps the parameter. It is infinite on a side that has no clamp."""
 
     def after_script(self) -> None:
-        is_same = self.parameter == self.values
+        is_same, extent = self.parameter == self.values, _extent_of(self.parameter.data)
+        self.limits.masked_fill_(extent > self.limits, torch.inf)
         is_undone = self._has_moved.logical_and_(is_same)
         self.has_undone |= is_undone.any()
         self.is_held.logical_and_(is_same).logical_or_(is_undone)
-        self.values.copy_(self.parameter.data)
+        if (
+            self._follows_step
+        ):  # Otherwise these may be a drain's values, which the script will not return to.
+            self.values.copy_(self.parameter.data)
+            self._find_limits(extent, ~is_same)
+        self._follows_step = False
+
+    def _find_limits(self, extent: torch.Tensor, is_new: torch.Tensor) -> None:
+        """A clamp cuts the extent back to what it was. Unlike a reset, it also brings new entries to that value."""
+        has_new = torch.stack([(is_new & (self.values == end)).any() for end in (-extent[0], extent[1])])
+        is_clamped = has_new & (extent == self._extent) & (extent < self._extent_after_step)
+        self.limits, self._extent = torch.where(is_clamped, extent, self.limits), extent
 
     def after_step(self) -> None:
+        self._follows_step, self._extent_after_step = True, _extent_of(self.parameter.data)
         torch.ne(self.parameter, self.values, out=self._has_moved)
 
 
@@ -56,19 +73,22 @@ class HeldEntries:
         self._parameters, self._late_reads = parameters, LateReads()
         self._followed: dict[int, _Followed] = {}
         self._agreed: list[tuple[_Followed, torch.Tensor]] = []
+        self._ranges: list[tuple[torch.Tensor, float, float]] = []
         self._checksums: torch.Tensor | None = None
         self._versions = self._num_steps = 0
         self._signs_of_writes = (0, False)
+        self._has_missed_check = False
 
     def before_step(self, *, sample_has_changed: bool) -> None:
         """Looks at what the script has done since `after_step`."""
         signs = self._sum_of_versions() - self._versions, sample_has_changed
         if signs[0] > self._signs_of_writes[0] or signs[1] > self._signs_of_writes[1]:
             self._num_steps = 0
-        self._signs_of_writes, self._agreed = signs, []
+        self._signs_of_writes, self._agreed, self._ranges = signs, [], []
         self._late_reads.read_all()
         if self._checksums is not None:
             self._late_reads.add(self._take_checksums() != self._checksums, self._follow)
+            self._checksums, self._has_missed_check = None, False
         self.before_drain()
 
     def after_step(self) -> None:
@@ -80,6 +100,11 @@ class HeldEntries:
             self._checksums = self._take_checksums()
 
     def before_drain(self) -> None:
+        if self._checksums is not None:
+            # A write before a drain is usually a load, which is not worth a copy. But drains may meet every check.
+            if self._has_missed_check:
+                self._follow((self._take_checksums() != self._checksums).tolist())
+            self._has_missed_check = True
         self._checksums = None
         for each in self._followed.values():
             each.after_script()
@@ -91,7 +116,13 @@ class HeldEntries:
             for index, each in self._followed.items()
             if each.has_undone
         }
-        by_rank, self._agreed = communicator.allgather(own), []
+        limits = {index: each.limits.tolist() for index, each in self._followed.items()}
+        by_rank, limits_by_rank = zip(*communicator.allgather((own, limits)), strict=True)
+        self._agreed, self._ranges = [], []
+        for index in set(limits).intersection(*limits_by_rank):
+            below, above = (max(each[index][side] for each in limits_by_rank) for side in (0, 1))
+            if min(below, above) < torch.inf:
+                self._ranges.append((self._parameters[index], -below, above))
         for index in sorted(set(own).intersection(*by_rank)):
             each, are_equal = self._followed[index], len({digests[index] for digests in by_rank}) == 1
             self._agreed.append((each, each.is_held if are_equal else _held_by_all(communicator, each)))
@@ -99,6 +130,8 @@ class HeldEntries:
 
     def put_back(self) -> None:
         """Writes the entries on which the last drain has agreed."""
+        for parameter, lowest, highest in self._ranges:
+            parameter.data.clamp_(lowest, highest)
         for each, is_held in self._agreed:
             torch.where(is_held, each.values, each.parameter.data, out=each.parameter.data)
 
@@ -118,6 +151,11 @@ class HeldEntries:
         integers = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
         bits = [each.detach().view(integers[each.element_size()]) for each in self._parameters]
         return torch.stack([each.sum(dtype=each.dtype) for each in bits])
+
+
+def _extent_of(values: torch.Tensor) -> torch.Tensor:
+    """Returns the negated minimum and the maximum [2]."""
+    return torch.stack([-values.min(), values.max()])
 
 
 def _held_by_all(communicator: Communicator, followed: _Followed) -> torch.Tensor:
