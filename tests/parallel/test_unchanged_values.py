@@ -236,3 +236,69 @@ def test_hardware_that_rounds_differently_costs_only_a_rare_correction(monkeypat
         return states[-1]
 
     torch.testing.assert_close(*SimulatedCluster(2).run(body), rtol=0, atol=1e-5)
+
+
+def on_two_ranks(settings, script, model_of=new_model):
+    def body(communicator):
+        model = model_of()
+        inner = torch.optim.Adam(model.parameters(), 2e-3)
+        return script(model, DistributedOptimizer(inner, model, communicator=communicator, **settings))
+
+    return SimulatedCluster(2).run(body)[1]
+
+
+@each_of(OF_AUTO)
+def test_a_replaced_row_keeps_its_new_values(settings):
+    def with_large_table():
+        return nn.Sequential(nn.Embedding(2000, 12), *new_model()[1:])
+
+    def script(model, optimizer):
+        train(model, optimizer, range(13))
+        model[0].weight.data[41] = 5.0
+        train(model, optimizer, range(13, 30))
+        return consensus_of(model, optimizer)["0.weight"][41]
+
+    torch.testing.assert_close(on_two_ranks(settings, script, with_large_table), torch.full((12,), 5.0))
+
+
+@each_of(OF_AUTO)
+def test_pruning_after_the_last_step_lasts(settings):
+    is_small = new_model()[3].weight.abs() < 0.02
+
+    def script(model, optimizer):
+        train(model, optimizer, range(6))
+        model[3].weight.data[is_small] = 0.0
+        optimizer.finish()
+        return consensus_of(model, optimizer)["3.weight"]
+
+    assert torch.equal(on_two_ranks(settings, script) == 0, is_small)
+
+
+def test_a_constraint_or_a_mask_that_the_consensus_cannot_keep_gives_a_warning():
+    def script(model, optimizer):
+        weight = model[3].weight
+        train(model, optimizer, range(12), lambda: weight.data.div_(weight.data.norm(dim=1, keepdim=True)))
+        model.register_buffer("mask", torch.arange(2) == optimizer.communicator.rank)
+        consensus_of(model, optimizer)
+
+    with pytest.warns(match="changes parameter '3.weight'"), pytest.warns(match="different values of mask"):
+        on_two_ranks(ISOLOCO, script)
+
+
+def test_a_state_from_before_the_first_step_has_no_momentum():
+    def script(model, optimizer):
+        state, momentum = optimizer.state_dict(), optimizer.algorithm.common_state()["isoloco_momentum"]
+        train(model, optimizer, range(12))
+        assert momentum.any()
+        optimizer.load_state_dict(state)
+        optimizer.finish()
+        return momentum
+
+    assert not on_two_ranks(ISOLOCO, script).any()
+
+
+def test_buffers_can_still_be_resized():
+    def script(model, optimizer):
+        return len(model.running_mean.resize_(100))
+
+    assert on_two_ranks({"algorithm": "lasgd"}, script, lambda: nn.BatchNorm1d(2)) == 100

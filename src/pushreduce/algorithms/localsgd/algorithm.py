@@ -452,6 +452,8 @@ class LocalSGD(WeightAveraging):
         super().begin_at(samples)
         self._begin_blocks(samples)
         self._outer_momentum.zero_()
+        for rates in self._group_rates.values():
+            rates.ratios = [0.0] * len(rates.ratios)
         if self._keeps_residual:
             load_states(self._compressors, {})
 

@@ -46,6 +46,12 @@ def visit(worker: GuardedWorker, averages: Sequence[object] = ()) -> Iterator[No
         if algorithm.replicas_are_identical:
             _make_replicas_equal(worker)
         entered = _Visit(worker, averages)
+    if algorithm.communicator.size > 1 and (changed := worker.held.unexplained()):
+        warnings.warn(
+            f"the script changes {algorithm.name_of(changed[0])} after each step, but the consensus model is computed "
+            "later: if that change enforces a constraint, such as a norm, repeat it inside consensus()",
+            stacklevel=1,
+        )
     worker.is_in_consensus = True
     start = algorithm.communicator.clock.now()
     try:

@@ -2,7 +2,8 @@
 
 An algorithm sees the weights after the optimizer's update and before the script undoes it. During training that does
 no harm, because the script also undoes whatever the algorithm adds. But no reset follows a drain, so those entries are
-put back here. For the same reason, a parameter that the script clamps to a fixed range is clamped again.
+put back here. For the same reason, a parameter that the script clamps to a fixed range is clamped again, and
+the zeros of a script that prunes just before a drain are kept.
 
 Finding them takes a copy of the parameter, so only parameters that the script writes to are followed. Checksums before
 and after the script's turn show which those are. They are taken now and then, and after any sign of a new write.
@@ -10,6 +11,7 @@ and after the script's turn show which those are. They are taken now and then, a
 
 from __future__ import annotations
 
+import warnings
 import zlib
 from collections.abc import Sequence
 
@@ -23,6 +25,7 @@ from pushreduce.communication.interface.host_copy import LateReads
 
 _FIRST_CHECKS, _CHECK_EVERY_STEPS = (1, 2, 8), 32
 _PATIENCE_CHECKS = 4
+_MIN_PRUNED_SHARE = 0.005
 
 
 class _Followed:
@@ -36,7 +39,7 @@ class _Followed:
         """Whether the script has undone each entry's latest change, if it has had one."""
         self._has_moved = torch.zeros_like(self.is_held)
         self.has_undone = self.is_held.new_zeros(())
-        self.num_idle_checks = 0
+        self.num_idle_checks = self.num_writes_seen = 0
         self._follows_step = False
         self._extent = self._extent_after_step = _extent_of(self.values)
         self.limits = torch.full_like(self._extent, torch.inf)
@@ -48,9 +51,8 @@ class _Followed:
         is_undone = self._has_moved.logical_and_(is_same)
         self.has_undone |= is_undone.any()
         self.is_held.logical_and_(is_same).logical_or_(is_undone)
-        if (
-            self._follows_step
-        ):  # Otherwise these may be a drain's values, which the script will not return to.
+        # Without a step, these may be a drain's values, which the script will not return to.
+        if self._follows_step:
             self.values.copy_(self.parameter.data)
             self._find_limits(extent, ~is_same)
         self._follows_step = False
@@ -74,6 +76,7 @@ class HeldEntries:
         self._followed: dict[int, _Followed] = {}
         self._agreed: list[tuple[_Followed, torch.Tensor]] = []
         self._ranges: list[tuple[torch.Tensor, float, float]] = []
+        self._zeros: dict[int, torch.Tensor] = {}
         self._checksums: torch.Tensor | None = None
         self._versions = self._num_steps = 0
         self._signs_of_writes = (0, False)
@@ -84,7 +87,7 @@ class HeldEntries:
         signs = self._sum_of_versions() - self._versions, sample_has_changed
         if signs[0] > self._signs_of_writes[0] or signs[1] > self._signs_of_writes[1]:
             self._num_steps = 0
-        self._signs_of_writes, self._agreed, self._ranges = signs, [], []
+        self._signs_of_writes, self._agreed, self._ranges, self._zeros = signs, [], [], {}
         self._late_reads.read_all()
         if self._checksums is not None:
             self._late_reads.add(self._take_checksums() != self._checksums, self._follow)
@@ -109,6 +112,25 @@ class HeldEntries:
         for each in self._followed.values():
             each.after_script()
 
+    def note_zeros(self, *, sample_has_changed: bool) -> None:
+        """Remembers the zeros before a drain, if the script has written to the parameters since the last step."""
+        has_written = self._num_steps > 0 and sample_has_changed
+        indices = range(len(self._parameters)) if has_written else self._zeros
+        masks = ((index, self._parameters[index] == 0) for index in indices if index not in self._followed)
+        # A parameter of only zeros may be waiting for its first update, and a few zeros arise by rounding.
+        self._zeros = {
+            i: each for i, each in masks if each.numel() * _MIN_PRUNED_SHARE < each.sum() < each.numel()
+        }
+
+    def unexplained(self) -> list[torch.Tensor]:
+        """Returns the parameters that the script changes after every step, other than by a reset or a clamp."""
+        return [
+            each.parameter
+            for each in self._followed.values()
+            if each.num_writes_seen > 0
+            and not (each.num_idle_checks or each.has_undone or each.limits.isfinite().any())
+        ]
+
     def after_drain(self, communicator: Communicator) -> None:
         """Puts back the entries that all ranks hold at the same values. It is collective."""
         own = {
@@ -117,7 +139,19 @@ class HeldEntries:
             if each.has_undone
         }
         limits = {index: each.limits.tolist() for index, each in self._followed.items()}
-        by_rank, limits_by_rank = zip(*communicator.allgather((own, limits)), strict=True)
+        zeros = {index: digest_of(each) for index, each in self._zeros.items()}
+        by_rank, limits_by_rank, zeros_by_rank = zip(
+            *communicator.allgather((own, limits, zeros)), strict=True
+        )
+        self._zeros = {index: self._zeros[index] for index in sorted(set(zeros).intersection(*zeros_by_rank))}
+        for index, mask in self._zeros.items():
+            if len({digests[index] for digests in zeros_by_rank}) > 1:
+                mask.copy_(_true_on_all(communicator, mask))
+                warnings.warn(
+                    "the ranks have zeros in different weights, and only those that all share stay zero: if the script "
+                    "prunes, do that inside consensus(), where all ranks have the same weights",
+                    stacklevel=1,
+                )
         self._agreed, self._ranges = [], []
         for index in set(limits).intersection(*limits_by_rank):
             below, above = (max(each[index][side] for each in limits_by_rank) for side in (0, 1))
@@ -130,6 +164,8 @@ class HeldEntries:
 
     def put_back(self) -> None:
         """Writes the entries on which the last drain has agreed."""
+        for index, mask in self._zeros.items():
+            self._parameters[index].data.masked_fill_(mask, 0.0)
         for parameter, lowest, highest in self._ranges:
             parameter.data.clamp_(lowest, highest)
         for each, is_held in self._agreed:
@@ -139,6 +175,7 @@ class HeldEntries:
         for index, is_written in enumerate(are_written):
             if (each := self._followed.get(index)) is not None:
                 each.num_idle_checks = 0 if is_written else each.num_idle_checks + 1
+                each.num_writes_seen += is_written
                 if each.num_idle_checks == _PATIENCE_CHECKS:
                     del self._followed[index]
             elif is_written:
@@ -158,12 +195,17 @@ def _extent_of(values: torch.Tensor) -> torch.Tensor:
     return torch.stack([-values.min(), values.max()])
 
 
-def _held_by_all(communicator: Communicator, followed: _Followed) -> torch.Tensor:
-    """Returns the entries that all ranks hold at the same values, if they hold different ones. It is collective."""
-    own = followed.is_held.cpu().numpy()
+def _true_on_all(communicator: Communicator, mask: torch.Tensor) -> torch.Tensor:
+    """Returns the intersection of the ranks' masks, on the CPU. It is collective."""
+    own = mask.cpu().numpy()
     masks = communicator.allgather(zlib.compress(np.packbits(own).tobytes(), 1))
     bits = np.bitwise_and.reduce([np.frombuffer(zlib.decompress(each), np.uint8) for each in masks])
-    is_held = torch.from_numpy(np.unpackbits(bits, count=own.size).astype(bool).reshape(own.shape))
+    return torch.from_numpy(np.unpackbits(bits, count=own.size).astype(bool).reshape(own.shape))
+
+
+def _held_by_all(communicator: Communicator, followed: _Followed) -> torch.Tensor:
+    """Returns the entries that all ranks hold at the same values, if they hold different ones. It is collective."""
+    is_held = _true_on_all(communicator, followed.is_held)
     values = followed.values.cpu()[is_held]
     if len(set(communicator.allgather(digest_of(values)))) > 1:
         is_held[is_held.clone()] = (torch.stack(communicator.allgather(values)) == values).all(dim=0)

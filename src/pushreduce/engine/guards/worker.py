@@ -373,6 +373,7 @@ class GuardedWorker(Worker):
         flat, replaced = self.algorithm.parameters, self._replaced
         self._report, self._written = None, []
         must_restart = self._must_restart()
+        self.held.note_zeros(sample_has_changed=replaced is not None and replaced.are_changed())
         # Without a step since the last drain, there is no local update that could carry a small write.
         if replaced is not None and not (self.algorithm.is_in_flight or self._is_superseded):
             must_restart = must_restart or replaced.are_changed()
