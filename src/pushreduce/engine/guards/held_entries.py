@@ -77,6 +77,7 @@ class HeldEntries:
         self._agreed: list[tuple[_Followed, torch.Tensor]] = []
         self._ranges: list[tuple[torch.Tensor, float, float]] = []
         self._zeros: dict[int, torch.Tensor] = {}
+        self._steps_between_drains = [1, 0]  # Before the last drain, and since then.
         self._checksums: torch.Tensor | None = None
         self._versions = self._num_steps = 0
         self._signs_of_writes = (0, False)
@@ -98,6 +99,7 @@ class HeldEntries:
         for each in self._followed.values():
             each.after_step()
         self._num_steps += 1
+        self._steps_between_drains[1] += 1
         self._versions = self._sum_of_versions()
         if self._num_steps in _FIRST_CHECKS or self._num_steps % _CHECK_EVERY_STEPS == 0:
             self._checksums = self._take_checksums()
@@ -114,7 +116,10 @@ class HeldEntries:
 
     def note_zeros(self, *, sample_has_changed: bool) -> None:
         """Remembers the zeros before a drain, if the script has written to the parameters since the last step."""
-        has_written = self._num_steps > 0 and sample_has_changed
+        # If a drain follows every step, keeping the zeros would hide the resets by which held entries are found.
+        has_written = sample_has_changed and self._num_steps > 0 and self._steps_between_drains != [1, 1]
+        if self._steps_between_drains[1] > 0:
+            self._steps_between_drains = [self._steps_between_drains[1], 0]
         indices = range(len(self._parameters)) if has_written else self._zeros
         masks = ((index, self._parameters[index] == 0) for index in indices if index not in self._followed)
         # A parameter of only zeros may be waiting for its first update, and a few zeros arise by rounding.
