@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
 from functools import partial
 from io import BytesIO
-from multiprocessing.pool import ThreadPool
 from pathlib import Path
 
 import numpy as np
@@ -107,10 +108,7 @@ def train_vocabulary(lines: Iterable[str], path: Path, *, size: int, normalise: 
         minloglevel=2,
     )
     try:
-        # The trainer runs native code for minutes, during which the main thread could not run Python's signal handlers.
-        # Ctrl-C works with this pool, which unlike a ThreadPoolExecutor does not wait for its thread at exit.
-        with ThreadPool(1) as pool:
-            pool.apply(train)
+        _call_interruptibly(train)
     except RuntimeError as error:
         raise ValueError(f"cannot train a vocabulary of {size} subwords: {_explain(error)}") from error
     write_atomically(path, model.getvalue())
@@ -129,3 +127,22 @@ def _explain(error: RuntimeError) -> str:
     if "sentences_.empty()" in message:
         return f"every line of the text is empty or longer than {LONGEST_LINE} bytes: use other text"
     return f"SentencePiece reports {message[-160:]!r}: change --vocabulary-size or use more text"
+
+
+def _call_interruptibly(function: Callable[[], object]) -> None:
+    """Calls `function` in another thread and waits for it, so that Ctrl-C still works.
+
+    The function runs native code for minutes, during which the main thread could not run Python's signal handlers.
+    """
+    outcome: Future[object] = Future()
+
+    def call() -> None:
+        try:
+            function()
+        except BaseException as error:  # The waiting thread re-raises it.
+            outcome.set_exception(error)
+        else:
+            outcome.set_result(None)
+
+    threading.Thread(target=call, daemon=True).start()
+    outcome.result()
