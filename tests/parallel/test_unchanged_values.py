@@ -302,3 +302,44 @@ def test_buffers_can_still_be_resized():
         return len(model.running_mean.resize_(100))
 
     assert on_two_ranks({"algorithm": "lasgd"}, script, lambda: nn.BatchNorm1d(2)) == 100
+
+
+class MergesForEvaluation(nn.Linear):
+    def __init__(self):
+        super().__init__(20, 20)
+        self.weight.requires_grad_(False)
+        self.adapter, self.merged = nn.Parameter(torch.zeros(20, 20)), False
+
+    def train(self, mode=True):
+        if self.merged == mode:
+            self.weight.data.add_(self.adapter.data, alpha=-1 if mode else 1)
+        self.merged = not mode
+        return super().train(mode)
+
+    def forward(self, inputs):
+        return super().forward(inputs) + (0 if self.merged else inputs @ self.adapter.T)
+
+
+@each_of([*OF_AUTO, {"algorithm": "sgp"}])
+def test_an_adapter_that_merges_for_evaluation_leaves_its_base_intact(settings):
+    def script(model, optimizer):
+        base = model[3].weight.clone()
+        train(model, optimizer, range(7))
+        state = consensus_of(model.eval(), optimizer)
+        torch.testing.assert_close(state["3.weight"], base + state["3.adapter"])
+        torch.testing.assert_close(model.train()[3].weight, base)
+
+    on_two_ranks(settings, script, lambda: new_model().insert(3, MergesForEvaluation()))
+
+
+def test_large_writes_that_an_outer_optimizer_would_multiply_are_reported():
+    def with_norm_limit(model, optimizer):
+        model[0].max_norm = 1.0
+        with pytest.raises(ValueError, match=r"renorm_\(2, 0, 1\)"):
+            train(model, optimizer, range(1))
+
+    on_two_ranks(ISOLOCO, with_norm_limit)
+    with pytest.warns(match="outer optimizer multiplies"):
+        on_two_ranks(
+            ISOLOCO, lambda model, optimizer: train(model, optimizer, range(3), model[0].weight.data[1].neg_)
+        )

@@ -72,7 +72,7 @@ class _Options(Section):
     step_jitter: float | None = None
     """Its standard deviation relative to the mean. (default: 0)"""
 
-    INTERVALS: ClassVar = {
+    INTERVALS: ClassVar[dict[str, str]] = {
         "budget_seconds": f"[{SMALLEST_BUDGET_SECONDS:g}, 1e6]",
         "step_seconds": "(0, 1e6]",
         "step_jitter": "[0, 10]",

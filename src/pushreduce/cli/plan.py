@@ -85,7 +85,11 @@ class _Options(Section):
     output: Path = field(default=Path("plan.png"), metadata={"metavar": "FILE"})
     """The plot to write."""
 
-    INTERVALS: ClassVar = {"learning_rate": "(0, inf)", "tolerance": "[0, 100]", "seed": "[0, inf)"}
+    INTERVALS: ClassVar[dict[str, str]] = {
+        "learning_rate": "(0, inf)",
+        "tolerance": "[0, 100]",
+        "seed": "[0, inf)",
+    }
 
 
 def build_parser() -> Parser:

@@ -43,7 +43,7 @@ class _Options(Section):
     Otherwise it has links of 10 Gbit/s, a latency of 50 us and no overheads.
     """
 
-    INTERVALS: ClassVar = {"num_workers": "[1, inf)", "ranks_per_host": "[1, inf)"}
+    INTERVALS: ClassVar[dict[str, str]] = {"num_workers": "[1, inf)", "ranks_per_host": "[1, inf)"}
 
 
 def build_parser() -> Parser:

@@ -33,7 +33,7 @@ class _Options(Section):
     rounds: int | None = None
     """The number of rounds to show. The default is 2 log2(SIZE) plus --two-peer-rounds."""
 
-    INTERVALS: ClassVar = {"rounds": "[0, inf)"}
+    INTERVALS: ClassVar[dict[str, str]] = {"rounds": "[0, inf)"}
 
 
 def build_parser() -> Parser:

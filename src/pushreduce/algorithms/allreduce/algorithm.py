@@ -95,7 +95,6 @@ class AllReduceSGD(Algorithm):
     replicas_are_identical = True
     gather_async: Callable[[str, bytes], Gathered] | None = None
     copies_buffers = True
-    """Whether a script's step gives all ranks the buffers of rank 0, like DDP's `broadcast_buffers`."""
 
     def _set_up_worker(self, settings: AllReduceSettings | None, seed: int) -> None:
         self._trainable = self.parameters.parameters
@@ -510,7 +509,6 @@ class AllReduceSGD(Algorithm):
         self.averages_early = False
 
     def leave_buffers(self, local: set[torch.Tensor]) -> None:
-        """Stops copying buffers that the model has declared rank-local since the algorithm was created."""
         if self._acts_like_ddp:
             self._buffers.leave(local)
             self._statistics.leave(local)

@@ -6,6 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Protocol
 
+import torch
+
 
 class Gathered(Protocol):
     """An all-gather of bytes in flight."""
@@ -28,6 +30,12 @@ class EarlyAverage(ABC):
     """Whether `.grad` holds the mean over ranks."""
     gather_async: Callable[[str, bytes], Gathered] | None = None
     """Starts a named all-gather that is faster than a small all-reduce. Set it on all ranks or on none."""
+
+    copies_buffers = True
+    """Whether a step gives all ranks the buffers of rank 0, like DDP's `broadcast_buffers`."""
+
+    def leave_buffers(self, local: set[torch.Tensor]) -> None:
+        """Stops copying buffers that the model has declared rank-local since the algorithm was created."""
 
     def after_accumulating(self, index: int) -> None:
         """Call it when a backward pass that `average_gradients` will follow has added to a parameter's `.grad`."""

@@ -88,7 +88,7 @@ class CombinedOptimizer(torch.optim.Optimizer):
         groups, saved = iter(state_dict["param_groups"]), state_dict["state"]
         further = state_dict.get(_FURTHER, [{}] * len(self.optimizers))
         for optimizer, own in zip(self.optimizers, further, strict=True):
-            # The saved keys are numbers, or names if they come from torch.distributed.checkpoint.
+            # The saved keys are numbers, or names if they come from a distributed checkpoint.
             own_groups = [next(groups) for _ in optimizer.param_groups]
             numbers = {key: i for i, key in enumerate(key for group in own_groups for key in group["params"])}
             state = {number: saved[key] for key, number in numbers.items() if key in saved}

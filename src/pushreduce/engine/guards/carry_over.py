@@ -76,7 +76,7 @@ def _moved_common(
     """Returns a `common_state` that has the places `old`, rearranged for `algorithm`."""
     moved, pairs = dict(common), _pairs(algorithm, old)
     for name, own in algorithm.common_state().items():
-        if name in common and own.shape == (algorithm.parameters.num_elements,):
+        if pairs and name in common and own.shape == (algorithm.parameters.num_elements,):
             moved[name] = torch.zeros_like(own)
             for before, now in pairs:
                 moved[name][now[1] : now[2]].copy_(common[name][before[1] : before[2]])

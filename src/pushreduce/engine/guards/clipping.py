@@ -111,7 +111,8 @@ class DeferredClipping:
             warnings.warn(
                 f"rank {self._algorithm.communicator.rank} did not call step() after clip_grad_norm_, which under this "
                 "algorithm returns each rank's own norm, so the other ranks may have stepped and its scheduler and "
-                "collective calls may now lag: always call step() after clipping, and pass skip_non_finite=True",
+                "collective calls may now lag: always call step() after clipping, and pass skip_non_finite=True. "
+                "If it only accumulates gradients, the earlier clip has no effect: clip after the last backward()",
                 stacklevel=4,
             )
         elif self.request is not None:

@@ -13,8 +13,8 @@ from weakref import WeakSet
 import torch
 from torch import nn
 
-from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.base.rank_local import IGNORED, rank_local_tensors, unwrapped
 from pushreduce.communication.interface.broadcast import digest_of
 from pushreduce.communication.interface.errors import UsageError
@@ -58,7 +58,7 @@ class Conventions:
                     f"{algorithm.name_of(each)} is updated inside backward(), before its gradient is averaged: remove "
                     "_apply_optimizer_in_backward, and give the parameter to the wrapped optimizer"
                 )
-        if isinstance(algorithm, AllReduceSGD):
+        if isinstance(algorithm, EarlyAverage):
             algorithm.leave_buffers(local)
         for name, buffer in self.model.named_buffers():
             if name in self._overwritten and (buffer in local or not self._copies_buffers()):
@@ -70,7 +70,7 @@ class Conventions:
                 break
 
     def apply_to(self, algorithm: Algorithm) -> None:
-        if isinstance(algorithm, AllReduceSGD):  # No other algorithm copies buffers during training.
+        if isinstance(algorithm, EarlyAverage):  # No other algorithm copies buffers during training.
             algorithm.copies_buffers = self._copies_buffers()
 
     def _copies_buffers(self) -> bool:

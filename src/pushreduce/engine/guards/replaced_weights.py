@@ -39,6 +39,7 @@ class ReplacedWeights:
     def __init__(self, flat: FlatParameters, *, watches_rows: bool = False) -> None:
         self._parameters, self._sample = set(flat.parameters), ParameterSample(flat)
         self._rows = RowSample(flat) if watches_rows else None
+        self._largest_step = 0.0
         self._usual = 0.0
         """The largest recent movement by a step or by a write."""
         self.has_seen_write = False
@@ -61,8 +62,7 @@ class ReplacedWeights:
 
     def note_write(self) -> None:
         """Takes the present values as the reference, and the script's change to them as a usual one."""
-        distance = self._distance()
-        self._usual, self.has_seen_write = max(self._usual, distance), distance > 0
+        self._count_write(self._distance())
         self.accept()
 
     def note_step(self) -> None:
@@ -74,7 +74,17 @@ class ReplacedWeights:
         """Returns whether a step may begin without asking `are_replaced`."""
         return False
 
+    def _count_write(self, distance: float) -> None:
+        if self._rows is not None and 0 < self._largest_step < distance / _TIMES_THE_USUAL <= self._usual:
+            warnings.warn(
+                "the script often changes weights by far more than a step does, and the outer optimizer multiplies "
+                "such changes: make them inside consensus(), or choose an algorithm without one, such as lasgd",
+                stacklevel=1,
+            )
+        self._usual, self.has_seen_write = max(self._usual, distance), distance > 0
+
     def _count_step(self, distance: float) -> None:
+        self._largest_step = max(_MEMORY * self._largest_step, distance)
         self._usual = max(_MEMORY * self._usual, min(distance, 2 * self._usual or math.inf))
 
     def accept(self) -> None:
@@ -160,7 +170,7 @@ class ReplacedDeviceWeights(ReplacedWeights):
                 stacklevel=1,
             )
         else:
-            self._usual, self.has_seen_write = max(self._usual, write), write > 0
+            self._count_write(write)
         self._count_step(step)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 
 import torch
@@ -34,7 +34,7 @@ from pushreduce.engine.guards.consensus import visit
 from pushreduce.engine.guards.conventions import Conventions
 from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.held_entries import HeldEntries
-from pushreduce.engine.guards.parameters import refuse_sharded, warn_of_uncovered
+from pushreduce.engine.guards.parameters import check_norm_limits, refuse_sharded, warn_of_uncovered
 from pushreduce.engine.guards.rank_local import refuse_only_local, without_gradients, without_local
 from pushreduce.engine.guards.replaced_weights import replaced_weights_of
 from pushreduce.engine.guards.restart import (
@@ -46,6 +46,7 @@ from pushreduce.engine.guards.restart import (
 )
 from pushreduce.engine.guards.unfreezing import KnownParameters, move_to_consensus
 from pushreduce.engine.guards.updates import Updates
+from pushreduce.engine.model_state.merged_adapters import unmerged
 from pushreduce.engine.model_state.schedule_free import training_weights
 from pushreduce.engine.worker import Worker, unfrozen
 
@@ -148,9 +149,11 @@ class GuardedWorker(Worker):
         self.coordinator.members[algorithm.number] = self
         flat, is_alone = algorithm.parameters, communicator.size == 1
         self.early_average = algorithm if isinstance(algorithm, EarlyAverage) else None
-        has_outer_step = getattr(getattr(algorithm, "settings", None), "outer", "none") != "none"
+        self._has_outer_step = getattr(getattr(algorithm, "settings", None), "outer", "none") != "none"
         self._replaced = (
-            replaced_weights_of(flat, watches_rows=has_outer_step) if self.early_average is None else None
+            replaced_weights_of(flat, watches_rows=self._has_outer_step)
+            if self.early_average is None
+            else None
         )
         self.held = HeldEntries(flat.parameters)
         self.drift = None
@@ -190,6 +193,11 @@ class GuardedWorker(Worker):
             ddp.unregister(self)
 
     def refuse_closed(self) -> None:
+        if self._is_superseded:
+            raise RuntimeError(
+                "the optimizer has been closed, because a later DistributedOptimizer took some of its parameters: if "
+                "two optimizers share parameters, wrap only the one that has them all"
+            )
         if self.is_closed:
             raise RuntimeError("the optimizer has been closed: make another DistributedOptimizer")
 
@@ -322,6 +330,7 @@ class GuardedWorker(Worker):
     def _check_first_step(self) -> None:
         refuse_sharded(self._model)  # a trainer may have sharded it after the optimizer was made
         self.conventions.check_first_step(self.algorithm)
+        check_norm_limits(self.algorithm, has_outer_step=self._has_outer_step)
         covered = {
             each for worker in workers_of(self.coordinator) for each in parameters_of(worker._optimizer)
         }
@@ -337,7 +346,7 @@ class GuardedWorker(Worker):
         if self.is_in_consensus:
             raise RuntimeError("finish() was called inside consensus(): leave consensus() first")
         self._follow_optimizer(in_step=False)
-        with training_weights(each.algorithm for each in workers_of(self.coordinator)):
+        with self._unmerged(), training_weights(each.algorithm for each in workers_of(self.coordinator)):
             self.coordinator.meet("finish()", drains=[self.algorithm.number])
 
     def request_restart(self) -> None:
@@ -462,13 +471,22 @@ class GuardedWorker(Worker):
         workers = [each for each in self.of_same_model() if not each.is_in_consensus]
         for each in workers:
             each._follow_optimizer(in_step=False)
-        if workers:
-            with training_weights(each.algorithm for each in workers):
-                self.coordinator.meet("consensus()", drains=[each.algorithm.number for each in workers])
-        with ExitStack() as stack:
-            for each in workers:
-                stack.enter_context(visit(each, averages))
+        if not workers:
             yield
+            return
+        with ExitStack() as stack:
+            with self._unmerged():
+                with training_weights(each.algorithm for each in workers):
+                    self.coordinator.meet("consensus()", drains=[each.algorithm.number for each in workers])
+                for each in workers:
+                    stack.enter_context(visit(each, averages))
+            yield
+            with self._unmerged(warns=False):  # A script may leave them merged after its last save.
+                stack.close()
+
+    def _unmerged(self, *, warns: bool = True) -> AbstractContextManager[None]:
+        is_like_ddp = self.early_average is not None or self.coordinator.communicator.size == 1
+        return nullcontext() if is_like_ddp else unmerged(self._model, warns=warns)
 
 
 def workers_of(coordinator: Coordinator) -> list[GuardedWorker]:

@@ -1,0 +1,27 @@
+"""LoRA layers whose `eval()` adds the adapter to the frozen weight, and whose `train()` subtracts it again."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from torch import nn
+
+
+@contextmanager
+def unmerged(model: nn.Module, *, warns: bool = True) -> Iterator[None]:
+    """Surrounds a change to the adapters. Otherwise `train()` would subtract another product than `eval()` added."""
+    merged = [each for each in model.modules() if getattr(each, "merged", False) is True]
+    evaluating = [each for each in merged if not each.training]
+    for each in evaluating:
+        each.train()
+    if warns and any(each.merged and any(p.requires_grad for p in each.parameters()) for each in merged):
+        warnings.warn(
+            "adapters are merged while the ranks average them, so unmerging will not restore the frozen weights: "
+            "merge and unmerge them inside consensus()",
+            stacklevel=1,
+        )
+    yield
+    for each in evaluating:
+        each.eval()
