@@ -167,9 +167,7 @@ def test_a_lost_momentum_is_reported(cause, tmp_path):
             run.load(communicator.allgather(saved)[0])
         elif cause == "other parameters":
             run.load(saved).model[2].bias.requires_grad_(False)
-            run.model = torch.nn.Sequential(
-                run.model
-            )  # Parameters that keep their names keep their momentum.
+            run.model = torch.nn.Sequential(run.model)  # Momentum follows the names.
         run.wrap()
         if cause == "plain run":
             directory = tmp_path / str(communicator.rank)

@@ -58,7 +58,8 @@ def restart_from_other_parameters(
         loaded.common or {},
         [each and each._replace(has_own_state=False) for each in reports],
     )
-    if loaded.own and all(each and each.has_own_state and each.samples == loaded.samples for each in reports):
+    all_have_own = all(each and each.has_own_state and each.samples == loaded.samples for each in reports)
+    if loaded.own and all_have_own and _pairs(algorithm, old):
         restart(algorithm, without_own, None)
         carry_over(algorithm, loaded.own, common, old)
     else:

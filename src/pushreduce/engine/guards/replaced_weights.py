@@ -78,7 +78,7 @@ class ReplacedWeights:
         if self._rows is not None and 0 < self._largest_step < distance / _TIMES_THE_USUAL <= self._usual:
             warnings.warn(
                 "the script often changes weights by far more than a step does, and the outer optimizer multiplies "
-                "such changes: make them inside consensus(), or choose an algorithm without one, such as lasgd",
+                "such changes: make them inside consensus(), or choose an algorithm without one, such as LASGD",
                 stacklevel=1,
             )
         self._usual, self.has_seen_write = max(self._usual, distance), distance > 0
