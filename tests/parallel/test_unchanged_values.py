@@ -343,3 +343,13 @@ def test_large_writes_that_an_outer_optimizer_would_multiply_are_reported():
         on_two_ranks(
             ISOLOCO, lambda model, optimizer: train(model, optimizer, range(3), model[0].weight.data[1].neg_)
         )
+
+
+@pytest.mark.parametrize(("value", "remedy"), [(-1e9, "weight_decay=0"), (-torch.inf, "a buffer")])
+def test_constants_that_stand_for_minus_infinity_are_refused(value, remedy):
+    def script(model, optimizer):
+        model[0].weight.data[1, 0], optimizer.param_groups[0]["weight_decay"] = value, 0.01
+        with pytest.raises(ValueError, match=f"0.weight.*{remedy}"):
+            train(model, optimizer, range(1))
+
+    on_two_ranks(ISOLOCO, script)

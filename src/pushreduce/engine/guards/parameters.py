@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.rank_local import rank_local_tensors, shared_tensors
 from pushreduce.communication.interface.errors import UsageError
@@ -27,6 +29,8 @@ _SHARDING = {
 
 _MIN_PER_PARAMETER, _MIN_IN_ALL = 8, 512
 _MAX_ROWS = 1 << 18
+_MAX_DECAY_PER_RATE = 50.0
+"""The limit on a step's weight decay, in units of the learning rate. Adam's own updates are at most about 1."""
 
 
 def refuse_sharded(model: nn.Module, *optimizers: torch.optim.Optimizer) -> None:
@@ -86,6 +90,33 @@ def check_norm_limits(algorithm: Algorithm, *, has_outer_step: bool) -> None:
                 raise UsageError(message)
             if algorithm.replicas_are_identical and algorithm.communicator.size > 1:
                 warnings.warn(message, stacklevel=1)
+
+
+def refuse_extreme_values(algorithm: Algorithm) -> None:
+    """Raises UsageError for constants that stand for minus infinity, such as a CRF's forbidden transitions."""
+    parameters = [each for each in algorithm.parameters.parameters if each.numel() > 0]
+    largest = torch_private.foreach_norm([each.detach() for each in parameters], math.inf)
+    decays = {
+        each: group.get("weight_decay") or 0
+        for group in algorithm.optimizer.param_groups
+        for each in group["params"]
+    }
+    # Below 16 bits, values share a scale with their neighbours.
+    is_coarse = getattr(getattr(algorithm, "settings", None), "wire_share", 1.0) < 0.5
+    sends_decay = is_coarse and not algorithm.replicas_are_identical and algorithm.communicator.size > 1
+    for each, value in zip(
+        parameters, torch.stack([each.double() for each in largest]).tolist(), strict=True
+    ):
+        if math.isinf(value):
+            raise UsageError(
+                f"{algorithm.name_of(each)} holds infinite values, which cannot be told from an overflow: keep them in "
+                "a buffer, and add that in the forward pass"
+            )
+        if sends_decay and value * decays.get(each, 0) > _MAX_DECAY_PER_RATE:
+            raise UsageError(
+                f"{algorithm.name_of(each)} holds values of size {value:.0e}, whose weight decay would drown the other "
+                "changes in a compressed message: put it in a group with weight_decay=0"
+            )
 
 
 class ParameterSample:

@@ -34,7 +34,12 @@ from pushreduce.engine.guards.consensus import visit
 from pushreduce.engine.guards.conventions import Conventions
 from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.held_entries import HeldEntries
-from pushreduce.engine.guards.parameters import check_norm_limits, refuse_sharded, warn_of_uncovered
+from pushreduce.engine.guards.parameters import (
+    check_norm_limits,
+    refuse_extreme_values,
+    refuse_sharded,
+    warn_of_uncovered,
+)
 from pushreduce.engine.guards.rank_local import refuse_only_local, without_gradients, without_local
 from pushreduce.engine.guards.replaced_weights import replaced_weights_of
 from pushreduce.engine.guards.restart import (
@@ -155,6 +160,7 @@ class GuardedWorker(Worker):
             if self.early_average is None
             else None
         )
+        self._has_checked_values = False
         self.held = HeldEntries(flat.parameters)
         self.drift = None
         self._clipping: DeferredClipping | None = None
@@ -289,6 +295,10 @@ class GuardedWorker(Worker):
                 self._check_first_step()
             self._follow_optimizer(in_step=True)
             self._restart_if_needed()
+            if not self._has_checked_values:  # Auto may have replaced the algorithm.
+                self._has_checked_values = True
+                check_norm_limits(self.algorithm, has_outer_step=self._has_outer_step)
+                refuse_extreme_values(self.algorithm)
             if self._replaced is not None:
                 self._replaced.note_write()
                 self.held.before_step(sample_has_changed=self._replaced.has_seen_write)
@@ -324,13 +334,18 @@ class GuardedWorker(Worker):
             self.early_average.after_accumulating(index)
 
     def _after_backward(self) -> None:
+        if self.syncs_after_backward and self.is_in_consensus and self.coordinator.communicator.rank > 0:
+            warnings.warn(  # Rank 0 may be computing a saliency map alone.
+                "backward() inside consensus() gives each rank its own gradients: average them with pushreduce.mean(), "
+                "or use no_sync() if that is intended",
+                stacklevel=1,
+            )
         if self.syncs_after_backward:
             self.average_gradients()
 
     def _check_first_step(self) -> None:
         refuse_sharded(self._model)  # a trainer may have sharded it after the optimizer was made
         self.conventions.check_first_step(self.algorithm)
-        check_norm_limits(self.algorithm, has_outer_step=self._has_outer_step)
         covered = {
             each for worker in workers_of(self.coordinator) for each in parameters_of(worker._optimizer)
         }
