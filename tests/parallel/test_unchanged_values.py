@@ -353,3 +353,14 @@ def test_constants_that_stand_for_minus_infinity_are_refused(value, remedy):
             train(model, optimizer, range(1))
 
     on_two_ranks(ISOLOCO, script)
+
+
+def test_unrelated_codebooks_and_adalora_give_warnings():
+    def script(model, optimizer):
+        model[2] = type("AdaLoraModel", (nn.Tanh,), {})()
+        model.register_buffer("codes", torch.eye(4).roll(optimizer.communicator.rank, 0))
+        train(model, optimizer, range(1))
+        consensus_of(model, optimizer)
+
+    with pytest.warns(match="AdaLoRA prunes"), pytest.warns(match="codes is far from that of rank 0"):
+        on_two_ranks(ISOLOCO, script)

@@ -243,6 +243,7 @@ def test_resets_and_weight_decay_are_followed_without_waiting(compression) -> No
     def body(communicator, gpu):
         model, _ = new_model(gpu)
         inner, weight = torch.optim.SGD(model.parameters(), 0.1, weight_decay=0.1), next(model.parameters())
+        weight.data[0, 0].fill_(0.25)  # A large first write would count as replacing the weights.
         settings = {"outer": "isoloco", "local_steps": 2, "compression": compression}
         optimizer = DistributedOptimizer(inner, model, "localsgd", communicator=communicator, **settings)
 

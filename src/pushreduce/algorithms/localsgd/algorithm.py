@@ -41,6 +41,7 @@ from typing_extensions import Unpack
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Shared
+from pushreduce.algorithms.base.differing import checksums_of
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import AveragedGradients
 from pushreduce.algorithms.components.control_counters import ControlCounters
@@ -387,10 +388,8 @@ class LocalSGD(WeightAveraging):
         if len(set(communicator.allgather(flat.checksum()))) == 1:
             return True
         # Entries that a script has written, such as pruned weights, are not at y. All workers must agree on them.
-        written = [
-            _sum_of_bits(x.masked_fill(x == y, torch.inf)) for x, y in self._weights_and_outer_weights()
-        ]
-        if len(set(communicator.allgather(hash(tuple(torch.stack(written).tolist()))))) > 1:
+        written = checksums_of(x.masked_fill(x == y, torch.inf) for x, y in self._weights_and_outer_weights())
+        if len(set(communicator.allgather(hash(tuple(written))))) > 1:
             return False
         sample = self._outer_weights[:: flat.num_elements // _NUM_COMPARED + 1].cpu().double()
         mean = communicator.average(sample.clone(), self._name("replicas.sample"))
@@ -456,7 +455,3 @@ class LocalSGD(WeightAveraging):
             rates.ratios = [0.0] * len(rates.ratios)
         if self._keeps_residual:
             load_states(self._compressors, {})
-
-
-def _sum_of_bits(values: torch.Tensor) -> torch.Tensor:
-    return values.view(torch.int16 if values.element_size() == 2 else torch.int32).sum()

@@ -188,8 +188,12 @@ class FlatParameters:
     def checksum(self) -> int:
         """Returns a checksum of the bits of all parameters."""
         integers = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+        # In a plain sum, rounding errors in different places would look the same.
+        factors = torch.arange(
+            1, 2 * min(self.num_elements, _PIECE_ELEMENTS) + 2, 2, device=self.device
+        ).pow_(3)
         sums = [
-            piece.view(integers.get(piece.element_size(), torch.uint8)).sum()
+            (piece.view(integers.get(piece.element_size(), torch.uint8)) * factors[: len(piece)]).sum()
             for buffer in self._buffers
             for piece in buffer.split(_PIECE_ELEMENTS)
         ]

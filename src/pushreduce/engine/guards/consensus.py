@@ -115,11 +115,19 @@ class _Visit:
                 "compute masks inside consensus(), where all ranks have the same weights",
                 stacklevel=1,
             )
-        for each in replaced:
-            self._own_model.callback(each.data.copy_, each.clone())
+        own = {name: found[name].clone() for name in found if name in lent}
+        for name, values in own.items():
+            self._own_model.callback(found[name].data.copy_, values)
         broadcast_tensors(
             communicator, [found[name] for name in found if name not in merged], "consensus.rank_0"
         )
+        unrelated = [name for name in own if name in saved and _are_unrelated(own[name], found[name])]
+        if unrelated and not (masks or is_like_ddp):
+            warnings.warn(
+                f"{unrelated[0]} is far from that of rank 0, which DDP would copy in every step: if the ranks must "
+                "train with one value, as with a codebook, broadcast it after it has been initialised or reset",
+                stacklevel=1,
+            )
         self._own_model.enter_context(algorithm.consensus_after_finish())
         self._worker.held.put_back()
         return replaced
@@ -152,7 +160,8 @@ class _Visit:
         if is_written:
             warnings.warn(
                 "parameters were changed inside consensus(), so training continues from them, as it would under "
-                "DDP: if they were meant only for an evaluation, restore them before the block ends",
+                "DDP: if they were meant only for an evaluation, restore them before the block ends. If they "
+                "come from the script's own copy of the weights, update that copy from the parameters first",
                 stacklevel=1,
             )
         elif is_touched and not self._knows_averages and self._algorithm.communicator.size > 1:
@@ -161,6 +170,12 @@ class _Visit:
                 "ranks if it is updated outside that block: pass the object that holds it, as in consensus(ema)",
                 stacklevel=1,
             )
+
+
+def _are_unrelated(own: torch.Tensor, shared: torch.Tensor) -> bool:
+    """Returns whether a table differs by more than noise. Counters and observed ranges may do so harmlessly."""
+    is_table = own.is_floating_point() and own.dim() > 1
+    return is_table and bool(torch.dist(own.float(), shared.float()) > shared.float().norm() / 2)
 
 
 def _differ_by_rounding(first: torch.Tensor, second: torch.Tensor) -> bool:

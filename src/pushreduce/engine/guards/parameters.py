@@ -119,6 +119,16 @@ def refuse_extreme_values(algorithm: Algorithm) -> None:
             )
 
 
+def warn_of_decisions_by_gradient(model: nn.Module) -> None:
+    """Warns of a library that changes the model according to `.grad`. Call it if that holds each rank's own."""
+    if any(type(each).__name__ == "AdaLoraModel" for each in model.modules()):
+        warnings.warn(
+            "AdaLoRA prunes by each rank's own gradients under this algorithm, so the ranks will keep different parts "
+            "of the adapters: use plain LoRA, or choose all-reduce SGD without compression",
+            stacklevel=1,
+        )
+
+
 class ParameterSample:
     """The same evenly spaced elements on all ranks."""
 

@@ -38,6 +38,7 @@ from pushreduce.engine.guards.parameters import (
     check_norm_limits,
     refuse_extreme_values,
     refuse_sharded,
+    warn_of_decisions_by_gradient,
     warn_of_uncovered,
 )
 from pushreduce.engine.guards.rank_local import refuse_only_local, without_gradients, without_local
@@ -299,6 +300,9 @@ class GuardedWorker(Worker):
                 self._has_checked_values = True
                 check_norm_limits(self.algorithm, has_outer_step=self._has_outer_step)
                 refuse_extreme_values(self.algorithm)
+                has_mean = self.early_average is not None and self.early_average.averages_early
+                if not has_mean and self.coordinator.communicator.size > 1:
+                    warn_of_decisions_by_gradient(self._model)
             if self._replaced is not None:
                 self._replaced.note_write()
                 self.held.before_step(sample_has_changed=self._replaced.has_seen_write)
