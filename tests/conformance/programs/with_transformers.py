@@ -300,7 +300,10 @@ def own_data_is_scored_as_a_whole_after_training(side):
             trainer.model(**torch.utils.data.default_collate(data)).loss.item(), rel=1e-5
         )
         name = "eval_first_loss" if isinstance(held_out, dict) else "eval_loss"
-        if RANK == 0 or held_out is not data:
+        if isinstance(held_out, hf.Stream):  # It cannot be compared, and rank 0 may be scoring it alone.
+            with pytest.warns(UserWarning, match="only the data that this rank") if RANK else nullcontext():
+                assert trainer.evaluate()[name] != expected
+        elif RANK == 0 or held_out is not data:
             assert trainer.evaluate()[name] == expected
             assert trainer.state.log_history[-1][name] == expected
         if RANK == 0:  # One rank may still score a whole data set alone.
