@@ -116,7 +116,7 @@ def test_a_saved_buffer_with_different_shapes_is_refused():
 
 @every_size
 @every_setting
-def test_averages_of_the_weights_become_their_mean(setting, size):
+def test_averages_of_the_weights_become_those_of_rank_0(setting, size):
     def body(communicator):
         model = network()
         optimizer, average = wrap(communicator, model, setting), torch.optim.swa_utils.AveragedModel(model)
@@ -135,7 +135,7 @@ def test_averages_of_the_weights_become_their_mean(setting, size):
 
     before, after = zip(*SimulatedCluster(size).run(body), strict=True)
     assert_all_equal(after)
-    torch.testing.assert_close(after[0], [sum(each) / size for each in zip(*before, strict=True)])
+    assert_all_equal([after[0], before[0]])
 
 
 def test_swapping_in_unknown_weights_is_reported():
@@ -222,3 +222,22 @@ def test_delayed_updates_survive_a_reload_after_every_step(reloaded):
     moved = SimulatedCluster(2).run(lambda communicator: body(communicator, True))
     assert_all_equal(moved)
     assert moved[0] > 0.7 * SimulatedCluster(2).run(lambda communicator: body(communicator, False))[0]
+
+
+@pytest.mark.parametrize("is_part_of_model", [False, True])
+def test_an_average_that_only_rank_0_updates_stays_intact(is_part_of_model):
+    def body(communicator):
+        model = network()
+        ema = copy.deepcopy(model).requires_grad_(False)
+        if is_part_of_model:
+            model[0].teacher = ema
+        optimizer = wrap(communicator, model, "adam-0")
+        for step in range(3):
+            train(model, optimizer, [step])
+            if communicator.rank == 0:
+                ema[4].weight.data.lerp_(model[4].weight.data, 0.5)
+            expected = communicator.allgather(ema[4].weight.clone())[0]
+            with optimizer.consensus():
+                assert torch.equal(ema[4].weight, expected)
+
+    SimulatedCluster(3).run(body)

@@ -343,7 +343,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         Args:
             *averages: Averages of the weights (EMA, SWA) that each rank updates from its own model. Each is a module, a
-                list or dictionary of tensors, or an object that holds one. They are replaced by their mean over ranks.
+                list or dictionary of tensors, or an object that holds one. All ranks get those of rank 0.
         """
         return uncompiled_context(lambda: self._worker.consensus(*averages))
 

@@ -3,12 +3,13 @@
 The algorithm averages the trainable parameters and pools the running statistics. Other buffers and extra state come
 from rank 0 for the duration of the block. Weights that a script derives from the trainable ones, such as a teacher or a
 base model with merged adapters, are replaced by their mean for good, since nothing else keeps them from drifting apart.
+Averages of the weights outside the model become those of rank 0.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
@@ -95,42 +96,39 @@ class _Visit:
         holders = (
             [] if is_like_ddp else [*averages, model, *parts_of(algorithm.optimizer), *averages_of_caller()]
         )
-        merged, copied = find_averages(model, holders, skipped)
-        self._knows_averages |= not all(map(is_unknown, merged))
-        # Beside identical replicas, frozen parameters differ only if they would under DDP, which saves rank 0's.
-        (lent if algorithm.replicas_are_identical else merged).update(frozen)
-        found = differing(communicator, merged | copied | lent, saved)
+        weights, buffers = find_averages(model, holders, skipped)
+        self._knows_averages |= not all(map(is_unknown, weights))
+        found = differing(communicator, weights | buffers | frozen | lent, saved)
         if not algorithm.replicas_are_identical:
-            warn_of_unknown(name for name in found if is_unknown(name) and name in merged)
+            warn_of_unknown(name for name in found if is_unknown(name) and name in weights)
+            _warn_of_masks([name for name in found if name in saved])
         found = {name: each for name, each in found.items() if not is_unknown(name)}
-        merge(communicator, [found[name] for name in found if name in merged], algorithm.parameters.device)
-        replaced = [found[name] for name in found if name in lent]
-        if masks := [
-            name
-            for name in found
-            if "mask" in name and name in saved and not algorithm.replicas_are_identical
-        ]:
-            warnings.warn(
-                f"the ranks train with different values of {masks[0]}, and the consensus model has those of rank 0: "
-                "compute masks inside consensus(), where all ranks have the same weights",
-                stacklevel=1,
-            )
+        if (
+            algorithm.replicas_are_identical
+        ):  # Frozen parameters differ only as under DDP, which saves rank 0's.
+            lent |= frozen
+        else:
+            merged = self._changed_by_others({name: found[name] for name in found if name in frozen})
+            merge(communicator, [found.pop(name) for name in merged], algorithm.parameters.device)
         own = {name: found[name].clone() for name in found if name in lent}
         for name, values in own.items():
             self._own_model.callback(found[name].data.copy_, values)
-        broadcast_tensors(
-            communicator, [found[name] for name in found if name not in merged], "consensus.rank_0"
-        )
-        unrelated = [name for name in own if name in saved and _are_unrelated(own[name], found[name])]
-        if unrelated and not (masks or is_like_ddp):
-            warnings.warn(
-                f"{unrelated[0]} is far from that of rank 0, which DDP would copy in every step: if the ranks must "
-                "train with one value, as with a codebook, broadcast it after it has been initialised or reset",
-                stacklevel=1,
-            )
+        broadcast_tensors(communicator, list(found.values()), "consensus.rank_0")
+        self._worker.frozen_checksums |= checksums_of_frozen(found.values())
+        if not is_like_ddp:
+            _warn_of_unrelated({name: own[name] for name in own if name in saved}, found)
         self._own_model.enter_context(algorithm.consensus_after_finish())
         self._worker.held.put_back()
-        return replaced
+        return [found[name] for name in own]
+
+    def _changed_by_others(self, frozen: dict[str, torch.Tensor]) -> list[str]:
+        """Leaves out what only rank 0 updates. A mean would mix that with the other ranks' outdated copies."""
+        if not frozen:
+            return []
+        before, now = self._worker.frozen_checksums, checksums_of(frozen.values())
+        own = [before.get(each) != checksum for each, checksum in zip(frozen.values(), now, strict=True)]
+        others = self._algorithm.communicator.allgather(own)[1:]
+        return [name for name, *have_changed in zip(frozen, *others, strict=True) if any(have_changed)]
 
     def leave(self) -> None:
         """Gives the rank its own model back, except for what the script has written. It does not communicate."""
@@ -170,6 +168,34 @@ class _Visit:
                 "ranks if it is updated outside that block: pass the object that holds it, as in consensus(ema)",
                 stacklevel=1,
             )
+
+
+def checksums_of_frozen(tensors: Iterable[torch.Tensor]) -> dict[torch.Tensor, int]:
+    """Returns a checksum for each of the tensors that is a frozen parameter."""
+    frozen = [
+        each
+        for each in tensors
+        if isinstance(each, torch.nn.Parameter) and not each.requires_grad and is_plain(each)
+    ]
+    return dict(zip(frozen, checksums_of(frozen), strict=True))
+
+
+def _warn_of_masks(differing_names: list[str]) -> None:
+    if masks := [name for name in differing_names if "mask" in name]:
+        warnings.warn(
+            f"the ranks train with different values of {masks[0]}, and the consensus model has those of rank 0: "
+            "compute masks inside consensus(), where all ranks have the same weights",
+            stacklevel=1,
+        )
+
+
+def _warn_of_unrelated(own: dict[str, torch.Tensor], of_rank_0: dict[str, torch.Tensor]) -> None:
+    if unrelated := [name for name in own if _are_unrelated(own[name], of_rank_0[name])]:
+        warnings.warn(
+            f"{unrelated[0]} is far from that of rank 0, which DDP would copy in every step: if the ranks must train "
+            "with one value, as with a codebook, broadcast it after it has been initialised or reset",
+            stacklevel=1,
+        )
 
 
 def _are_unrelated(own: torch.Tensor, shared: torch.Tensor) -> bool:

@@ -30,7 +30,7 @@ from pushreduce.engine.guards.carry_over import (
     restart_from_other_parameters,
 )
 from pushreduce.engine.guards.clipping import DeferredClipping
-from pushreduce.engine.guards.consensus import visit
+from pushreduce.engine.guards.consensus import checksums_of_frozen, visit
 from pushreduce.engine.guards.conventions import Conventions
 from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.held_entries import HeldEntries
@@ -76,6 +76,8 @@ class GuardedWorker(Worker):
         self._written: list[torch.Tensor] = []
         self._has_stepped = False
         self._checksum_at_restart: int | None = None
+        self.frozen_checksums: dict[torch.Tensor, int] = {}
+        """They show `consensus()` which frozen parameters this rank has changed."""
         self._steps_to_skip = 0
         self.consensus_seconds = 0.0
         """The time that the script's own code has spent inside `consensus()`."""
@@ -297,12 +299,7 @@ class GuardedWorker(Worker):
             self._follow_optimizer(in_step=True)
             self._restart_if_needed()
             if not self._has_checked_values:  # Auto may have replaced the algorithm.
-                self._has_checked_values = True
-                check_norm_limits(self.algorithm, has_outer_step=self._has_outer_step)
-                refuse_extreme_values(self.algorithm)
-                has_mean = self.early_average is not None and self.early_average.averages_early
-                if not has_mean and self.coordinator.communicator.size > 1:
-                    warn_of_decisions_by_gradient(self._model)
+                self._check_values()
             if self._replaced is not None:
                 self._replaced.note_write()
                 self.held.before_step(sample_has_changed=self._replaced.has_seen_write)
@@ -346,6 +343,16 @@ class GuardedWorker(Worker):
             )
         if self.syncs_after_backward:
             self.average_gradients()
+
+    def _check_values(self) -> None:
+        self._has_checked_values = True
+        check_norm_limits(self.algorithm, has_outer_step=self._has_outer_step)
+        refuse_extreme_values(self.algorithm)
+        has_mean = self.early_average is not None and self.early_average.averages_early
+        if not has_mean and self.coordinator.communicator.size > 1:
+            warn_of_decisions_by_gradient(self._model)
+        if not (self.frozen_checksums or self.algorithm.replicas_are_identical):
+            self.frozen_checksums = checksums_of_frozen(self._model.parameters())
 
     def _check_first_step(self) -> None:
         refuse_sharded(self._model)  # a trainer may have sharded it after the optimizer was made

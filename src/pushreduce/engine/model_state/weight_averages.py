@@ -1,7 +1,7 @@
 """Finds the averages of the weights (EMA, SWA) that callbacks, optimizers and similar objects keep.
 
-Under DDP they are equal on all ranks. Here, each follows its own rank's weights. They are linear in those, so their
-mean over the ranks is the average of the mean model, and replacing each by that mean leaves all later means unchanged.
+Under DDP they are equal on all ranks. Here, each follows its own rank's weights. All ranks get that of rank 0.
+Their mean would be wrong for the many scripts in which only rank 0 updates its copy.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def warn_of_unknown(names: Iterable[str]) -> None:
     for variable in sorted({".".join(path[: 1 + (path[0] == "self")]) for path in paths}):
         warnings.warn(
             f"'{variable}' holds a copy of the weights that differs between ranks: if you evaluate or save it, call "
-            f"consensus({variable}), which replaces it by its mean",
+            f"consensus({variable}), which gives all ranks that of rank 0",
             stacklevel=1,
         )
 
