@@ -213,7 +213,11 @@ def _make_room(target: Any, stored: _Stored) -> None:
 
 def _warn_of_unread(target: dict[str, Any], stored: _Stored) -> None:
     """Torch creates, and therefore reads, no state for a parameter of the optimizer that is still frozen."""
-    in_groups = {str(each) for group in target.get("param_groups", ()) for each in group["params"]}
+    # A caller that reads the whole checkpoint has placeholders in place of the lists.
+    lists = [
+        group["params"] for group in target.get("param_groups", ()) if isinstance(group.get("params"), list)
+    ]
+    in_groups = {str(each) for names in lists for each in names}
     if unread := (in_groups - set(map(str, target["state"]))) & {str(path[0]) for path in stored if path}:
         warnings.warn(
             f"torch.distributed.checkpoint does not read the optimizer's saved state for parameter {min(unread)}, "
