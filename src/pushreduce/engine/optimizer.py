@@ -163,6 +163,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.name = algorithm
         """The name of the running algorithm."""
         self._automatic = automatic = AutomaticChoice(ranks, model, wrapped) if is_automatic else None
+        self.leave_trainers_consensus: Callable[[], None] = lambda: None
+        """Set by a trainer that has entered `consensus()` for a script's hooks, which may go on training."""
         self.trainer_unscales = False
         """Set by a trainer while it unscales the gradients itself, so that this optimizer does not claim to do so."""
 
@@ -282,6 +284,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Returns:
             The result of `closure`, or None if there is no closure.
         """
+        self.leave_trainers_consensus()
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -354,6 +357,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Ranks may call it after different numbers of steps: a rank that is done keeps serving those that are still
         training. A second call does nothing, and training may continue afterwards.
         """
+        self.leave_trainers_consensus()
         self._worker.finish()
 
     def drain(self) -> None:

@@ -26,10 +26,11 @@ with explain_missing_extras():
     from lightning.fabric.plugins.environments import LightningEnvironment, TorchElasticEnvironment
     from lightning.fabric.utilities.rank_zero import rank_zero_only
     from lightning.pytorch.accelerators import CUDAAccelerator
-    from lightning.pytorch.callbacks import Callback
+    from lightning.pytorch.callbacks import Callback, Checkpoint, EarlyStopping, ProgressBar, Timer
     from lightning.pytorch.strategies import ParallelStrategy
     from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
     from lightning.pytorch.trainer.states import TrainerFn
+    from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
@@ -62,11 +63,25 @@ class _FirstCallback(Callback):
         """Keeps a rank with fewer batches from starting the next epoch, or stopping, while other ranks still train."""
         trainer.strategy.end_epoch()
 
+    def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
+        trainer.strategy.leave_consensus()
+
+    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+        trainer.strategy.follow_optimizers(trainer)
+
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         trainer.strategy.on_validation_start()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        trainer.strategy.leave_consensus()  # Other ranks may have begun another epoch.
         trainer.strategy.end_training()
+
+
+def _may_read_model_at_end_of_epoch(module: Any) -> bool:
+    """Returns whether the module or a callback has a hook there, apart from those that are known not to need it."""
+    known = (_FirstCallback, Checkpoint, EarlyStopping, ProgressBar, Timer)
+    owners = [module, *(each for each in module.trainer.callbacks if not isinstance(each, known))]
+    return any(is_overridden("on_train_epoch_end", each) for each in owners)
 
 
 def _has_launcher() -> bool:
@@ -83,7 +98,7 @@ class PushReduceStrategy(ParallelStrategy):
     does for DDP.
 
     - Each rank's data loaders get their share of the data as under DDP, unless you set `use_distributed_sampler=False`.
-    - Validation and checkpoints use the consensus model, and the module holds that model after `fit`.
+    - Validation, checkpoints and `on_train_epoch_end` use the consensus model, and the module holds it after `fit`.
     - Only rank 0 writes checkpoints.
     - When one rank stops training, the others stop too.
 
@@ -112,6 +127,7 @@ class PushReduceStrategy(ParallelStrategy):
         self._worker, self._arguments = worker, arguments
         super().__init__(cluster_environment=_Ranks(), checkpoint_io=checkpoint_io)
         self._is_fitting = self._has_failed = False
+        self._running: list[DistributedOptimizer] = []
         self.num_nodes = 1  # The trainer sets it.
         if _has_launcher():
             self._connect()
@@ -174,13 +190,25 @@ class PushReduceStrategy(ParallelStrategy):
         super().setup(trainer)
         if not self._is_fitting:  # The optimizers of an earlier fit are closed.
             return
-        self.optimizers = [self._wrap(optimizer) for optimizer in self.optimizers]
-        self._rendezvous = Rendezvous(process.own_communicator(), self.optimizers, trainer.callbacks)
-        self._let_lightning_unscale()
+        self._running = []
+        self.follow_optimizers(trainer)
         # With a process group, Lightning would broadcast a signal flag before every batch, for which all ranks wait.
         trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
         if not any(isinstance(callback, _FirstCallback) for callback in trainer.callbacks):
             trainer.callbacks.insert(0, _FirstCallback())
+
+    def follow_optimizers(self, trainer: Any) -> None:
+        """Wraps the optimizers, also if a hook has replaced them during the fit. All ranks must do that together."""
+        if self.optimizers == self._running:
+            return
+        for each in self._running:
+            if each not in self.optimizers and not each.is_closed:
+                each.finish()
+                each.close()
+        self._running = [each if each in self._running else self._wrap(each) for each in self.optimizers]
+        self.optimizers = list(self._running)
+        self._rendezvous = Rendezvous(process.own_communicator(), self._running, trainer.callbacks)
+        self._let_lightning_unscale()
 
     def _wrap(self, optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
         if isinstance(optimizer, DistributedOptimizer):
@@ -231,8 +259,8 @@ class PushReduceStrategy(ParallelStrategy):
         return [value] if told is None else told
 
     def end_epoch(self) -> None:
-        """Waits for the ranks that have more batches."""
-        self._rendezvous.end_epoch()
+        """Waits for the ranks that have more batches, and gives the hooks that follow the consensus model."""
+        self._rendezvous.end_epoch(wants_consensus=_may_read_model_at_end_of_epoch(self.lightning_module))
         if self._rendezvous.others_ended:
             self.lightning_module.trainer.should_stop = True
 
@@ -279,6 +307,9 @@ class PushReduceStrategy(ParallelStrategy):
         ):
             self._rendezvous.enter_consensus()
 
+    def leave_consensus(self) -> None:
+        self._rendezvous.leave_consensus()
+
     def on_validation_end(self) -> None:  # It runs after the callbacks, which may save a checkpoint.
         self._rendezvous.leave_consensus()
 
@@ -311,7 +342,8 @@ class PushReduceStrategy(ParallelStrategy):
 
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
         own = getattr(optimizer, "_optimizer", optimizer)  # Removes Lightning's wrapper.
-        return own.consensus_state_dict()
+        # A hook may have just replaced it by a plain one.
+        return own.consensus_state_dict() if isinstance(own, DistributedOptimizer) else own.state_dict()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         # Once another rank has finished, the checkpoint would hold this rank's model instead of the consensus model.
@@ -324,7 +356,7 @@ class PushReduceStrategy(ParallelStrategy):
     def teardown(self) -> None:
         # After a failure, the other ranks would not join close().
         if self._is_fitting and not self._has_failed:
-            for optimizer in self.optimizers:
+            for optimizer in self._running:
                 optimizer.close()
             if self._layer_sync is not None:
                 self.model = self._layer_sync.revert(self.model)

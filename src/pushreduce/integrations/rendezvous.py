@@ -14,6 +14,7 @@ from typing import Any
 from torch import nn
 
 from pushreduce.algorithms.base.differing import differing
+from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
@@ -81,9 +82,20 @@ class Rendezvous:
             if purpose not in _AFTER_LAST_BATCH:
                 return [each for _, _, each in active]
 
-    def end_epoch(self) -> None:
-        """Waits until all ranks have used up their data, which may take them different numbers of steps."""
-        self.meet(_END_OF_EPOCH)
+    def end_epoch(self, *, wants_consensus: bool = False) -> None:
+        """Waits until all ranks have used up their data, which may take them different numbers of steps.
+
+        Args:
+            wants_consensus: Whether to enter the consensus model. The script has not asked for that, so its own
+                `step()` or `finish()` leaves it again.
+        """
+        is_wanted = any(self.meet(_END_OF_EPOCH, wants_consensus) or ())
+        if is_wanted and not all(isinstance(each.algorithm, EarlyAverage) for each in self._optimizers):
+            self.enter_consensus()
+            assert self._visit is not None
+            for each in self._optimizers:
+                each.leave_trainers_consensus = self.leave_consensus
+                self._visit.callback(setattr, each, "leave_trainers_consensus", lambda: None)
 
     def end(self) -> None:
         """Tells the ranks that are still training to stop, and waits until all ranks have called it."""

@@ -126,7 +126,7 @@ def _say_what_is_lost(algorithm: Algorithm, saved: dict[str, torch.Tensor], is_e
     ):
         say(
             f"pushreduce: resuming without the ranks' {' and their '.join(lost)}: to resume exactly, call finish() "
-            "and then torch.save() on every rank"
+            "and then torch.save() on every rank, which needs a loop of your own"
         )
 
 
