@@ -211,7 +211,7 @@ def two_optimizers_stepped_by_hand(side):
 def hooks_at_the_end_of_an_epoch_see_the_consensus_and_may_replace_the_optimizer(side):
     class Switching(Classifier):
         def on_train_epoch_end(self):
-            assert_same_on_all_ranks(weights(self))
+            assert_same_on_all_ranks(self)
             assert self.trainer.optimizers[0].algorithm.progress.samples == len(DATA) // 4
             if self.current_epoch == 1:
                 self.trainer.optimizers[0].finish()
