@@ -296,9 +296,8 @@ def own_data_is_scored_as_a_whole_after_training(side):
         )
         trainer = transformers.Trainer(hf.llama(), arguments, train_dataset=share, eval_dataset=held_out)
         hf.finished(trainer, "lasgd").train()
-        expected = pytest.approx(
-            trainer.model(**torch.utils.data.default_collate(data)).loss.item(), rel=1e-5
-        )
+        # Versions of Transformers count the tokens differently, so the reference is its own score of all the data.
+        expected = pytest.approx(trainer.evaluate(list(data))["eval_loss"], rel=1e-5)
         name = "eval_first_loss" if isinstance(held_out, dict) else "eval_loss"
         if isinstance(held_out, hf.Stream):  # It cannot be compared, and rank 0 may be scoring it alone.
             with pytest.warns(UserWarning, match="only the data that this rank") if RANK else nullcontext():
