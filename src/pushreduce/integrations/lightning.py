@@ -272,19 +272,26 @@ class PushReduceStrategy(ParallelStrategy):
         return obj if self._rendezvous.others_ended else told[src]
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        own = torch.as_tensor(tensor, device=self.root_device)
+        """Reduces a tensor in place, as DDP's strategy does, so that it also keeps its place in the autograd graph."""
+        own = torch.as_tensor(tensor, device=None if isinstance(tensor, torch.Tensor) else self.root_device)
         told = torch.stack(self._gather("reduce", own.detach().cpu().clone(), needs_all=False)).to(own.device)
         match str(reduce_op).rsplit(".", 1)[-1].lower():
             case "sum":
-                return told.sum(0)
+                result = told.sum(0)
             case "max":
-                return told.amax(0)
+                result = told.amax(0)
             case "min":
-                return told.amin(0)
+                result = told.amin(0)
             case "mean" | "avg" | "none":
-                return (told if told.is_floating_point() else told.double()).mean(0)
+                result = (told if told.is_floating_point() else told.double()).mean(0)
+                if own.grad_fn is not None and own.device.type == "cpu":
+                    own.div_(len(told))  # With gloo, Lightning's division is part of the graph.
             case other:
                 raise ValueError(f"PushReduceStrategy cannot reduce by {other}: use mean, sum, max or min")
+        if isinstance(tensor, torch.Tensor):
+            with torch.inference_mode(own.is_inference()):
+                own.data.copy_(result)
+        return own if own.requires_grad else result.to(self.root_device)
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # Lightning's name
         told = self._gather("decision", bool(decision))

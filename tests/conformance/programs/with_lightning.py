@@ -207,6 +207,18 @@ def two_optimizers_stepped_by_hand(side):
     return weights(module)
 
 
+@compared
+def the_strategy_reduces_in_place_and_keeps_the_graph(side):
+    class Reducing(Classifier):
+        def training_step(self, batch, _):
+            self.count = torch.tensor(RANK + 1.0)
+            self.trainer.strategy.reduce(self.count, reduce_op="sum")
+            return self.trainer.strategy.reduce(nn.functional.cross_entropy(self(batch), batch[1]))
+
+    make_trainer(side, max_epochs=1).fit(module := Reducing(normalises=False), loaders()[0])
+    return {"count": module.count, "weights": weights(module)}
+
+
 @only_pushreduce
 def hooks_at_the_end_of_an_epoch_see_the_consensus_and_may_replace_the_optimizer(side):
     class Switching(Classifier):
