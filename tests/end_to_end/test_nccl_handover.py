@@ -2,6 +2,11 @@
 
 import subprocess
 import sys
+from types import SimpleNamespace
+
+import pytest
+
+from pushreduce.engine.collectives import nccl_handover
 
 PROGRAM = """
 import sys
@@ -45,3 +50,12 @@ torch.multiprocessing.start_processes(run, nprocs=2, start_method="fork")
 
 def test_a_subgroup_that_is_created_during_training(tmp_path):
     subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], check=True, timeout=200)
+
+
+def test_a_group_that_only_its_members_create_gives_a_warning(monkeypatch):
+    installed = []
+    monkeypatch.setattr(nccl_handover.patches, "install", lambda _, function: installed.append(function))
+    ranks = SimpleNamespace(size=4, allgather=lambda value: [value])
+    nccl_handover.watch_groups(SimpleNamespace(communicator=ranks))
+    with pytest.warns(match="without use_local_synchronization"):
+        installed[0](lambda group_size, backend, group_name: None, 2, "nccl", "5f3a")

@@ -364,3 +364,33 @@ def test_unrelated_codebooks_and_adalora_give_warnings():
 
     with pytest.warns(match="AdaLoRA prunes"), pytest.warns(match="codes is far from that of rank 0"):
         on_two_ranks(ISOLOCO, script)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"algorithm": "powersgd"},
+        {"algorithm": "pipesgd", "damped_rank": 2},
+        {"algorithm": "lasgd", "compression": "lowrank:2"},
+        {"algorithm": "allreduce", "compression": "lowrank:2"},
+    ],
+)
+def test_low_rank_methods_report_masked_entries_but_not_unused_rows(settings):
+    def script(model, optimizer):
+        model[3].weight.register_hook(lambda gradient: gradient.masked_fill(scattered(20, 20), 0.0))
+        train(model, optimizer, range(13))
+        optimizer.finish()
+
+    with pytest.warns(match="single entries of parameter '3.weight'"):
+        on_two_ranks(settings, script)
+
+
+def test_the_checks_know_the_outer_optimizer_of_hosts_as_workers():
+    def body(communicator):
+        model = new_model()
+        model[0].max_norm, inner = 1.0, torch.optim.Adam(model.parameters())
+        optimizer = DistributedOptimizer(inner, model, communicator=communicator, worker="host", **ISOLOCO)
+        with pytest.raises(ValueError, match="renorm_"):
+            train(model, optimizer, range(1))
+
+    SimulatedCluster(4, ranks_per_host=2).run(body)

@@ -154,7 +154,7 @@ The adapter receives the current function, followed by the arguments of the old 
 """
 
 INTERCEPTED_CALLS: dict[str, str] = {
-    "engine.guards.saved_state:load": "engine:load_state_dict",
+    "engine.resuming.saved_state:load": "engine:load_state_dict",
     "engine.process:mean": "engine:mean",
     "algorithms.pipesgd.settings:PipeSGDSettings.__post_init__": "pipesgd_settings:post_init",
     "cli.plan:cluster_model": "plan_arguments:with_defaults",

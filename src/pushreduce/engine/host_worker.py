@@ -53,6 +53,9 @@ class HostWorker(Algorithm):
             exchange data, or if the algorithm cannot be built.
     """
 
+    settings: Any = None
+    """The settings of the algorithm among the hosts. The checks of a script need them on all ranks."""
+
     def __init__(
         self,
         model: nn.Module,

@@ -147,5 +147,7 @@ def build_algorithm(
             raise ValueError(
                 f"{spec(name).title} averages over all ranks, so hosts as workers change nothing: use process workers"
             )
-        return HostWorker(model, optimizer, communicator, build_among, **shared)
+        host_worker = HostWorker(model, optimizer, communicator, build_among, **shared)
+        host_worker.settings = settings
+        return host_worker
     return build_among(communicator)

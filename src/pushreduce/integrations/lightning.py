@@ -27,7 +27,7 @@ with explain_missing_extras():
     from lightning.fabric.utilities.rank_zero import rank_zero_only
     from lightning.pytorch.accelerators import CUDAAccelerator
     from lightning.pytorch.callbacks import Callback, Checkpoint, EarlyStopping, ProgressBar, Timer
-    from lightning.pytorch.strategies import ParallelStrategy
+    from lightning.pytorch.strategies import DDPStrategy, ParallelStrategy
     from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
     from lightning.pytorch.trainer.states import TrainerFn
     from lightning.pytorch.utilities.model_helpers import is_overridden
@@ -88,6 +88,10 @@ def _has_launcher() -> bool:
     """Returns whether a launcher has fixed the number of ranks. A single task of srun may still start more."""
     job = this_launch()
     return job.num_ranks > 1 or is_torchrun() or job.variable not in (None, SIZE_OF_SRUN, SIZE_OF_TORCHRUN)
+
+
+def _is_subgroup(group: Any) -> bool:
+    return group is not None and torch.distributed.get_world_size(group) != process.size()
 
 
 class PushReduceStrategy(ParallelStrategy):
@@ -273,6 +277,8 @@ class PushReduceStrategy(ParallelStrategy):
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduces a tensor in place, as DDP's strategy does, so that it also keeps its place in the autograd graph."""
+        if _is_subgroup(group):
+            return DDPStrategy.reduce(self, tensor, group, reduce_op)
         own = torch.as_tensor(tensor, device=None if isinstance(tensor, torch.Tensor) else self.root_device)
         told = torch.stack(self._gather("reduce", own.detach().cpu().clone(), needs_all=False)).to(own.device)
         match str(reduce_op).rsplit(".", 1)[-1].lower():
@@ -298,6 +304,8 @@ class PushReduceStrategy(ParallelStrategy):
         return False not in told if all else True in told
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
+        if _is_subgroup(group):
+            return super().all_gather(tensor, group, sync_grads)
         if sync_grads:
             from torch.distributed.nn.functional import all_gather
 

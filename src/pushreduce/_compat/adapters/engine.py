@@ -10,9 +10,9 @@ from typing import Any, Protocol
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.engine.guards import saved_state
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.process import own_communicator
+from pushreduce.engine.resuming import saved_state
 from pushreduce.settings.format_version import check_format
 
 

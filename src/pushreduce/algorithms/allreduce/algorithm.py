@@ -97,6 +97,7 @@ class AllReduceSGD(Algorithm):
     copies_buffers = True
 
     def _set_up_worker(self, settings: AllReduceSettings | None, seed: int) -> None:
+        self.settings = settings or AllReduceSettings()
         self._trainable = self.parameters.parameters
         # All ranks are in the same round, so any difference in learning rates separates the replicas permanently.
         learning_rate_check = LearningRateCheck(self.communicator.rank, tolerance=1e-6, patience_steps=1)

@@ -7,6 +7,7 @@ averages in flight, and send later ones another way.
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -35,6 +36,12 @@ def watch_groups(coordinator: Coordinator) -> None:
             busy = [number for number, each in coordinator.members.items() if each.algorithm.is_in_flight]
             coordinator.meet("the creation of an NCCL group", drains=busy)
             nccl.is_left_to_script = True
+        elif has_nccl and num_callers > 1 and not is_known_to_all():
+            warnings.warn(
+                "only some ranks create this NCCL group, so pushreduce's own use of NCCL cannot end first, and the two "
+                "may deadlock: create it before pushreduce.init(), or without use_local_synchronization",
+                stacklevel=1,
+            )
         return original(*arguments, **keywords)
 
     if ranks.size == 1 or not dist.is_available():

@@ -33,7 +33,6 @@ from pushreduce.engine.guards.clipping import DeferredClipping
 from pushreduce.engine.guards.consensus import checksums_of_frozen, visit
 from pushreduce.engine.guards.conventions import Conventions
 from pushreduce.engine.guards.drift import DriftCheck
-from pushreduce.engine.guards.held_entries import HeldEntries
 from pushreduce.engine.guards.parameters import (
     check_norm_limits,
     refuse_extreme_values,
@@ -52,6 +51,8 @@ from pushreduce.engine.guards.restart import (
 )
 from pushreduce.engine.guards.unfreezing import KnownParameters, move_to_consensus
 from pushreduce.engine.guards.updates import Updates
+from pushreduce.engine.model_state.held_entries import HeldEntries
+from pushreduce.engine.model_state.masked_gradients import MaskedGradients
 from pushreduce.engine.model_state.merged_adapters import unmerged
 from pushreduce.engine.model_state.schedule_free import training_weights
 from pushreduce.engine.worker import Worker, unfrozen
@@ -164,7 +165,7 @@ class GuardedWorker(Worker):
             else None
         )
         self._has_checked_values = False
-        self.held = HeldEntries(flat.parameters)
+        self.held, self._masked = HeldEntries(flat.parameters), MaskedGradients(algorithm)
         self.drift = None
         self._clipping: DeferredClipping | None = None
         self._hooks: list[BackwardHook] = []
@@ -303,6 +304,7 @@ class GuardedWorker(Worker):
             if self._replaced is not None:
                 self._replaced.note_write()
                 self.held.before_step(sample_has_changed=self._replaced.has_seen_write)
+            self._masked.before_step()
             self._has_stepped = True
             if self._steps_to_skip > 0:
                 self._steps_to_skip -= 1

@@ -1,1 +1,1 @@
-"""The state outside the parameters that an algorithm averages, which `consensus()` must make equal as well."""
+"""What a script keeps in or beside its model and an algorithm does not know of, such as masks and averaged weights."""

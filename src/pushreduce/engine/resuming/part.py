@@ -12,8 +12,8 @@ from torch import nn
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.engine.automatic_choice import AutomaticChoice, Chosen
-from pushreduce.engine.guards import saved_state
 from pushreduce.engine.guards.restart import has_residuals
+from pushreduce.engine.resuming import saved_state
 from pushreduce.settings.format_version import check_format
 
 if TYPE_CHECKING:
