@@ -335,10 +335,10 @@ def test_an_adapter_that_merges_for_evaluation_leaves_its_base_intact(settings):
 def test_large_writes_that_an_outer_optimizer_would_multiply_are_reported():
     def with_norm_limit(model, optimizer):
         model[0].max_norm = 1.0
-        with pytest.raises(ValueError, match=r"renorm_\(2, 0, 1\)"):
-            train(model, optimizer, range(1))
+        train(model, optimizer, range(1))
 
-    on_two_ranks(ISOLOCO, with_norm_limit)
+    with pytest.warns(match=r"renorm_\(2, 0, 1\)"):
+        on_two_ranks(ISOLOCO, with_norm_limit)
     with pytest.warns(match="outer optimizer multiplies"):
         on_two_ranks(
             ISOLOCO, lambda model, optimizer: train(model, optimizer, range(3), model[0].weight.data[1].neg_)
@@ -390,7 +390,36 @@ def test_the_checks_know_the_outer_optimizer_of_hosts_as_workers():
         model = new_model()
         model[0].max_norm, inner = 1.0, torch.optim.Adam(model.parameters())
         optimizer = DistributedOptimizer(inner, model, communicator=communicator, worker="host", **ISOLOCO)
-        with pytest.raises(ValueError, match="renorm_"):
-            train(model, optimizer, range(1))
+        train(model, optimizer, range(1))
 
-    SimulatedCluster(4, ranks_per_host=2).run(body)
+    with pytest.warns(match="renorm_"):
+        SimulatedCluster(4, ranks_per_host=2).run(body)
+
+
+def test_a_write_elsewhere_does_not_make_untrained_rows_count_as_pruned():
+    def script(model, optimizer):
+        for step in range(13):
+            optimizer.zero_grad()
+            (model[0][2 * step + optimizer.communicator.rank].sum() + model[1]).backward()
+            optimizer.step()
+            model[1].data.clamp_(min=1.0)
+        return consensus_of(model, optimizer)["0"].any(1).sum()
+
+    def model_of():
+        return nn.ParameterList([torch.zeros(100, 4), torch.ones(())])
+
+    assert on_two_ranks({"algorithm": "pipesgd"}, script, model_of) == 26
+
+
+def test_a_teacher_of_rank_0_and_the_average_of_a_nested_block_are_shared():
+    def script(model, optimizer):
+        model.teacher, rank = nn.Parameter(torch.tensor(0.1), False), optimizer.communicator.rank
+        train(model, optimizer, range(3))
+        hidden = [[each.detach().clone() for each in model.parameters()]]
+        with optimizer.consensus(), optimizer.consensus(hidden[0]):
+            assert torch.equal(*optimizer.communicator.allgather(hidden[0][-1]))
+            model.teacher.fill_(0.5)
+        model.teacher.add_(rank == 0)
+        return consensus_of(model, optimizer)["teacher"]
+
+    assert on_two_ranks({"algorithm": "lasgd"}, script) == 1.5

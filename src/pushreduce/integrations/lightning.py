@@ -36,6 +36,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
 from pushreduce.communication.runtime.launch import SIZE_OF_SRUN, SIZE_OF_TORCHRUN, is_torchrun, this_launch
 from pushreduce.engine import process
+from pushreduce.engine.guards.unfreezing import move_to_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
 
@@ -201,6 +202,9 @@ class PushReduceStrategy(ParallelStrategy):
         if not any(isinstance(callback, _FirstCallback) for callback in trainer.callbacks):
             trainer.callbacks.insert(0, _FirstCallback())
 
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        self.follow_optimizers(self.lightning_module.trainer)  # The module's own hook has just run.
+
     def follow_optimizers(self, trainer: Any) -> None:
         """Wraps the optimizers, also if a hook has replaced them during the fit. All ranks must do that together."""
         if self.optimizers == self._running:
@@ -208,6 +212,7 @@ class PushReduceStrategy(ParallelStrategy):
         for each in self._running:
             if each not in self.optimizers and not each.is_closed:
                 each.finish()
+                move_to_consensus(each.algorithm)
                 each.close()
         self._running = [each if each in self._running else self._wrap(each) for each in self.optimizers]
         self.optimizers = list(self._running)

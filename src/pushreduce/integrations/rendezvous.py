@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import nn
 
-from pushreduce.algorithms.base.differing import differing
+from pushreduce.algorithms.base.differing import differing, is_plain
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.communication.interface.broadcast import broadcast_tensors
@@ -87,11 +87,17 @@ class Rendezvous:
 
         Args:
             wants_consensus: Whether to enter the consensus model. The script has not asked for that, so its own
-                `step()` or `finish()` leaves it again.
+                `step()` or `finish()` leaves it again, and buffers that are not saved, such as counters, stay its own.
         """
         is_wanted = any(self.meet(_END_OF_EPOCH, wants_consensus) or ())
         if is_wanted and not all(isinstance(each.algorithm, EarlyAverage) for each in self._optimizers):
+            model = self._optimizers[0].algorithm.model
+            saved = model.state_dict().keys()
+            own = [(each, each.clone()) for name, each in model.named_buffers() if name not in saved]
             self.enter_consensus()
+            for buffer, values in own:
+                if is_plain(buffer) and not buffer.equal(values):
+                    buffer.data.copy_(values)
             assert self._visit is not None
             for each in self._optimizers:
                 each.leave_trainers_consensus = self.leave_consensus

@@ -233,6 +233,23 @@ def hooks_at_the_end_of_an_epoch_see_the_consensus_and_may_replace_the_optimizer
 
 
 @only_pushreduce
+def counters_stay_a_ranks_own_and_a_batch_hook_may_replace_the_optimizer(side):
+    class Counting(Classifier):
+        def on_train_batch_start(self, _, index):
+            if index == 2:
+                self.trainer.strategy.setup_optimizers(self.trainer)
+            self.seen.fill_(RANK)
+
+        def on_train_epoch_end(self):
+            assert self.seen == RANK
+
+    module = Counting(normalises=False)
+    module.register_buffer("seen", torch.zeros(()), persistent=False)
+    trainer = make_trainer(side, settings={"algorithm": "lasgd"}, max_epochs=1, accumulate_grad_batches=2)
+    trainer.fit(module, loaders()[0])
+
+
+@only_pushreduce
 def logging_changes_nothing_under_other_algorithms(side):
     for name in ("lasgd", "sgp", "localsgd", "pipesgd", "powersgd"):
         results = []

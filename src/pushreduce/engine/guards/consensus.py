@@ -47,21 +47,31 @@ def visit(worker: GuardedWorker, averages: Sequence[object] = ()) -> Iterator[No
         if algorithm.replicas_are_identical:
             _make_replicas_equal(worker)
         entered = _Visit(worker, averages)
-    if algorithm.communicator.size > 1 and (changed := worker.held.unexplained()):
-        warnings.warn(
-            f"the script changes {algorithm.name_of(changed[0])} after each step, but the consensus model is computed "
-            "later: if that change enforces a constraint, such as a norm, repeat it inside consensus()",
-            stacklevel=1,
-        )
-    worker.is_in_consensus = True
+    worker.is_in_consensus, worker.shared_averages = True, averages
     start = algorithm.communicator.clock.now()
     try:
         yield
     finally:
-        worker.is_in_consensus = False
+        worker.is_in_consensus, worker.shared_averages = False, ()
         worker.consensus_seconds += algorithm.communicator.clock.now() - start
         with without_autograd():
             entered.leave()
+
+
+def share_further_averages(worker: GuardedWorker, averages: Sequence[object]) -> None:
+    """Covers averages that the visit in progress, such as a trainer's, was not given. If any are, it is collective."""
+    known, algorithm = set(map(id, worker.shared_averages)), worker.algorithm
+    if worker.early_average is None and (further := [each for each in averages if id(each) not in known]):
+        worker.coordinator.meet("consensus() with further averages")
+        with without_autograd():
+            weights, buffers = find_averages(algorithm.model, further, _local_or_trained(worker))
+            found = differing(algorithm.communicator, weights | buffers)
+            broadcast_tensors(algorithm.communicator, list(found.values()), "consensus.further")
+
+
+def _local_or_trained(worker: GuardedWorker) -> set[torch.Tensor]:
+    trained = (each.algorithm.parameters.parameters for each in worker.coordinator.members.values())
+    return rank_local_tensors(worker.algorithm.model).union(*trained)
 
 
 class _Visit:
@@ -84,8 +94,7 @@ class _Visit:
         """Makes all tensors equal, and returns those that hold rank 0's values only until the end of the visit."""
         algorithm, model = self._algorithm, self._algorithm.model
         communicator, is_like_ddp = algorithm.communicator, self._worker.early_average is not None
-        members = self._worker.coordinator.members.values()
-        skipped = rank_local_tensors(model).union(*(each.algorithm.parameters.parameters for each in members))
+        skipped = _local_or_trained(self._worker)
         frozen = {name: each for name, each in model.named_parameters() if each not in skipped}
         saved = model.state_dict().keys()
         lent = {
@@ -114,7 +123,6 @@ class _Visit:
         for name, values in own.items():
             self._own_model.callback(found[name].data.copy_, values)
         broadcast_tensors(communicator, list(found.values()), "consensus.rank_0")
-        self._worker.frozen_checksums |= checksums_of_frozen(found.values())
         if not is_like_ddp:
             _warn_of_unrelated({name: own[name] for name in own if name in saved}, found)
         self._own_model.enter_context(algorithm.consensus_after_finish())
@@ -153,7 +161,16 @@ class _Visit:
         set_modes(modes)
         for tensor, value in kept:
             tensor.data.copy_(value)
-        if self._checksum is None or worker.has_loaded_state:
+        if self._checksum is not None:
+            worker.frozen_checksums = checksums_of_frozen(self._algorithm.model.parameters())
+        constrained = worker.held.unexplained() if self._algorithm.communicator.size > 1 else []
+        if constrained and not is_written:
+            warnings.warn(
+                f"the script changes {self._algorithm.name_of(constrained[0])} after each step, but the consensus "
+                "is computed later: if that change enforces a constraint, such as a norm, repeat it inside consensus()",
+                stacklevel=1,
+            )
+        if self._checksum is None or worker.has_loaded_state or constrained:
             return
         if is_written:
             warnings.warn(
@@ -181,7 +198,7 @@ def checksums_of_frozen(tensors: Iterable[torch.Tensor]) -> dict[torch.Tensor, i
 
 
 def _warn_of_masks(differing_names: list[str]) -> None:
-    if masks := [name for name in differing_names if "mask" in name]:
+    if masks := [name for name in differing_names if "mask" in name.rpartition(".")[2]]:
         warnings.warn(
             f"the ranks train with different values of {masks[0]}, and the consensus model has those of rank 0: "
             "compute masks inside consensus(), where all ranks have the same weights",

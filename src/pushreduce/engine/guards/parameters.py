@@ -71,9 +71,10 @@ def warn_of_uncovered(algorithm: Algorithm, covered: set[nn.Parameter]) -> None:
 def check_norm_limits(algorithm: Algorithm, *, has_outer_step: bool) -> None:
     """Reports an embedding whose forward pass will shrink rows sharply, each time on only the rank that uses them.
 
-    Raises:
-        UsageError: With an outer optimizer, whose momentum would carry those rows through zero.
+    An outer optimizer's momentum would carry those rows through zero, and identical replicas would drift apart.
     """
+    if not (has_outer_step or (algorithm.replicas_are_identical and algorithm.communicator.size > 1)):
+        return
     trained = set(algorithm.parameters.parameters)
     for each in algorithm.model.modules():
         if not (
@@ -81,15 +82,12 @@ def check_norm_limits(algorithm: Algorithm, *, has_outer_step: bool) -> None:
         ):
             continue
         if each.weight.detach().norm(each.norm_type, dim=1).max() > 1.5 * each.max_norm:
-            message = (
+            warnings.warn(
                 f"{algorithm.name_of(each.weight)} has rows far above its max_norm, which the forward pass would "
                 f"shrink on single ranks: call weight.data.renorm_({each.norm_type:g}, 0, {each.max_norm:g}) before "
-                "you wrap the optimizer"
+                "you wrap the optimizer",
+                stacklevel=1,
             )
-            if has_outer_step:
-                raise UsageError(message)
-            if algorithm.replicas_are_identical and algorithm.communicator.size > 1:
-                warnings.warn(message, stacklevel=1)
 
 
 def refuse_extreme_values(algorithm: Algorithm) -> None:

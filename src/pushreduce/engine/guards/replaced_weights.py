@@ -60,6 +60,10 @@ class ReplacedWeights:
         """Returns whether any sampled value has changed since `accept`."""
         return self._distance() > 0
 
+    def have_new_zeros(self) -> bool:
+        """Returns whether any sampled value has become zero since `accept`."""
+        return bool(((self._sample.take() == 0) & (self._left != 0)).any())
+
     def note_write(self) -> None:
         """Takes the present values as the reference, and the script's change to them as a usual one."""
         self._count_write(self._distance())

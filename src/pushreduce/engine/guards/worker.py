@@ -30,7 +30,7 @@ from pushreduce.engine.guards.carry_over import (
     restart_from_other_parameters,
 )
 from pushreduce.engine.guards.clipping import DeferredClipping
-from pushreduce.engine.guards.consensus import checksums_of_frozen, visit
+from pushreduce.engine.guards.consensus import checksums_of_frozen, share_further_averages, visit
 from pushreduce.engine.guards.conventions import Conventions
 from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.parameters import (
@@ -79,6 +79,8 @@ class GuardedWorker(Worker):
         self._checksum_at_restart: int | None = None
         self.frozen_checksums: dict[torch.Tensor, int] = {}
         """They show `consensus()` which frozen parameters this rank has changed."""
+        self.shared_averages: Sequence[object] = ()
+        """The arguments of the `consensus()` that is in progress."""
         self._steps_to_skip = 0
         self.consensus_seconds = 0.0
         """The time that the script's own code has spent inside `consensus()`."""
@@ -410,7 +412,7 @@ class GuardedWorker(Worker):
         flat, replaced = self.algorithm.parameters, self._replaced
         self._report, self._written = None, []
         must_restart = self._must_restart()
-        self.held.note_zeros(sample_has_changed=replaced is not None and replaced.are_changed())
+        self.held.note_zeros(sample_has_new_zeros=replaced is not None and replaced.have_new_zeros())
         # Without a step since the last drain, there is no local update that could carry a small write.
         if replaced is not None and not (self.algorithm.is_in_flight or self._is_superseded):
             must_restart = must_restart or replaced.are_changed()
@@ -491,7 +493,7 @@ class GuardedWorker(Worker):
 
     @contextmanager
     def consensus(self, *averages: object) -> Iterator[None]:
-        """Replaces the worker's model with the consensus model. All ranks must enter it. A nested use does nothing.
+        """Replaces the worker's model with the consensus model. All ranks must enter it, and it may be nested.
 
         It also covers the other workers of the same model, which hold its remaining parameters.
         """
@@ -500,6 +502,7 @@ class GuardedWorker(Worker):
         for each in workers:
             each._follow_optimizer(in_step=False)
         if not workers:
+            share_further_averages(self, averages)
             yield
             return
         with ExitStack() as stack:
@@ -508,9 +511,11 @@ class GuardedWorker(Worker):
                     self.coordinator.meet("consensus()", drains=[each.algorithm.number for each in workers])
                 for each in workers:
                     stack.enter_context(visit(each, averages))
-            yield
-            with self._unmerged(warns=False):  # A script may leave them merged after its last save.
-                stack.close()
+            try:
+                yield
+            finally:
+                with self._unmerged(warns=False):  # A script may leave them merged after its last save.
+                    stack.close()
 
     def _unmerged(self, *, warns: bool = True) -> AbstractContextManager[None]:
         is_like_ddp = self.early_average is not None or self.coordinator.communicator.size == 1

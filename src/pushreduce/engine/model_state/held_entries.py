@@ -114,10 +114,10 @@ class HeldEntries:
         for each in self._followed.values():
             each.after_script()
 
-    def note_zeros(self, *, sample_has_changed: bool) -> None:
-        """Remembers the zeros before a drain, if the script has written to the parameters since the last step."""
+    def note_zeros(self, *, sample_has_new_zeros: bool) -> None:
+        """Remembers the zeros before a drain, if the script has set weights to zero since the last step."""
         # If a drain follows every step, keeping the zeros would hide the resets by which held entries are found.
-        has_written = sample_has_changed and self._num_steps > 0 and self._steps_between_drains != [1, 1]
+        has_written = sample_has_new_zeros and self._num_steps > 0 and self._steps_between_drains != [1, 1]
         if self._steps_between_drains[1] > 0:
             self._steps_between_drains = [self._steps_between_drains[1], 0]
         indices = range(len(self._parameters)) if has_written else self._zeros
