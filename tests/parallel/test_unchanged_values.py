@@ -423,3 +423,43 @@ def test_a_teacher_of_rank_0_and_the_average_of_a_nested_block_are_shared():
         return consensus_of(model, optimizer)["teacher"]
 
     assert on_two_ranks({"algorithm": "lasgd"}, script) == 1.5
+
+
+def test_a_target_network_that_is_not_frozen_gives_a_warning():
+    def with_target():
+        model = new_model()
+        model.target = nn.Parameter(model[4].bias.detach().clone())
+        return model
+
+    def script(model, optimizer):
+        train(model, optimizer, range(3), lambda: model.target.data.lerp_(model[4].bias.data, 0.1))
+
+    with pytest.warns(match="'target', which has no gradient"):
+        on_two_ranks(ISOLOCO, script, with_target)
+
+
+@pytest.mark.parametrize("name", ["allreduce", "lasgd", "sgp", "pipesgd", "localsgd"])
+def test_an_optimizer_without_a_rate_or_an_argument_to_zero_grad_trains_like_sgd(name):
+    class OwnRate(torch.optim.Optimizer):
+        def _rate(self):
+            return 0.1
+
+        def zero_grad(self):
+            super().zero_grad()
+
+        def step(self):
+            for each in self.param_groups[0]["params"]:
+                each.data.sub_(each.grad, alpha=self._rate())
+
+    def run(make):
+        def body(communicator):
+            model = new_model()
+            optimizer = DistributedOptimizer(make(model.parameters()), model, name, communicator=communicator)
+            train(model, optimizer, range(4 + communicator.rank))
+            assert (optimizer.param_groups[0]["lr"] or optimizer._rate()) == 0.1
+            return consensus_of(model, optimizer)
+
+        return SimulatedCluster(2).run(body)[0]
+
+    expected = run(lambda parameters: torch.optim.SGD(parameters, 0.1))
+    torch.testing.assert_close(run(lambda parameters: OwnRate(parameters, {"lr": None})), expected)

@@ -19,6 +19,7 @@ from torch.utils.hooks import RemovableHandle
 
 from pushreduce import algorithms, torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.local_update import clear_gradients
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer, parameters_of, parts_of
 from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
@@ -244,7 +245,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Resets the gradients by calling `zero_grad` of the wrapped optimizer."""
-        self.wrapped.zero_grad(set_to_none)
+        clear_gradients(self.wrapped, set_to_none)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds a group to the wrapped optimizer. All ranks must add the same groups."""
@@ -252,8 +253,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self.wrapped.add_param_group(param_group)
 
     def __getattr__(self, name: str) -> Any:
-        """Forwards all other public methods and attributes to the wrapped optimizer."""
-        if name.startswith("_") or name in ("wrapped", "found_inf", "grad_scale"):
+        """Forwards all other methods and public attributes to the wrapped optimizer."""
+        is_method = not name.startswith("__") and callable(
+            getattr(type(vars(self).get("wrapped")), name, None)
+        )
+        if (name.startswith("_") and not is_method) or name in ("wrapped", "found_inf", "grad_scale"):
             raise AttributeError(f"DistributedOptimizer has no attribute {name!r}")
         value = getattr(self.wrapped, name)
         return self._worker.updates.guarded(name, value) if callable(value) else value

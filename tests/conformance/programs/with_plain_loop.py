@@ -213,6 +213,20 @@ def a_buffer_that_changes_unseen(side):
 
 
 @compared
+def the_script_sums_the_counts_in_a_buffer_after_a_step(side):
+    model, sums = network(), []
+    model.register_buffer("counts", torch.zeros(SIZE))
+    model.register_forward_hook(lambda module, _, output: (module.counts[RANK].add_(1), output)[1])
+    run = Setup(side, model, sgd(model))
+    for step in range(4):
+        run.train([step])
+        dist.all_reduce(model.counts)
+        sums.append(model.counts.clone())
+        model.counts.zero_()
+    return sums
+
+
+@compared
 def the_script_averages_running_statistics(side):
     """timm does so after each epoch, which reveals the statistics of all ranks."""
     model = network(nn.BatchNorm1d(8), nn.Tanh(), nn.BatchNorm1d(8, momentum=None))

@@ -57,6 +57,7 @@ from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage, Gathered
 from pushreduce.algorithms.base.finite import sum_of
+from pushreduce.algorithms.base.local_update import rate_of
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
@@ -138,6 +139,8 @@ class AllReduceSGD(Algorithm):
             # The caller has the hooks, because it knows which backward passes only accumulate.
             self._statistics = RunningStatistics(self.model, self.communicator, self._name("statistics"))
             self._buffers = WatchedBuffers(self.model)
+            if self.communicator.rank > 0:
+                self._buffers.await_forward()
         elif self.communicator.size > 1:  # A single rank's gradients are already the mean.
             self._hooks = [
                 parameter.register_post_accumulate_grad_hook(
@@ -180,6 +183,8 @@ class AllReduceSGD(Algorithm):
             self._step(num_samples)
         else:
             self._update(agreed, num_samples)
+            if self._acts_like_ddp:
+                self._buffers.end_step()
         if self._have_diverged:
             self._have_diverged = False
             self._take_state_of_rank_0()
@@ -258,7 +263,7 @@ class AllReduceSGD(Algorithm):
         if not self._acts_like_ddp:
             return self._post_control(None)
         self._own_vote = own._replace(
-            learning_rates=sum(float(group["lr"]) for group in self.optimizer.param_groups),
+            learning_rates=sum(rate_of(group) for group in self.optimizer.param_groups),
             sent_too_early=self._buckets.changed() is not None,
             sent_tentatively=self.sends_tentatively and self._buckets.is_in_flight,
         )
@@ -465,6 +470,7 @@ class AllReduceSGD(Algorithm):
     def after_finish(self) -> None:
         if self._acts_like_ddp:
             self._statistics.receive()
+            self._buffers.apply_received()
         if self._mean_is_outdated:
             self._mean_is_outdated = False
             self.before_accumulating()
@@ -519,7 +525,8 @@ class AllReduceSGD(Algorithm):
         if can_copy and any(each.changed_buffers for each in votes):
             name, device = self._name("buffers"), self.parameters.device
             with self._timed("blocked_seconds"):
-                broadcast_tensors(self.communicator, self._buffers.tensors(), name, device)
+                tensors = self._buffers.to_receive() if self.communicator.rank else self._buffers.tensors()
+                broadcast_tensors(self.communicator, tensors, name, device)
             self._buffers.accept()
 
     def _with_current_sample(self, own: Vote) -> Vote:
@@ -614,6 +621,8 @@ class AllReduceSGD(Algorithm):
 
     def close(self) -> None:
         super().close()
+        if self._acts_like_ddp:
+            self._buffers.apply_received()
         for hook in self._hooks:  # Otherwise the next backward() would send gradients that no rank receives.
             hook.remove()
 

@@ -17,7 +17,7 @@ from pushreduce.algorithms.base.consensus_buffers import average_buffers
 from pushreduce.algorithms.base.finite import FiniteCheck
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.initial_model import broadcast_model
-from pushreduce.algorithms.base.local_update import LocalUpdater, refuse_closure
+from pushreduce.algorithms.base.local_update import LocalUpdater, rate_of, refuse_closure
 from pushreduce.algorithms.base.progress import DeviceTimer, Progress, Stats, Timed
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.base.trainable_set import TrainableSet
@@ -416,12 +416,12 @@ class Algorithm(ABC):
     @property
     def _learning_rate(self) -> float:
         """The learning rate of the first parameter group that trains, or 0 if none does."""
-        return next(filter(None, (float(group["lr"]) for group in self.optimizer.param_groups)), 0.0)
+        return next(filter(None, (rate_of(group) for group in self.optimizer.param_groups)), 0.0)
 
     @property
     def _compared_learning_rate(self) -> float:
         """One number by which ranks compare all groups' rates. In a geometric mean, low rates count as much as high."""
-        rates = [rate for group in self.optimizer.param_groups if (rate := float(group["lr"])) > 0]
+        rates = [rate for group in self.optimizer.param_groups if (rate := rate_of(group)) > 0]
         return geometric_mean(rates) if len(set(rates)) > 1 else max(rates, default=0.0)
 
     @property

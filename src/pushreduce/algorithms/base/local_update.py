@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from inspect import Parameter, signature
+from typing import Any
 
 import torch
 from torch import nn
@@ -20,6 +21,19 @@ def refuse_closure(optimizer: torch.optim.Optimizer) -> None:
             f"{type(optimizer).__name__} evaluates the loss several times in a step, in a closure, but ranks send only "
             "one gradient per step: use another optimizer"
         )
+
+
+def rate_of(group: dict[str, Any]) -> float:
+    """Returns a parameter group's learning rate, or 1 if the optimizer finds its own step size, as Adafactor can."""
+    return 1.0 if group.get("lr") is None else float(group["lr"])
+
+
+def clear_gradients(optimizer: torch.optim.Optimizer, set_to_none: bool) -> None:
+    """Calls `zero_grad`, which takes no argument in some wrappers of optimizers."""
+    if set_to_none and len(signature(optimizer.zero_grad).parameters) == 0:
+        optimizer.zero_grad()
+    else:
+        optimizer.zero_grad(set_to_none)
 
 
 class LocalUpdater:

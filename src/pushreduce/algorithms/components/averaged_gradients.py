@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.local_update import rate_of
 from pushreduce.algorithms.components.control_counters import CountedMessage
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Handle
@@ -76,7 +77,7 @@ class Contributions:
     def own(self, num_samples: int) -> list[float]:
         """Returns this rank's vector [num_elements], which ends with b. With b = 0, its gradients do not count."""
         present = [float(parameter.grad is not None) for parameter in self._parameters]
-        learning_rates = [float(group["lr"]) for group in self._optimizer.param_groups]
+        learning_rates = [rate_of(group) for group in self._optimizer.param_groups]
         return [num_samples * value for value in (*present, *learning_rates, 1.0)]
 
     def place(
@@ -99,7 +100,7 @@ class Contributions:
         ):
             parameter.grad = gradient if is_present > 0 else None
         if num_samples > 0 and self._learning_rate_check is not None:
-            own = [group["lr"] for group in self._optimizer.param_groups]
+            own = [rate_of(group) for group in self._optimizer.param_groups]
             means = [total / samples for total in totals[num_parameters:]]
             self._num_rounds += 1
             self._learning_rate_check.look(sum(own), sum(means), self._num_rounds)
@@ -107,7 +108,7 @@ class Contributions:
             # The mean of equal learning rates may differ from them in the last bits.
             tolerance = 4 * torch.finfo(reduced.dtype).eps
             for group, total in zip(self._optimizer.param_groups, totals[num_parameters:], strict=True):
-                if not math.isclose(group["lr"], total / samples, rel_tol=tolerance):
+                if not math.isclose(rate_of(group), total / samples, rel_tol=tolerance):
                     group["lr"] = total / samples
 
     @contextmanager

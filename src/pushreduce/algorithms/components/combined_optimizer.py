@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from pushreduce.algorithms.base.local_update import clear_gradients
 from pushreduce.communication.interface.errors import UsageError
 
 _FURTHER = "further_entries"
@@ -60,7 +61,7 @@ class CombinedOptimizer(torch.optim.Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         for optimizer in self.optimizers:
-            optimizer.zero_grad(set_to_none)
+            clear_gradients(optimizer, set_to_none)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         assert closure is None, "DistributedOptimizer calls the closure"

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 import torch
 
+from pushreduce.algorithms.base.local_update import rate_of
 from pushreduce.communication.interface.communicator import Communicator, Handle
 
 
@@ -31,7 +32,7 @@ class GroupRates:
 
     def send(self, communicator: Communicator, name: str, *, is_training: bool) -> Handle:
         """Starts averaging the rates of the ranks that are still training."""
-        rates = [float(group["lr"]) for group in self._optimizer.param_groups[: len(self.ratios)]]
+        rates = [rate_of(group) for group in self._optimizer.param_groups[: len(self.ratios)]]
         message = torch.tensor([*rates, 1.0], dtype=torch.float64, device="cpu") * is_training
         self._handle = communicator.average_async(message, name)
         return self._handle

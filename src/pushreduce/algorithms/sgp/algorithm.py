@@ -30,6 +30,7 @@ from __future__ import annotations
 import torch
 
 from pushreduce import torch_private
+from pushreduce.algorithms.base.local_update import rate_of
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.averaged_gradients import AveragedGradients
 from pushreduce.algorithms.components.push_sum import PushSum
@@ -170,7 +171,7 @@ class SGP(Gossip):
         for group in self.optimizer.param_groups:
             states = [(self.optimizer.state.get(each, {}), each) for each in group["params"]]
             moved = [(state["momentum_buffer"], each) for state, each in states if "momentum_buffer" in state]
-            if moved and (gamma := float(group["lr"])) > 0:
+            if moved and (gamma := rate_of(group)) > 0:
                 buffers, differences = zip(*moved, strict=True)
                 torch_private.foreach_add_(
                     buffers, differences, alpha=self.settings.momentum_correction / gamma

@@ -18,7 +18,7 @@ from torch import nn
 
 from pushreduce import patches, torch_private
 from pushreduce.communication.interface.flat import FlatParameters
-from pushreduce.communication.interface.host_copy import HostCopy
+from pushreduce.communication.interface.host_copy import HostCopy, LateReads
 from pushreduce.engine.guards.parameters import ParameterSample, RowSample
 
 _TIMES_THE_USUAL = 4.0
@@ -39,7 +39,7 @@ class ReplacedWeights:
     def __init__(self, flat: FlatParameters, *, watches_rows: bool = False) -> None:
         self._parameters, self._sample = set(flat.parameters), ParameterSample(flat)
         self._rows = RowSample(flat) if watches_rows else None
-        self._largest_step = 0.0
+        self._largest_step, self._late_reads = 0.0, LateReads()
         self._usual = 0.0
         """The largest recent movement by a step or by a write."""
         self.has_seen_write = False
@@ -59,6 +59,22 @@ class ReplacedWeights:
     def are_changed(self) -> bool:
         """Returns whether any sampled value has changed since `accept`."""
         return self._distance() > 0
+
+    def warn_of_untrained(self, name_of: Callable[[torch.Tensor], str]) -> None:
+        """Warns if a parameter without a gradient has been written since `accept`. Call it before a step."""
+        self._late_reads.read_all()
+        untrained = {row: each for row, each in enumerate(self._sample.parameters) if each.grad is None}
+
+        def warn(are_written: list[bool]) -> None:
+            if written := [each for row, each in untrained.items() if are_written[row]]:
+                warnings.warn(
+                    f"the script writes to {name_of(written[0])}, which has no gradient, and the outer optimizer "
+                    "multiplies that change: freeze a target network or a teacher before you wrap the optimizer",
+                    stacklevel=1,
+                )
+
+        if 0 < len(untrained) < len(self._sample.parameters):
+            self._late_reads.add((self._sample.take() != self._left).any(1), warn)
 
     def have_new_zeros(self) -> bool:
         """Returns whether any sampled value has become zero since `accept`."""

@@ -304,6 +304,8 @@ class GuardedWorker(Worker):
             if not self._has_checked_values:  # Auto may have replaced the algorithm.
                 self._check_values()
             if self._replaced is not None:
+                if self._has_outer_step:
+                    self._replaced.warn_of_untrained(self.algorithm.name_of)
                 self._replaced.note_write()
                 self.held.before_step(sample_has_changed=self._replaced.has_seen_write)
             self._masked.before_step()
