@@ -113,3 +113,10 @@ def completed_work(outputs: Sequence[torch.Tensor]) -> Any:
     future: torch.futures.Future[list[torch.Tensor]] = torch.futures.Future()
     future.set_result(list(outputs))
     return torch._C._distributed_c10d._create_work_from_future(future)
+
+
+def has_scripts_pre_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether `step` begins with a hook that pushreduce has not registered."""
+    hooks = getattr(optimizer, "_optimizer_step_pre_hooks", {})
+    modules = (str(getattr(hook, "__module__", "")) for hook in hooks.values())
+    return not all(each.startswith("pushreduce.") for each in modules)

@@ -212,18 +212,18 @@ def a_buffer_that_changes_unseen(side):
     return run.weights()
 
 
-@compared
-def the_script_sums_the_counts_in_a_buffer_after_a_step(side):
-    model, sums = network(), []
-    model.register_buffer("counts", torch.zeros(SIZE))
-    model.register_forward_hook(lambda module, _, output: (module.counts[RANK].add_(1), output)[1])
-    run = Setup(side, model, sgd(model))
-    for step in range(4):
-        run.train([step])
-        dist.all_reduce(model.counts)
-        sums.append(model.counts.clone())
-        model.counts.zero_()
-    return sums
+@only_pushreduce
+def a_hook_of_the_optimizer_sees_each_ranks_own_buffer(side):
+    model, seen = network(), []
+    model.register_buffer("own", torch.zeros(()))
+    model.register_forward_hook(lambda module, _, output: (module.own.fill_(RANK), output)[1])
+    optimizer = sgd(model)
+    optimizer.register_step_pre_hook(lambda *_: seen.append(model.own.item()))
+    run = Setup(side, model, optimizer)
+    run.train(range(3))
+    assert seen == [RANK] * 3
+    assert model.own == 0
+    run.weights()
 
 
 @compared

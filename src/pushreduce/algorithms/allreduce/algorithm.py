@@ -60,6 +60,7 @@ from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.local_update import rate_of
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions
+from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.errors import RankEndedError, UsageError
@@ -70,6 +71,8 @@ from pushreduce.compression.setting import Compression
 logger = logging.getLogger(__name__)
 
 _NUM_SAMPLED_TENSORS, _NUM_SAMPLED_ELEMENTS = 16, 1024
+_BEFORE_UPDATE, _AFTER_UPDATE = 1, 2
+"""The values of `Vote.changed_buffers` that ask for rank 0's buffers."""
 _NUM_EXACT_ROUNDS = 4
 _NON_FINITE_SECONDS = 20.0
 """How long a failing rank waits for the others, whose script may have repaired their gradients unnoticed."""
@@ -139,8 +142,6 @@ class AllReduceSGD(Algorithm):
             # The caller has the hooks, because it knows which backward passes only accumulate.
             self._statistics = RunningStatistics(self.model, self.communicator, self._name("statistics"))
             self._buffers = WatchedBuffers(self.model)
-            if self.communicator.rank > 0:
-                self._buffers.await_forward()
         elif self.communicator.size > 1:  # A single rank's gradients are already the mean.
             self._hooks = [
                 parameter.register_post_accumulate_grad_hook(
@@ -171,8 +172,7 @@ class AllReduceSGD(Algorithm):
         if num_samples > 0 and not own.holds_mean and not self._weights_before_sending:
             self._post_gradients()
         agreed = self._read(messages)
-        # After the update, a broadcast would wait for a GPU to compute it.
-        self._copy_changed_buffers(agreed.votes)
+        self._copy_changed_buffers(agreed.votes, _BEFORE_UPDATE)
         if self._acts_like_ddp:
             with self._timed("blocked_seconds"):
                 self._statistics.end_step()
@@ -183,8 +183,7 @@ class AllReduceSGD(Algorithm):
             self._step(num_samples)
         else:
             self._update(agreed, num_samples)
-            if self._acts_like_ddp:
-                self._buffers.end_step()
+            self._copy_changed_buffers(agreed.votes, _AFTER_UPDATE)
         if self._have_diverged:
             self._have_diverged = False
             self._take_state_of_rank_0()
@@ -470,7 +469,6 @@ class AllReduceSGD(Algorithm):
     def after_finish(self) -> None:
         if self._acts_like_ddp:
             self._statistics.receive()
-            self._buffers.apply_received()
         if self._mean_is_outdated:
             self._mean_is_outdated = False
             self.before_accumulating()
@@ -482,7 +480,7 @@ class AllReduceSGD(Algorithm):
             num_samples=num_samples,
             holds_mean=holds_mean,
             is_edited=holds_mean and self._votes_late and versions_of(self._gradients()) != self._placed,
-            changed_buffers=self.copies_buffers and self._buffers.have_changed(),
+            changed_buffers=self._when_to_copy_buffers(),
             buffer_layout=self._buffers.layout(),
         )
         previous, self._previous_sample = self._previous_sample, None
@@ -520,13 +518,19 @@ class AllReduceSGD(Algorithm):
             self._buffers.leave(local)
             self._statistics.leave(local)
 
-    def _copy_changed_buffers(self, votes: list[Vote]) -> None:
+    def _when_to_copy_buffers(self) -> int:
+        """After the update, a broadcast waits for a GPU. But a step pre-hook must see each rank's own buffers."""
+        if not (self.copies_buffers and self._buffers.have_changed()):
+            return 0
+        has_hooks = any(map(torch_private.has_scripts_pre_hooks, parts_of(self.optimizer)))
+        return _AFTER_UPDATE if has_hooks else _BEFORE_UPDATE
+
+    def _copy_changed_buffers(self, votes: list[Vote], when: int) -> None:
         can_copy = all(each.steps and each.buffer_layout == votes[0].buffer_layout for each in votes)
-        if can_copy and any(each.changed_buffers for each in votes):
+        if can_copy and max((round(each.changed_buffers) for each in votes), default=0) == when:
             name, device = self._name("buffers"), self.parameters.device
             with self._timed("blocked_seconds"):
-                tensors = self._buffers.to_receive() if self.communicator.rank else self._buffers.tensors()
-                broadcast_tensors(self.communicator, tensors, name, device)
+                broadcast_tensors(self.communicator, self._buffers.tensors(), name, device)
             self._buffers.accept()
 
     def _with_current_sample(self, own: Vote) -> Vote:
@@ -621,8 +625,6 @@ class AllReduceSGD(Algorithm):
 
     def close(self) -> None:
         super().close()
-        if self._acts_like_ddp:
-            self._buffers.apply_received()
         for hook in self._hooks:  # Otherwise the next backward() would send gradients that no rank receives.
             hook.remove()
 

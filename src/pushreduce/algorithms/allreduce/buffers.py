@@ -1,20 +1,14 @@
-"""Gives all ranks the buffers of rank 0 under all-reduce SGD, but only if a forward pass has changed one.
-
-DDP sends them before a forward pass, which would hang a pass on a single rank. Here they are sent in the step, and wait
-for the next pass. Until then a script sees each rank's own values, such as counts that it is going to sum.
-"""
+"""Notices when a forward pass has changed a buffer, so that all-reduce SGD copies rank 0's buffers only if needed."""
 
 from __future__ import annotations
 
 import zlib
-from weakref import WeakValueDictionary
 
 import torch
 from torch import nn
-from torch.utils.hooks import RemovableHandle
 
 from pushreduce import torch_private
-from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.communication.interface.host_copy import HostCopy
 
 _NUM_SAMPLED_ELEMENTS = 1024
@@ -23,18 +17,6 @@ _NUM_SAMPLED_ELEMENTS = 1024
 def versions_of(tensors: list[torch.Tensor]) -> list[tuple[int, int]]:
     """Returns a value that changes when a tensor is replaced or written, except through `.data`."""
     return [(id(each), torch_private.version_of(each)) for each in tensors]
-
-
-_awaiting_forward: WeakValueDictionary[int, WatchedBuffers] = WeakValueDictionary()
-
-
-def _before_forward(model: nn.Module, _: object) -> None:
-    """A hook is copied and pickled with its model, so this one holds no state."""
-    if not torch.compiler.is_compiling():
-        for each in list(_awaiting_forward.values()):
-            if each.model is model:
-                each.apply_received()
-                each.sees_forward = True
 
 
 class WatchedBuffers:
@@ -50,47 +32,7 @@ class WatchedBuffers:
             if buffer not in local
         ]
         self._differs: HostCopy | None = None
-        self.model, self.sees_forward = unwrapped(model), False
-        self._hook: RemovableHandle | None = None
-        self._received: list[tuple[torch.Tensor, int, torch.Tensor, torch.Tensor]] = []
         self.accept()
-
-    def await_forward(self) -> None:
-        """Calls `apply_received` before the model's next forward pass."""
-        if self._places and self._hook is None and not isinstance(self.model, torch.jit.ScriptModule):
-            self._hook = self.model.register_forward_pre_hook(_before_forward, prepend=True)
-            _awaiting_forward[id(self)] = self
-
-    def to_receive(self) -> list[torch.Tensor]:
-        """Returns tensors to receive the values of rank 0 in."""
-        self._received = [
-            (each, torch_private.version_of(each), each.detach().clone(), each.detach().clone())
-            for each in self.tensors()
-        ]
-        return [values for *_, values in self._received]
-
-    def end_step(self) -> None:
-        """Applies the values now if the last pass ran no hook, as in a compiled model or a call of a submodule."""
-        self.sees_forward &= self._hook is None
-        if not self.sees_forward:
-            self.apply_received()
-        elif self._received:
-            self.await_forward()
-
-    def apply_received(self) -> None:
-        """Overwrites the buffers, except those that the script has written since the step."""
-        received, self._received = self._received, []
-        for buffer, version, before, values in received:
-            is_same = (buffer.shape, buffer.device) == (before.shape, before.device)
-            if is_same and torch_private.version_of(buffer) == version:
-                is_written = ((buffer != before) & ~before.isnan()).any()
-                buffer.data.copy_(torch.where(is_written, buffer.data, values))
-        if received:
-            self.accept()
-        if self._hook is not None:
-            self._hook.remove()
-            self._hook = None
-            del _awaiting_forward[id(self)]
 
     def tensors(self) -> list[torch.Tensor]:
         """Returns the buffers as they are now."""
