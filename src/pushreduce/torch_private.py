@@ -115,8 +115,14 @@ def completed_work(outputs: Sequence[torch.Tensor]) -> Any:
     return torch._C._distributed_c10d._create_work_from_future(future)
 
 
-def has_scripts_pre_hooks(optimizer: torch.optim.Optimizer) -> bool:
-    """Returns whether `step` begins with a hook that pushreduce has not registered."""
-    hooks = getattr(optimizer, "_optimizer_step_pre_hooks", {})
-    modules = (str(getattr(hook, "__module__", "")) for hook in hooks.values())
+def has_scripts_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether `step` runs a hook that pushreduce has not registered."""
+    hooks = (getattr(optimizer, f"_optimizer_step_{when}_hooks", {}) for when in ("pre", "post"))
+    modules = (str(getattr(hook, "__module__", "")) for each in hooks for hook in each.values())
     return not all(each.startswith("pushreduce.") for each in modules)
+
+
+def has_loaded_groups(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether an optimizer's first group comes from `load_state_dict`, which lists the parameters last."""
+    keys = list(optimizer.param_groups[0])
+    return optimizer.defaults.keys() <= set(keys[: keys.index("params")])

@@ -180,6 +180,28 @@ def test_a_lost_momentum_is_reported(cause, tmp_path):
         SimulatedCluster(2).run(body)
 
 
+def test_a_lost_momentum_is_reported_for_an_optimizer_without_state():
+    def start(communicator):
+        return Run(
+            communicator, ISOLOCO, lambda model: torch.optim.SGD([{"lr": 0.1, "params": model.parameters()}])
+        )
+
+    def without_loss(communicator):
+        run = start(communicator)
+        run.plain.load_state_dict(run.plain.state_dict())  # Accelerate does so to move it to a device.
+        run.wrap().train().end()
+        return start(communicator).wrap().train().end() and run.save()
+
+    def before_init(communicator):
+        with plain_optimizer.without_parts():
+            run = start(communicator).load(saved)
+        run.wrap().end()
+
+    saved = SimulatedCluster(2).run(without_loss)[0]
+    with pytest.warns(UserWarning, match="outer momentum.*restored"):
+        SimulatedCluster(2).run(before_init)
+
+
 @pytest.mark.parametrize("candidate", [PIPESGD, ALL_REDUCE])
 def test_lost_residuals_are_reported_once(candidate, capfd):
     saved = write(candidate)

@@ -3,6 +3,7 @@
 import copy
 import os
 import time
+import warnings
 from contextlib import nullcontext
 
 import pytest
@@ -214,16 +215,83 @@ def a_buffer_that_changes_unseen(side):
 
 @only_pushreduce
 def a_hook_of_the_optimizer_sees_each_ranks_own_buffer(side):
+    for after in (False, True):
+        read_a_buffer_in_a_hook(side, after)
+
+
+def read_a_buffer_in_a_hook(side, after):
     model, seen = network(), []
     model.register_buffer("own", torch.zeros(()))
     model.register_forward_hook(lambda module, _, output: (module.own.fill_(RANK), output)[1])
     optimizer = sgd(model)
-    optimizer.register_step_pre_hook(lambda *_: seen.append(model.own.item()))
+    register = optimizer.register_step_post_hook if after else optimizer.register_step_pre_hook
+    register(lambda *_: seen.append(model.own.item()))
     run = Setup(side, model, optimizer)
     run.train(range(3))
     assert seen == [RANK] * 3
     assert model.own == 0
     run.weights()
+
+
+def counting_network():
+    """Returns a model in which each rank counts in another element. The counts have the same sum on all ranks."""
+    model = network()
+    model.register_buffer("counts", torch.zeros(SIZE, dtype=torch.int64))
+    model.register_buffer("scale", torch.ones(2).to(torch.float8_e4m3fn), persistent=False)
+    model.register_forward_hook(lambda module, _, output: (module.counts[RANK].add_(1), output)[1])
+    return model
+
+
+def warnings_about_buffers(caught):
+    return [str(each.message) for each in caught if "step() replaces" in str(each.message)]
+
+
+@only_pushreduce
+def a_step_that_replaces_a_ranks_buffer_is_reported(side):
+    model = counting_network()
+    model.counts.fill_(10**9)
+    run = Setup(side, model, sgd(model))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        run.train(range(3))
+    messages = warnings_about_buffers(caught)
+    assert len(messages) == (RANK > 0)
+    assert all("(counts)" in each and "_ddp_params_and_buffers_to_ignore" in each for each in messages)
+    run.weights()
+
+
+@only_pushreduce
+def both_remedies_give_the_sum_of_a_buffer_without_a_warning(side):
+    for is_local in (False, True):
+        model = counting_network()
+        model._ddp_params_and_buffers_to_ignore = ["counts"] * is_local
+        run = Setup(side, model, sgd(model))
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            for step in range(3):
+                loss_of(model, step).backward()
+                if is_local:
+                    run.optimizer.step()
+                dist.all_reduce(model.counts)
+                assert model.counts.tolist() == [1] * SIZE
+                model.counts.zero_()
+                if not is_local:
+                    run.optimizer.step()
+        assert not warnings_about_buffers(caught)
+        run.weights()
+
+
+@compared
+def a_buffer_changes_unseen_but_keeps_its_sum(side):
+    model = network()
+    model.register_buffer("order", torch.arange(6.0), persistent=False)
+    model.register_forward_pre_hook(lambda module, inputs: inputs[0] * module.order)
+    model.register_forward_hook(
+        lambda module, _, output: (module.order.data.copy_(module.order.roll(RANK + 1)), output)[1]
+    )
+    run = Setup(side, model, sgd(model))
+    run.train(range(5))
+    return run.weights()
 
 
 @compared

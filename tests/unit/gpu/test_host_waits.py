@@ -174,7 +174,8 @@ def test_a_grad_scaler_makes_the_distributed_optimizer_wait_once_like_a_plain_on
 def test_a_buffer_that_changes_in_every_step_does_not_make_the_host_wait_for_the_update() -> None:
     def body(communicator, gpu):
         model, plain = new_model(gpu)
-        plain.register_step_post_hook(lambda *_: gpu.compute(0.05))
+        step = plain.step
+        plain.step = lambda: (step(), gpu.compute(0.05))  # A hook would postpone the copy of the buffers.
         optimizer = DistributedOptimizer(plain, model, "allreduce", communicator=communicator)
         queued_seconds = []
 

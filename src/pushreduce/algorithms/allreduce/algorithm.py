@@ -519,10 +519,10 @@ class AllReduceSGD(Algorithm):
             self._statistics.leave(local)
 
     def _when_to_copy_buffers(self) -> int:
-        """After the update, a broadcast waits for a GPU. But a step pre-hook must see each rank's own buffers."""
+        """After the update, a broadcast waits for a GPU. But a step's hooks must see each rank's own buffers."""
         if not (self.copies_buffers and self._buffers.have_changed()):
             return 0
-        has_hooks = any(map(torch_private.has_scripts_pre_hooks, parts_of(self.optimizer)))
+        has_hooks = any(map(torch_private.has_scripts_step_hooks, parts_of(self.optimizer)))
         return _AFTER_UPDATE if has_hooks else _BEFORE_UPDATE
 
     def _copy_changed_buffers(self, votes: list[Vote], when: int) -> None:
@@ -530,8 +530,7 @@ class AllReduceSGD(Algorithm):
         if can_copy and max((round(each.changed_buffers) for each in votes), default=0) == when:
             name, device = self._name("buffers"), self.parameters.device
             with self._timed("blocked_seconds"):
-                broadcast_tensors(self.communicator, self._buffers.tensors(), name, device)
-            self._buffers.accept()
+                self._buffers.copy_from_rank_0(self.communicator, name, device, self._late_reads)
 
     def _with_current_sample(self, own: Vote) -> Vote:
         is_edited = versions_of(self._gradients()) != self._placed or self._scale() is None

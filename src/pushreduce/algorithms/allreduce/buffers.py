@@ -1,15 +1,24 @@
-"""Notices when a forward pass has changed a buffer, so that all-reduce SGD copies rank 0's buffers only if needed."""
+"""Gives all ranks the buffers of rank 0 under all-reduce SGD, but only if a forward pass has changed one.
+
+DDP copies them before the next forward pass. That would need a hook on the model, and would hang a pass on a single
+rank, so they are copied in the step. A script notices the difference only if it reads the buffers in between.
+"""
 
 from __future__ import annotations
 
+import warnings
 import zlib
+from functools import partial
+from itertools import compress
 
 import torch
 from torch import nn
 
 from pushreduce import torch_private
-from pushreduce.algorithms.base.rank_local import rank_local_tensors
-from pushreduce.communication.interface.host_copy import HostCopy
+from pushreduce.algorithms.base.rank_local import IGNORED, rank_local_tensors
+from pushreduce.communication.interface.broadcast import broadcast_tensors
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.host_copy import HostCopy, LateReads
 
 _NUM_SAMPLED_ELEMENTS = 1024
 
@@ -17,6 +26,10 @@ _NUM_SAMPLED_ELEMENTS = 1024
 def versions_of(tensors: list[torch.Tensor]) -> list[tuple[int, int]]:
     """Returns a value that changes when a tensor is replaced or written, except through `.data`."""
     return [(id(each), torch_private.version_of(each)) for each in tensors]
+
+
+def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
 class WatchedBuffers:
@@ -32,6 +45,7 @@ class WatchedBuffers:
             if buffer not in local
         ]
         self._differs: HostCopy | None = None
+        self._model, self._has_warned = model, False
         self.accept()
 
     def tensors(self) -> list[torch.Tensor]:
@@ -51,20 +65,51 @@ class WatchedBuffers:
         """Takes the present buffers as the reference. It samples values too, since `.data` bypasses versions."""
         buffers = self.tensors()
         samples = [each.detach().flatten()[:: each.numel() // _NUM_SAMPLED_ELEMENTS + 1] for each in buffers]
-        sums = [each.double().sum().to(samples[0].device) for each in samples]
-        self._versions, self._sums = versions_of(buffers), torch.stack(sums).nan_to_num() if sums else None
+        values = [each.to(samples[0].device, torch.float64) for each in samples]
+        self._versions, self._sample = (
+            versions_of(buffers),
+            torch.cat(values).nan_to_num() if values else None,
+        )
 
     def have_changed(self) -> bool:
         """Returns whether a buffer has changed since the last call. A GPU reports a write to `.data` one call later."""
-        versions, sums = self._versions, self._sums
+        versions, sample = self._versions, self._sample
         self.accept()
         earlier, self._differs = self._differs, None
         if versions != self._versions:
             return True
-        if sums is None or self._sums is None:
+        if sample is None or self._sample is None:
             return False
-        differs = HostCopy((sums != self._sums).any())
+        if sample.shape != self._sample.shape:
+            return True
+        differs = HostCopy((sample != self._sample).any())
         if not differs.is_in_flight:
             return bool(differs.wait())
         self._differs = differs
         return earlier is not None and bool(earlier.wait())
+
+    def copy_from_rank_0(
+        self, communicator: Communicator, name: str, device: torch.device, late_reads: LateReads
+    ) -> None:
+        """Overwrites the buffers with those of rank 0, and warns once if that changes any. It is collective."""
+        buffers = self.tensors()
+        own = [_bytes_of(each).clone() for each in buffers if communicator.rank > 0 and not self._has_warned]
+        broadcast_tensors(communicator, buffers, name, device)
+        if own:
+            flags = [(_bytes_of(new) != old).any().to(device) for new, old in zip(buffers, own, strict=True)]
+            late_reads.add(torch.stack(flags), partial(self._warn_of_replaced, buffers))
+        self.accept()
+
+    def _warn_of_replaced(self, buffers: list[torch.Tensor], have_changed: list[bool]) -> None:
+        replaced = set(compress(buffers, have_changed))
+        if not replaced or self._has_warned:
+            return
+        self._has_warned = True
+        # A buffer's name usually recurs in every layer.
+        names = (name.rpartition(".")[2] for name, each in self._model.named_buffers() if each in replaced)
+        warnings.warn(
+            f"step() replaces this rank's buffers by those of rank 0 ({', '.join(dict.fromkeys(names))}), which DDP "
+            "does only in the next forward pass: if your script reads them in between, for example to sum them over "
+            f"the ranks, do that before step(), or put them in the model's {IGNORED}",
+            stacklevel=1,
+        )

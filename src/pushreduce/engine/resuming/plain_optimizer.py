@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 
 from pushreduce import patches, torch_private
 from pushreduce.engine.resuming.part import STATE_KEY, Part, PartKeeper, split
@@ -17,6 +17,8 @@ keepers: WeakSet[PartKeeper] = WeakSet()
 """The keeper of each `DistributedOptimizer`."""
 _waiting: WeakKeyDictionary[Optimizer, Part] = WeakKeyDictionary()
 """The parts that were loaded into optimizers which have not been wrapped yet."""
+_loaded: WeakValueDictionary[int, Optimizer] = WeakValueDictionary()
+"""The optimizers that have loaded a state since the patches were installed, by ID, since some cannot be hashed."""
 _is_handled = ContextVar("is_handled", default=False)
 
 
@@ -73,7 +75,12 @@ def take_waiting(optimizer: Optimizer) -> Part | None:
 
 def has_trained(optimizer: Optimizer) -> bool:
     """Returns whether an optimizer has state from earlier steps. Some, such as Adagrad, have state from the start."""
-    return any(isinstance(each, dict) and each and each.get("step", 1) for each in optimizer.state.values())
+    if any(isinstance(each, dict) and each and each.get("step", 1) for each in optimizer.state.values()):
+        return True
+    # Plain SGD has no state, so a load that came before the patches shows only in its groups.
+    is_known = any(_are_one(each, optimizer) for each in list(_loaded.values()))
+    is_plain_sgd = isinstance(optimizer, SGD) and not any(each["momentum"] for each in optimizer.param_groups)
+    return is_plain_sgd and not is_known and torch_private.has_loaded_groups(optimizer)
 
 
 def _are_one(first: Optimizer, second: Optimizer) -> bool:
@@ -96,4 +103,5 @@ def _load_state_dict(original: Callable[..., Any], self: Optimizer, state_dict: 
     if not _is_handled.get():
         state_dict, part = split(state_dict)
         load_part(self, part)
+        _loaded[id(self)] = self
     original(self, state_dict)
