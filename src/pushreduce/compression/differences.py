@@ -64,6 +64,8 @@ class CompressedWeights:
         """The largest number of steps that the next difference can hold."""
         self.leaves_out_decay = False
         """Whether the algorithm calls `add_decay` itself."""
+        self.updates_common = True
+        """Whether each mean becomes c. Otherwise the algorithm sets c, as an outer optimizer does."""
         self.decaying = decaying
         self._decay = common.new_zeros(len(decaying))
 
@@ -97,7 +99,9 @@ class CompressedWeights:
                 self._check_fits(mean.sum().isfinite())
             if not self.leaves_out_decay:
                 self.add_decay(mean, self.common)
-            mean.copy_(self.common.add_(mean))
+            mean.add_(self.common)
+            if self.updates_common:
+                self.common.copy_(mean)
             return out
 
         return CombinedHandle(handles, complete)
@@ -128,7 +132,8 @@ class CompressedWeights:
         def complete() -> torch.Tensor:
             mean = handle.wait()[: len(self.common)]
             undo_rounding(mean, self.common, self._communicator.size)
-            self.common.copy_(mean)
+            if self.updates_common:
+                self.common.copy_(mean)
             return out
 
         return CombinedHandle([handle], complete)

@@ -265,6 +265,11 @@ class HostWorker(Algorithm):
         if self._inner is not None:
             self._inner.begin_at(samples)
 
+    def begin_from(self, state: dict[str, Any]) -> None:
+        super().begin_from(state)
+        if self._inner is not None:
+            self._inner.begin_from(state)
+
     def close(self) -> None:
         super().close()
         if self._inner is not None:

@@ -25,6 +25,7 @@ import torch
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.consensus_buffers import average_buffers
+from pushreduce.algorithms.base.differing import differing
 from pushreduce.algorithms.base.progress import Timed
 
 
@@ -90,8 +91,11 @@ class MovingAverage:
         ranks_of_worker = workers.count(workers[communicator.rank])
         # This factor weights all workers equally. It is 1 unless the workers are hosts with different numbers of ranks.
         equal_share = communicator.size / (len(set(workers)) * ranks_of_worker)
-        mean = self._parameters * equal_share
-        communicator.average(mean, "moving_average", out=mean)
+        if differing(communicator, {"moving_average": self._parameters}):
+            mean = self._parameters * equal_share
+            communicator.average(mean, "moving_average", out=mean)
+        else:
+            mean = self._parameters.clone()
         algorithm.parameters.swap(mean)
         _copy(self._buffers, self._model_buffers)
         average_buffers(algorithm.model, communicator)

@@ -251,6 +251,14 @@ class Algorithm(ABC):
         """
         self.progress.agreed_samples = samples
 
+    def begin_from(self, state: dict[str, Any]) -> None:
+        """Works like `begin_at`, but keeps what all ranks' states have in common, such as an outer momentum.
+
+        Args:
+            state: any one rank's result of `state_dict()` in the current format. All ranks' must be from one drain.
+        """
+        self.begin_at(state["agreed_samples"])
+
     def common_state(self) -> dict[str, torch.Tensor]:
         """Returns the live tensors that are equal on all ranks and that `begin_at` resets, such as an outer momentum.
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import compress, pairwise
 from typing import Any
 
 import torch
@@ -20,8 +20,10 @@ from torch import nn
 from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+from pushreduce.algorithms.base.local_update import rate_of
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage, check_num_ranks
+from pushreduce.algorithms.components.drain_check import DrainCheck
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.compressors import CombinedHandle, Compressor, load_states, states_of
@@ -81,8 +83,8 @@ class WeightAveraging(Algorithm):
         rounds_per_step: the largest number of rounds per step. It converts the learning-rate check's patience to
             rounds.
         keeps_sent: whether the sent weights remain available beside the mean. Otherwise the mean overwrites them.
-        compression: see `compression/differences.py`. Messages are not compressed while ranks finish, so that all end
-            at the exact mean and no residual remains. Nor are the first ones afterwards.
+        compression: see `compression/differences.py`. Without `keeps_residual`, messages are not compressed while ranks
+            finish, so that no residual remains. Nor are the first ones afterwards.
         wire_dtype: another way to give a 16-bit `compression`, which implies `keeps_sent`.
         keeps_residual: whether all messages are compressed instead, and the residual is part of the state. The
             subclass then has to set `common` of each fragment to weights that all workers know.
@@ -131,7 +133,8 @@ class WeightAveraging(Algorithm):
                 tails = [each[fragment.num_elements :] for each in (fragment.message, fragment.result)]
                 fragment.counted = CountedMessage(tails[0], ControlCounters.LENGTH, tails[1])
         if self._is_compressed:
-            common = self.parameters.new_payload().split([each.num_elements for each in self._fragments])
+            self._common = self.parameters.new_payload()
+            common = self._common.split([each.num_elements for each in self._fragments])
             for fragment, its_common in zip(self._fragments, common, strict=True):
                 layout = self._layout_of(fragment)
                 fragment.compressed = CompressedWeights(
@@ -148,6 +151,11 @@ class WeightAveraging(Algorithm):
         self._reset_common()
         self._in_flight: deque[_InFlight] = deque()
         self._round = 0  # The first round that has not been applied.
+        self._is_drained = False
+        """Whether this rank has to start a `DrainCheck` before its next message."""
+        self._drain_check: DrainCheck | None = None
+        self._was_still_drained = False
+        """Whether the last `_finish` had nothing to send."""
         self._mean_learning_rate = 0.0  # The latest mean over the ranks that are still training.
         self._learning_rate_check = LearningRateCheck(communicator.rank, rounds_per_step=rounds_per_step)
 
@@ -201,6 +209,24 @@ class WeightAveraging(Algorithm):
         """Copies this worker's weights into the message: s <- x."""
         self.parameters.copy_to(fragment.sent, fragment.first)
 
+    def _unchanged_in(self, fragment: Fragment, indices: Iterable[int]) -> list[int]:
+        """Returns which of these parameters have a snapshot at c. Their residuals wait, or a frozen layer would move.
+
+        Comparing waits for a GPU, so it is done only for parameters that the last step did not train.
+        """
+        groups, compressed = self.optimizer.param_groups, fragment.compressed
+        assert compressed is not None
+        trained = {
+            each for group in groups if rate_of(group) for each in group["params"] if each.grad is not None
+        }
+        sent, common = (compressed.compressor.views(each) for each in (fragment.sent, compressed.common))
+        are_equal = {
+            index: (sent[index] == common[index].to(parameter.dtype)).all()
+            for index in indices
+            if (parameter := self.parameters.parameters[index]) not in trained
+        }
+        return list(compress(are_equal, torch.stack(list(are_equal.values())).tolist())) if are_equal else []
+
     def _send(self, *, finishing: bool = False) -> None:
         """Starts the all-reduce of the next fragment, with counters for this rank's progress since its last message."""
         number = self._round + len(self._in_flight)
@@ -208,6 +234,7 @@ class WeightAveraging(Algorithm):
         fragment = self._fragments[index]
         assert len(self._in_flight) < len(self._fragments), "the fragment is still in flight"
         with self._timed("communication_seconds"):
+            self._leave_drain(is_stepping=True)
             if not self._is_own_mean:
                 self._take_snapshot(fragment)
             if fragment.compressed is not None:
@@ -234,6 +261,22 @@ class WeightAveraging(Algorithm):
         self._record("post", round=number, first=fragment.first, end=end, **facts)
         self.stats.messages += 1
         self.stats.bytes_sent += num_bytes
+
+    def _leave_drain(self, *, is_stepping: bool) -> None:
+        """Tells the other ranks, once after each drain, whether this rank has taken a step since."""
+        if self._is_drained:
+            self._is_drained = False
+            self._drain_check = DrainCheck(
+                self.communicator,
+                self._name("drained"),
+                is_stepping=is_stepping,
+                stop_wanted=self._stop_wanted,
+                checksum=self._checksum_after_drain(is_stepping=is_stepping),
+            )
+
+    def _checksum_after_drain(self, *, is_stepping: bool) -> int:
+        """Returns a number that differs between ranks without steps if another drain would change their weights."""
+        return 0 if is_stepping or self._keeps_residual else self.parameters.checksum()
 
     def _send_beside(self, fragment: Fragment, name: str, *, finishing: bool) -> list[Handle]:
         """Starts any further all-reduces that must be done before `_apply_mean`."""
@@ -270,13 +313,15 @@ class WeightAveraging(Algorithm):
                 self._apply_mean(fragment)
         self._record("apply", round=self._round)
         self._round += 1
-        was_in_full = True
-        if fragment.compressed is not None and not self._keeps_residual:
-            was_in_full, fragment.compressed.full_precision = (
-                fragment.compressed.full_precision,
-                totals.finishing > 0,
-            )
-        return was_in_full and totals.finishing == size
+        check, self._drain_check = self._drain_check, None  # Every rank has sent it before this round.
+        checksums_differ = check is not None and check.result().checksums_differ
+        is_complete = True
+        if (compressed := fragment.compressed) is not None and self._keeps_residual:
+            # If the ranks have started from different weights, only an exact mean gives them a common one again.
+            is_complete, compressed.full_precision = not checksums_differ, checksums_differ
+        elif compressed is not None:
+            is_complete, compressed.full_precision = compressed.full_precision, totals.finishing > 0
+        return is_complete and totals.finishing == size
 
     def _apply_counters(
         self, totals: ControlCounters, own_samples: int, learning_rate: float, round_number: int
@@ -299,18 +344,34 @@ class WeightAveraging(Algorithm):
 
         Ranks that are still training need this rank's messages in their rounds.
         """
-        num_all_finishing = 0
+        self._was_still_drained = yield from self._is_still_drained()
+        num_all_finishing = len(self._fragments) if self._was_still_drained else 0
         while num_all_finishing < len(self._fragments):
             if not self._in_flight:
                 self._send(finishing=True)
             with self._timed("blocked_seconds"):
                 yield Wait(self._in_flight[0].handle.done)
             num_all_finishing = num_all_finishing + 1 if self._synchronise() else 0
+        self._is_drained = self.communicator.size > 1
+
+    def _is_still_drained(self) -> Waits[bool]:
+        """Returns whether no rank has anything to send since the last drain. The result is the same on all ranks."""
+        self._leave_drain(is_stepping=self.progress.own_samples > 0)
+        if (check := self._drain_check) is None:
+            return False
+        with self._timed("blocked_seconds"):
+            yield Wait(check.handle.done)
+        since = check.result()
+        if since.has_steps or since.checksums_differ:
+            return False
+        self._drain_check = None
+        self.progress.stop_requested = self.progress.stop_requested or since.stop_wanted
+        return True
 
     def _end_at_common(self) -> None:
         """Removes the rounding errors by which compressed workers differ after `_finish`, if they adopt the mean."""
         for fragment in self._fragments:
-            if fragment.compressed is not None:
+            if fragment.compressed is not None and not self._was_still_drained:
                 self.parameters.copy_from(fragment.compressed.common, fragment.first)
 
     def _reset_common(self) -> None:
@@ -320,17 +381,17 @@ class WeightAveraging(Algorithm):
                 self.parameters.copy_to(fragment.compressed.common, fragment.first)
 
     def _workers_are_equal(self) -> bool:
-        """Returns whether the consensus needs no average, which would send more than many compressed rounds do."""
-        return self._is_compressed and len(set(self.communicator.allgather(self.parameters.checksum()))) == 1
+        """Returns whether the consensus needs no average, which would send the whole model uncompressed."""
+        return len(set(self.communicator.allgather(self.parameters.checksum()))) == 1
 
     @contextmanager
     def _parameters_averaged(self) -> Iterator[None]:
         assert not self._in_flight  # The payloads' memory must be free.
-        if self._workers_are_equal():
-            yield
-            return
+        are_equal = self._workers_are_equal()
         for index, fragment in enumerate(self._fragments):
             self.parameters.copy_to(fragment.sent, fragment.first)
+            if are_equal:
+                continue
             out = fragment.mean if fragment.result is not fragment.message else None
             name = self._name(f"consensus.weights.{index}")
             self.parameters.copy_from(self.communicator.average(fragment.sent, name, out=out), fragment.first)
@@ -350,7 +411,7 @@ class WeightAveraging(Algorithm):
         return state
 
     def _restore(self, state: dict[str, Any]) -> None:
-        self._round = state["round"]
+        self._round, self._is_drained = state["round"], self.communicator.size > 1
         load_states(self._compressors, state)
         self._reset_common()
         for fragment in self._fragments:
@@ -359,6 +420,8 @@ class WeightAveraging(Algorithm):
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)
         self._reset_common()
+        if self._keeps_residual:
+            load_states(self._compressors, {})
 
     @property
     def _compressors(self) -> list[Compressor]:

@@ -29,6 +29,7 @@ The base class provides the message buffers and the all-reduce, and drains them 
 
 from __future__ import annotations
 
+from itertools import compress
 from typing import Any
 
 import torch
@@ -40,6 +41,7 @@ from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.families.weight_averaging import Fragment, WeightAveraging
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.compression.error_feedback import ErrorFeedback, Tensors
 
 
 class LASGD(WeightAveraging):
@@ -70,8 +72,10 @@ class LASGD(WeightAveraging):
             compression=self.settings.chosen_compression,
             seed=seed,
             alone_is_mean=plain,
+            keeps_residual=self.settings.keeps_residual,
             **shared,
         )
+        self._is_drained = self._keeps_residual
         self._tau = 0  # This counts the local steps since the last message was sent.
         self._centre: torch.Tensor | None = None  # The previous centre is stored only if beta < 1.
         if self.settings.elastic_beta < 1.0:
@@ -89,6 +93,7 @@ class LASGD(WeightAveraging):
     # -- Algorithm 1 -----------------------------------------------------------------------------------------------
 
     def _step(self, num_samples: int) -> None:
+        self._leave_drain(is_stepping=True)
         self._local_update()  # Line 2: x <- x - eta g(x), or the update of any other optimizer.
         self._count_step(num_samples)
         self._after_local_step()
@@ -129,6 +134,19 @@ class LASGD(WeightAveraging):
         self._end_at_common()
         self._reset_common()  # A resumed run knows only the weights, which may have fewer bits.
 
+    def _checksum_after_drain(self, *, is_stepping: bool) -> int:
+        """Compressed messages start from the present weights, because the caller may have loaded others."""
+        if not self._keeps_residual:
+            return super()._checksum_after_drain(is_stepping=is_stepping)
+        self._reset_common()
+        compressed = self._fragments[0].compressed
+        assert compressed is not None
+        # Any parameter with a residual may have been frozen. `_take_snapshot` narrows them down.
+        if residuals := compressed.compressor.feedback.residuals:
+            are_left = torch.stack([each.any() for each in residuals.values()]).tolist()
+            compressed.unchanged = list(compress(residuals, are_left))
+        return self.parameters.checksum()
+
     # -- gradient_point < 1 ----------------------------------------------------------------------------------------
 
     def _take_snapshot(self, fragment: Fragment) -> None:
@@ -136,6 +154,8 @@ class LASGD(WeightAveraging):
         super()._take_snapshot(fragment)
         if self._offset is not None:
             fragment.sent.add_(self._offset)
+        if (compressed := fragment.compressed) is not None and compressed.unchanged:
+            compressed.unchanged = self._unchanged_in(fragment, compressed.unchanged)
 
     def _apply_mean_at_gradient_point(
         self, offset: torch.Tensor, mean: torch.Tensor, snapshot: torch.Tensor
@@ -180,15 +200,32 @@ class LASGD(WeightAveraging):
     # -- checkpoints -----------------------------------------------------------------------------------------------
 
     def _state(self) -> dict[str, Any]:
-        return {**super()._state(), "centre": self._centre}
+        no_residuals: dict[str, Any] = {} if self.settings.keeps_residual else {"rests": {}}
+        return {**super()._state(), **no_residuals, "centre": self._centre}
 
     def _restore(self, state: dict[str, Any]) -> None:
+        if self.settings.keeps_residual and (compressed := self._fragments[0].compressed) is not None:
+            # A run of release 0.2.0 continues as it began, and sends uncompressed messages around each drain.
+            compressed.full_precision = "bases" in state and "rests" not in state
+            self._keeps_residual = not compressed.full_precision
+            compressed.unchanged = ()
+        kept = self._compressors[0].feedback.residuals if self._keeps_residual else {}
+        if state.get("rests", {}).keys() - kept.keys():
+            self._add_to_weights(state["rests"])
+            state = {**state, "rests": {}}
         super()._restore(state)
         if self._centre is not None:
             if state["centre"] is not None:
                 self._centre.copy_(state["centre"])
             else:  # The state was saved with beta = 1. Its centre is the mean, which all workers hold after `finish()`.
                 self.parameters.copy_to(self._centre)
+
+    def _add_to_weights(self, residuals: Tensors) -> None:
+        """Keeps residuals for which the present format has no place. The next mean then includes them."""
+        (fragment,) = self._fragments
+        views = self._layout_of(fragment)
+        ErrorFeedback(views, views).restore(residuals)
+        self.parameters.add_(fragment.mean)
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)

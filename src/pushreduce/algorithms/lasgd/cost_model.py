@@ -44,8 +44,8 @@ def lasgd(
     """
     num_iterations, num_workers = compute_seconds.shape
     num_bytes = num_model_bytes + CONTROL_COUNTER_BYTES
-    # The first all-reduce is never compressed.
-    average_seconds = weights_seconds(model, num_bytes, num_workers)
+    first_encoding = FLOAT32 if encoding.codec == "half_precision" else encoding
+    average_seconds = weights_seconds(model, num_bytes, num_workers, encoding=first_encoding)
     ends = np.empty_like(compute_seconds)
     steps_per_average: Counter[int] = Counter()
     ends[0] = compute_seconds[0]  # The first step waits for nothing, and every worker posts after it.

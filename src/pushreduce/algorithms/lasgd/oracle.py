@@ -6,7 +6,7 @@ It must share no code with `algorithm.py`. The trace has one list of events per 
     {"event": "post", "round": t, "rounded": r}                             the snapshot s is sent, compressed if r
     {"event": "apply", "round": t}                                          x += alpha (z_t - s)
 
-With compression, the first "post" has "parameters" (see `CompressedMean`).
+With compression, the first "post" has "parameters", and any may have "unchanged" (see `CompressedMean`).
 """
 
 from __future__ import annotations
@@ -72,6 +72,7 @@ def replay(
     # A worker posts round t after applying round t - 1, so no older centre is needed once all have posted round t.
     centre, num_complete = start, 0  # z_(num_complete - 1)
     snapshots: dict[int, Vector] = {}  # s by rank, for round num_complete
+    unchanged: list[list[int]] = [[] for _ in workers]
     own_share = 1.0 if len(workers) == 1 else settings.point_for(len(workers), nesterov_momentum)
     first = next((event for event in events[0] if "parameters" in event), None)
     wire = CompressedMean(compression, first["parameters"], len(workers), seed, first) if first else None
@@ -96,6 +97,7 @@ def replay(
                     reject(worker.rank, event, f"this is the rank's round {worker.num_rounds}")
                 worker.num_rounds += 1
                 worker.snapshot = snapshots[worker.rank] = worker.x.copy()
+                unchanged[worker.rank] = event.get("unchanged", [])
                 if len(snapshots) == len(workers):
                     sent = np.stack([snapshots[rank] for rank in range(len(workers))])
                     if is_compressed and wire:
@@ -103,7 +105,7 @@ def replay(
                         centre = (
                             centre
                             + wire.take_decay(changes, centre)
-                            + wire.mean(changes, np.ones(len(workers)))
+                            + wire.mean(changes, np.ones(len(workers)), unchanged)
                         )
                     elif wire:
                         centre = sent.mean(axis=0) + wire.flush()

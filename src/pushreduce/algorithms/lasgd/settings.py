@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from pushreduce.algorithms.base.shared_settings import STALENESS, WireSettings
+from pushreduce.compression.setting import SIXTEEN_BITS
 from pushreduce.settings.section import Alias, SettingsError, SharedName
 
 MANY_WORKERS, POINT_OF_MANY, MAX_MOMENTUM = 16, 0.65, 0.9
@@ -52,6 +53,11 @@ class LASGDSettings(WireSettings):
     @property
     def is_elastic(self) -> bool:
         return (self.elastic_alpha, self.elastic_beta) != (1.0, 1.0)
+
+    @property
+    def keeps_residual(self) -> bool:
+        """Whether the residual outlives `finish()`. With 16 bits, an exact drain costs only one more message."""
+        return self.is_compressed and self.chosen_compression.name not in SIXTEEN_BITS
 
     def point_for(self, num_workers: int, nesterov_momentum: float) -> float:
         """Returns `gradient_point`, or its default for such a run. Pass 0 unless the momentum is Nesterov's."""

@@ -9,10 +9,10 @@ _PLAIN_MEAN = ("nesterov", 1.0, 0.0)
 def _memory_model_sizes(settings: LocalSGDSettings) -> float:
     """Returns the memory of the message, a delayed mean, and an outer optimizer's weights and momentum.
 
-    Compression also stores the previous mean and the residual.
+    Compression also stores the residual, and the previous mean unless the outer optimizer's weights take its place.
     """
     outer = {"none": 0.0, "sparseloco": 1.0}.get(settings.outer, 2.0)
-    return 1.0 + (settings.delay_steps > 0) + 2.0 * settings.is_compressed + outer
+    return 1.0 + (settings.delay_steps > 0) + settings.is_compressed * (1.0 if outer else 2.0) + outer
 
 
 SPEC = AlgorithmSpec(

@@ -32,7 +32,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from itertools import compress
 from typing import Any
 
 import torch
@@ -51,7 +50,6 @@ from pushreduce.algorithms.localsgd.group_rates import GroupRates
 from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.compressors import load_states
 
 _NUM_COMPARED = 509
 _PIECE_ELEMENTS = 1 << 22
@@ -62,8 +60,8 @@ _MAX_REPLICA_DISTANCE = 2.0**-10
 class LocalSGD(WeightAveraging):
     """One worker of Local SGD or one of its extensions.
 
-    It needs extra memory for one payload, or two with staleness, and for two more each with an outer optimizer and
-    with compression.
+    It needs extra memory for one payload, or two with staleness. An outer optimizer and compression need two more
+    each, or three together.
 
     The `settings` give the block length, the outer optimizer, the staleness, the fragments and the warm-up steps. The
     default is plain Local SGD. See `Algorithm` for the other arguments.
@@ -100,7 +98,8 @@ class LocalSGD(WeightAveraging):
         self._first_round = 0
         self._outer_weights = self._outer_momentum = torch.empty(0, device="cpu")  # y and u
         if settings.outer != "none":
-            self._outer_weights = self.parameters.new_payload()
+            # Compressed messages hold the difference from y, so that even the first need not be sent in full.
+            self._outer_weights = self._common if self._is_compressed else self.parameters.new_payload()
         if settings.outer not in ("none", "sparseloco"):
             self._outer_momentum = self.parameters.new_payload().zero_()
         if self._keeps_residual and settings.num_fragments > len(self.parameters.parameters):
@@ -123,6 +122,7 @@ class LocalSGD(WeightAveraging):
                 self._group_rates[fragment] = GroupRates(optimizer, parameters)
             if fragment.compressed is not None:
                 fragment.compressed.leaves_out_decay = settings.outer == "isoloco"
+                fragment.compressed.updates_common = settings.outer == "none"
         self._begin_blocks(0)
 
     def _find_isotropic(self) -> dict[Fragment, list[torch.Tensor]]:
@@ -196,26 +196,9 @@ class LocalSGD(WeightAveraging):
             if self.settings.outer == "sparseloco" and self._has_progress[fragment]:
                 fragment.compressed.compressor.feedback.decay(self.settings.outer_momentum)  # (7)
             fragment.compressed.unchanged = (
-                self._unchanged_in(fragment) if self._has_progress[fragment] else []
+                self._unchanged_in(fragment, self._sizes[fragment]) if self._has_progress[fragment] else []
             )
         self._has_progress[fragment] = False
-
-    def _unchanged_in(self, fragment: Fragment) -> list[int]:
-        """Returns the parameters that are still at y. Their residuals must wait, or a frozen layer would move.
-
-        Comparing waits for a GPU, so it is done only for parameters that the last step did not train.
-        """
-        groups, sizes = self.optimizer.param_groups, self._sizes[fragment]
-        trained = {
-            each for group in groups if group["lr"] for each in group["params"] if each.grad is not None
-        }
-        outer = self._by_parameter(fragment, self._outer_weights[fragment.first :])
-        are_equal = {
-            index: (sent == y.to(parameter.dtype)).all()
-            for index, sent, y in zip(sizes, self._by_parameter(fragment, fragment.sent), outer, strict=True)
-            if (parameter := self.parameters.parameters[index]) not in trained
-        }
-        return list(compress(are_equal, torch.stack(list(are_equal.values())).tolist())) if are_equal else []
 
     def _by_parameter(self, fragment: Fragment, values: torch.Tensor) -> tuple[torch.Tensor, ...]:
         return values[: fragment.num_elements].split(list(self._sizes[fragment].values()))
@@ -246,8 +229,6 @@ class LocalSGD(WeightAveraging):
             self._outer_step(fragment, is_late_part=True)
         if self.settings.outer != "none":
             mean = self._outer_weights[first : first + fragment.num_elements]  # y
-            if fragment.compressed is not None:
-                fragment.compressed.common.copy_(mean)  # The next block starts here.
         if self._keeps_sent:
             # (3), with staleness
             self.parameters.add_(torch.sub(mean, fragment.sent, out=fragment.sent), first)
@@ -323,14 +304,6 @@ class LocalSGD(WeightAveraging):
             self.parameters.copy_to(self._outer_weights)
         self._reset_common()
 
-    def _predict_outer_weights(self) -> None:
-        """Makes compressed messages hold the difference from y, so that even the first need not be sent in full."""
-        for fragment in self._fragments:
-            if self.settings.outer != "none" and fragment.compressed is not None:
-                fragment.compressed.common.copy_(
-                    self._outer_weights[fragment.first :][: fragment.num_elements]
-                )
-
     # -- steps with averaged gradients -----------------------------------------------------------------------------
 
     def _averaged_step(self, num_samples: int, *, finishing: bool = False) -> Waits[bool]:
@@ -398,7 +371,6 @@ class LocalSGD(WeightAveraging):
             communicator.broadcast(self._outer_weights, self._name("replicas"))
             for is_at_y, (x, y) in zip(are_at_y, self._weights_and_outer_weights(), strict=True):
                 torch.where(is_at_y, y, x, out=x)
-            self._predict_outer_weights()
         return True
 
     def _weights_and_outer_weights(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
@@ -431,17 +403,17 @@ class LocalSGD(WeightAveraging):
         super()._restore(state)
         self._first_round, self._num_averaged_steps = self._round, state["num_averaged_steps"]
         self._begin_blocks(state["agreed_samples"])
-        for own, saved in (
-            (self._outer_weights, state["outer_weights"]),
-            (self._outer_momentum, state["outer_momentum"]),
-        ):
-            if own.numel() > 0 and saved.numel() > 0:  # The outer optimizer may have changed.
-                own.copy_(saved)
+        if len(self._outer_weights) and len(state["outer_weights"]):  # The outer optimizer may have changed.
+            self._outer_weights.copy_(state["outer_weights"])
+        self._restore_momentum(state)
+
+    def _restore_momentum(self, state: dict[str, Any]) -> None:
+        if len(self._outer_momentum) and len(state["outer_momentum"]):
+            self._outer_momentum.copy_(state["outer_momentum"])
         if (state.get("outer", self.settings.outer) == "slowmo") != (self.settings.outer == "slowmo"):
             self._outer_momentum.zero_()  # Only SlowMo's is divided by the learning rate.
         for rates, ratios in zip(self._group_rates.values(), state.get("rate_ratios", ()), strict=False):
             rates.ratios = list(ratios) if len(ratios) == len(rates.ratios) else rates.ratios
-        self._predict_outer_weights()
 
     def common_state(self) -> dict[str, torch.Tensor]:
         # SlowMo's momentum has another unit, so it must not be loaded as that of another outer optimizer.
@@ -453,5 +425,8 @@ class LocalSGD(WeightAveraging):
         self._outer_momentum.zero_()
         for rates in self._group_rates.values():
             rates.ratios = [0.0] * len(rates.ratios)
-        if self._keeps_residual:
-            load_states(self._compressors, {})
+
+    def begin_from(self, state: dict[str, Any]) -> None:
+        super().begin_from(state)
+        self._num_averaged_steps = state["num_averaged_steps"]
+        self._restore_momentum(state)

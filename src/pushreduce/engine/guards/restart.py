@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ import torch
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.differing import checksums_of, is_plain
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.broadcast import broadcast_differing, broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
@@ -20,6 +22,7 @@ from pushreduce.engine.host_worker import HostWorker
 
 SIZES_KEY = "parameter_sizes"
 """The key under which a rank's own state records `sizes_of` its algorithm."""
+_PLAIN_TYPES = (bool, int, float, str, type(None), torch.Tensor)
 
 
 class LoadedState(NamedTuple):
@@ -196,21 +199,24 @@ def broadcast_optimizer_state(
         tensors.append(torch.empty(placeholder.shape, dtype=placeholder.dtype, device=device))
         return tensors[-1]
 
+    states = {
+        index: optimizer.state[each] for index, each in enumerate(parameters) if each in optimizer.state
+    }
+    # After a resume, all ranks have usually loaded the same file.
+    digests = set(communicator.allgather(_digest_of_states(states)))
+    are_equal = len(digests) == 1 and None not in digests
     outline = None
-    if communicator.rank == 0:
-        states = {
-            index: optimizer.state[each] for index, each in enumerate(parameters) if each in optimizer.state
-        }
-        if states or always:
-            options = [_plain_options(group) for group in optimizer.param_groups]
-            outline = torch_private.tree_map_only(torch.Tensor, take_out, (states, options))
+    if communicator.rank == 0 and (states or always):
+        options = [_plain_options(group) for group in optimizer.param_groups]
+        outline = torch_private.tree_map_only(torch.Tensor, take_out, ({} if are_equal else states, options))
     outline = communicator.allgather(outline)[0]
     if outline is None:
         return
     if communicator.rank > 0:
         states, options = torch_private.tree_map_only(_Placeholder, allocate, outline)
-        optimizer.state.clear()
-        optimizer.state.update({parameters[index]: state for index, state in states.items()})
+        if not are_equal:
+            optimizer.state.clear()
+            optimizer.state.update({parameters[index]: state for index, state in states.items()})
     broadcast_tensors(communicator, tensors, "initial.optimizer")
     if communicator.rank > 0:
         for group, received in zip(optimizer.param_groups, options, strict=True):
@@ -222,11 +228,25 @@ def broadcast_optimizer_state(
                     group[key] = value
 
 
+def _digest_of_states(states: dict[int, Any]) -> bytes | None:
+    """Returns a hash of the parameters' states, or None if they hold something whose value cannot be read."""
+    leaves = torch_private.tree_leaves(states)
+    if not all(
+        is_plain(each) if torch.is_tensor(each) else isinstance(each, _PLAIN_TYPES) for each in leaves
+    ):
+        return None
+    described = torch_private.tree_map_only(
+        torch.Tensor, lambda each: f"{each.dtype}{list(each.shape)}", states
+    )
+    checksums = checksums_of(each for each in leaves if torch.is_tensor(each))
+    return hashlib.sha256(repr((described, checksums)).encode()).digest()
+
+
 def _plain_options(group: dict[str, Any]) -> dict[str, Any]:
     """Returns the options that are numbers, strings or tensors. Others, such as functions, may not be picklable."""
-    plain = (bool, int, float, str, type(None), torch.Tensor)
     return {
         key: value
         for key, value in group.items()
-        if key != "params" and all(isinstance(leaf, plain) for leaf in torch_private.tree_leaves(value))
+        if key != "params"
+        and all(isinstance(leaf, _PLAIN_TYPES) for leaf in torch_private.tree_leaves(value))
     }

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import accumulate, pairwise
 
 import torch
 
@@ -19,7 +20,7 @@ _MAX_SENT_ELEMENTS = 1 << 16
 
 
 class UpdateSize:
-    """Measures this rank's update. It holds one copy of the parameters from the measured step until `mean_norm()`.
+    """Measures this rank's update.
 
     Args:
         algorithm: The algorithm whose optimizer takes the steps. Changes that the algorithm itself makes to the
@@ -29,22 +30,36 @@ class UpdateSize:
     def __init__(self, algorithm: Algorithm) -> None:
         self._algorithm = algorithm
         self._update: torch.Tensor | None = None
+        num_elements, device = algorithm.parameters.num_elements, algorithm.parameters.device
+        if num_elements > _MAX_SENT_ELEMENTS:
+            generator = torch.Generator().manual_seed(0)
+            chosen = torch.randint(num_elements, (_MAX_SENT_ELEMENTS,), generator=generator, device="cpu")
+        else:
+            chosen = torch.arange(num_elements, device="cpu")
+        self._num_chosen, self._scale = len(chosen), math.sqrt(num_elements / len(chosen))
+        ends = accumulate(map(len, algorithm.parameters.buffers), initial=0)
+        self._chosen_by_buffer = [
+            (chosen[(first <= chosen) & (chosen < end)] - first).to(device) for first, end in pairwise(ends)
+        ]
 
     @contextmanager
     def measuring(self) -> Iterator[None]:
         """Records the change that an optimizer step inside this context makes. A later step replaces an earlier one."""
-        parameters, optimizer = self._algorithm.parameters, self._algorithm.optimizer
-        payload = parameters.new_payload(num_extra=1)
+        optimizer, samples = self._algorithm.optimizer, []
 
         def before(*_: object) -> None:
-            parameters.copy_to(payload)
+            samples.append(self._sample())
 
         def after(*_: object) -> None:
-            parameters.add_to(payload, alpha=-1.0)
-            self._update = payload
+            self._update = samples.pop().sub_(self._sample())
 
         with optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after):
             yield
+
+    def _sample(self) -> torch.Tensor:
+        parameters = self._algorithm.parameters
+        pairs = zip(parameters.buffers, self._chosen_by_buffer, strict=True)
+        return torch.cat([buffer[chosen].to(parameters.payload_dtype) for buffer, chosen in pairs])
 
     def mean_norm(self) -> float | None:
         """Returns the L2 norm of the workers' mean update, or None if no rank has measured one since the last call.
@@ -52,18 +67,12 @@ class UpdateSize:
         Call it on all ranks. Ranks without a measurement are excluded from the mean. For example, if a host is one
         worker, only its first rank has a measurement.
         """
-        payload, self._update = self._update, None
-        if payload is None:
-            payload = self._algorithm.parameters.new_payload(num_extra=1).zero_()
-        else:
+        parameters = self._algorithm.parameters
+        update, self._update = self._update, None
+        payload = torch.zeros(self._num_chosen + 1, dtype=parameters.payload_dtype, device=parameters.device)
+        if update is not None:
+            torch.mul(update, self._scale, out=payload[:-1])
             payload[-1] = 1.0
-        num_elements = len(payload) - 1
-        if num_elements > _MAX_SENT_ELEMENTS:
-            generator = torch.Generator().manual_seed(0)
-            chosen = torch.randint(num_elements, (_MAX_SENT_ELEMENTS + 1,), generator=generator, device="cpu")
-            chosen[-1] = num_elements
-            payload = payload[chosen.to(payload.device)]
-            payload[:-1] *= math.sqrt(num_elements / _MAX_SENT_ELEMENTS)
         self._algorithm.communicator.average(payload, "update", out=payload)
         share = float(payload[-1])
         return float(torch.linalg.vector_norm(payload[:-1], dtype=torch.float64)) / share if share else None
