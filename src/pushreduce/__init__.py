@@ -6,6 +6,7 @@ below are imported on first use, so `import pushreduce` is fast and does not sta
 - `init`, `rank`, `size`, `local_rank` and `local_size` start the ranks and identify this process.
 - `DistributedOptimizer` wraps a torch optimizer and synchronises the model with the algorithm that you choose.
 - `mean` averages a number or a tensor over all ranks, for example a loss that you want to log.
+- `time_and_traffic` splits the process's time and traffic among start-up, training, evaluation and other phases.
 - `allreduce`, `allgather`, `broadcast`, `barrier` and their variants are collective calls with Horovod's names.
 
 The subpackages form layers. Each may import only those that are listed before it, which import-linter checks.
@@ -36,7 +37,7 @@ from pushreduce._compat import importer as _importer
 
 if TYPE_CHECKING:
     from pushreduce.engine.optimizer import DistributedOptimizer
-    from pushreduce.engine.process import init, local_rank, local_size, mean, rank, size
+    from pushreduce.engine.process import init, local_rank, local_size, mean, rank, size, time_and_traffic
     from pushreduce.integrations.horovod_style import (
         Average,
         Max,
@@ -74,6 +75,7 @@ __all__ = [
     "mean",
     "rank",
     "size",
+    "time_and_traffic",
 ]
 
 _importer.install()

@@ -24,6 +24,7 @@ from pushreduce.algorithms.auto.choice import Choice, Chooser, current_rate, pea
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.communication.runtime.devices.gpus import synchronise
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.collectives.coordinator import RESTART, without_autograd
@@ -79,7 +80,8 @@ def choose_by_trial(
         trials = agree(communicator, lambda: list(map(time_step, islice(passes, _NUM_TRIAL_STEPS))))
     model.zero_grad()
     # The first trial only warms up, and all candidates advance at the pace of the slowest rank.
-    return chooser.choose(max(fmean(each[1:]) for each in trials))
+    seconds_by_rank = [fmean(each[1:]) for each in trials]
+    return chooser.with_warning(chooser.choose(max(seconds_by_rank)), seconds_by_rank)
 
 
 @contextmanager
@@ -155,7 +157,7 @@ class AutomaticChoice:
         self, communicator: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer
     ) -> None:
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
-        self._chooser = Chooser(communicator, model, optimizer)
+        self._chooser = self._measure()
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = _ASSUMED_STEP_SECONDS, 1
         self._passes: _PassCounter | None = None
@@ -176,10 +178,7 @@ class AutomaticChoice:
         """
         if self._parameters is not None and not set(parameters) <= set(self._parameters):
             # What was measured for a small head says little about a whole model.
-            rate, self._chooser = (
-                self._chooser.learning_rate,
-                Chooser(self._communicator, self._model, self._optimizer),
-            )
+            rate, self._chooser = self._chooser.learning_rate, self._measure()
             self._chooser.learning_rate = rate
             self._rate_check = _RateCheck(self._chooser, self._optimizer)
         self._parameters = parameters
@@ -219,8 +218,12 @@ class AutomaticChoice:
         worker.coordinator.meet(RESTART, drains=[algorithm.number])
         self._own_seconds = None
         if None not in self._seconds_by_rank:
-            self._chosen_for_seconds = max(each or 0.0 for each in self._seconds_by_rank)
+            seconds_by_rank = [each or 0.0 for each in self._seconds_by_rank]
+            self._chosen_for_seconds = max(seconds_by_rank)
             self._adopt(worker, self._choose())
+            warning = self._chooser.with_warning(self._choice, seconds_by_rank).warning
+            if warning and self._communicator.rank == 0:
+                say(f"pushreduce: {warning}")
             is_lossy = self.chosen.algorithm != ALL_REDUCE.algorithm
             self._rate_check.may_warn = is_lossy and self._communicator.rank == 0
 
@@ -287,6 +290,12 @@ class AutomaticChoice:
         if self.is_final:
             self.is_final, self._step_seconds, self._last_end, self._passes = False, [], None, None
 
+    def _measure(self) -> Chooser:
+        with account_of(self._communicator).during("measurement"):
+            return Chooser(self._communicator, self._model, self._optimizer)
+
     def _choose(self) -> Chosen:
-        choice = self._chooser.choose(self._chosen_for_seconds, self._parameters, self._num_passes)
+        self._choice = choice = self._chooser.choose(
+            self._chosen_for_seconds, self._parameters, self._num_passes
+        )
         return Chosen(choice.candidate.algorithm, dict(choice.candidate.settings), choice.reason)

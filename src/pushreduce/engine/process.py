@@ -9,6 +9,7 @@ import torch
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime import connection, launch
+from pushreduce.communication.runtime.accounting import Costs, account_of
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.engine import trainers
 from pushreduce.engine.collectives import nccl_handover, tensors
@@ -156,3 +157,16 @@ def mean(value: N, *, communicator: Communicator | None = None) -> N:
     return tensors.reduce(
         coordinator, "mean()", value if value.is_floating_point() else value.double(), "mean"
     )
+
+
+def time_and_traffic() -> Costs:
+    """Returns the seconds and the bytes that this process has spent in each phase of the job. It does not communicate.
+
+    The phases are "start_up" (from the start of the process to the first `step()`), "measurement" (by `auto`),
+    "resume", "training", "drains" (`finish()` and the entry to `consensus()`) and "evaluation" (inside `consensus()`).
+    The bytes are all that the process has sent over TCP, or in a job on several hosts, those to the other hosts.
+
+    Returns:
+        A dictionary from each phase that has occurred to its `seconds` and `bytes_sent`. It prints as a table.
+    """
+    return account_of(own_communicator()).costs()

@@ -15,4 +15,5 @@ optimizer:
 training:
   epochs: 1.0
   evaluate_every_epochs: 0.5
-  checkpoint_every_epochs: 0.5
+  checkpoint_every_epochs: null
+  checkpoint_every_minutes: 30.0

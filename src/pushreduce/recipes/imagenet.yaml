@@ -19,7 +19,8 @@ optimizer:
   decay_factor: 0.1
 training:
   epochs: 90.0
-  checkpoint_every_epochs: 5.0
+  checkpoint_every_epochs: null
+  checkpoint_every_minutes: 30.0
   device: cuda
 lasgd:
   gradient_point: 1.0           # The paper's update rule. The default for many workers is 0.65.

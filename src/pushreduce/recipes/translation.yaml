@@ -18,4 +18,5 @@ optimizer:
 training:
   epochs: 1.0
   evaluate_every_epochs: 0.5
-  checkpoint_every_epochs: 1.0
+  checkpoint_every_epochs: null
+  checkpoint_every_minutes: 5.0

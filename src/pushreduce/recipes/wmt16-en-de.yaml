@@ -17,5 +17,6 @@ optimizer:
   warmup_steps: 4000
 training:
   epochs: 20.0
-  checkpoint_every_epochs: 1.0
+  checkpoint_every_epochs: null
+  checkpoint_every_minutes: 30.0
   autocast: bfloat16

@@ -139,7 +139,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         logger.info("resumed at epoch %.2f", run.resumed_from_samples / workload.num_train_samples)
     if run_directory.replica is not None and run_directory.replica.disks.are_several:
         logger.info(
-            "the ranks see %d separate disks, so checkpoints are copied between them and rank 0 collects the run",
+            "the ranks see %d separate disks, so each keeps a checkpoint of its own and rank 0 collects the run",
             len(run_directory.replica.disks.leaders),
         )
     logger.info("run directory: %s", run_directory.path)

@@ -31,6 +31,7 @@ from pushreduce.training.reporting.pending_losses import PendingLosses, StepFact
 from pushreduce.training.reporting.profile import StepProfile
 from pushreduce.training.reporting.straggler import StragglerDetector
 from pushreduce.training.reporting.update_size import UpdateSize
+from pushreduce.training.reporting.whole_job import SpeedUp
 from pushreduce.training.run import Run
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
@@ -73,7 +74,8 @@ class TrainingLoop(Run):
         self._clock_started = 0.0
         self._times = step_times_of(self.algorithm)
         if settings.resume:
-            self.resumed_from_samples = self._restore_run_state()
+            with self.account.during("resume"):
+                self.resumed_from_samples = self._restore_run_state()
         self.record = MetricsRecord(
             run_directory.metrics(communicator.rank) if communicator.rank in self.recorded_ranks else None,
             self.run_metadata,
@@ -83,6 +85,9 @@ class TrainingLoop(Run):
         self._losses = PendingLosses(self._show_step)
         self._update_size = UpdateSize(self.algorithm)
         self._stragglers = StragglerDetector(communicator)
+        self.speed_up = SpeedUp(communicator)
+        self._own: torch.Tensor | None = None
+        """This worker's parameters from before a drain, until the evaluation that compares them with the consensus."""
         num_profiled = settings.training.profile_steps if communicator.rank == 0 else 0
         self._profile = StepProfile(num_profiled, run_directory.profile, device)
         if self.trace:
@@ -92,30 +97,26 @@ class TrainingLoop(Run):
         """Trains until the end or a stop request, and returns whether the end was reached. Call it on all ranks."""
         progress = self.algorithm.progress
         self.model.train()
+        self.account.begin("training")
+        self._last_checkpoint_at = self.clock.now()
         try:
             while not self.milestones.ended:
-                step_started = time.monotonic()
-                with self._counting_wall_time():
-                    while progress.samples < self.milestones.next and not progress.stop_requested:
-                        step_started = time.monotonic()
-                        self._step()
-                        if self.stop_signal() is not None or self._is_stopped_by_disk():
-                            self.algorithm.request_stop()
-                    self._losses.fetch_all()
-                own = self._own_parameters() if "evaluate" in self.milestones.next_actions else None
-                with self._counting_wall_time():
-                    self._worker.finish()
-                self._drain_seconds = time.monotonic() - step_started
-                self._abort_if_diverged()
+                self._train_until_drained()
+                is_timed = progress.stop_requested and self._withdraw_timed_stop()
                 if progress.stop_requested:
                     disk_recovered = self._pause_for_checkpoint(self.record)
                     if not disk_recovered or any(self.communicator.allgather(self.stop_signal() is not None)):
+                        self.account.begin("exit")
                         self.record.close()
                         return False
                     self.algorithm.withdraw_stop()
-                if progress.samples <= self.milestones.next - self.global_batch_size:
-                    continue  # A fast rank overestimated the global count, and the milestone is still ahead.
-                self._act_on_milestone(own)
+                # A fast rank may have overestimated the global count, so that the milestone is still ahead.
+                if progress.samples > self.milestones.next - (1 if is_timed else self.global_batch_size):
+                    self._act_on_milestone(is_timed=is_timed)
+                elif is_timed:
+                    self._own = None
+                    self._pause_for_checkpoint(self.record)
+            self.account.begin("exit")
             self._save_final_model()
             self.record.close()
             return True
@@ -138,6 +139,36 @@ class TrainingLoop(Run):
                 self.record.close()
             if self.trace:
                 self.trace.close(self.algorithm.parameters.parameters)
+
+    def _train_until_drained(self) -> None:
+        """Takes steps until the next milestone or a stop request, and then completes all communication."""
+        progress, step_started, self._own = self.algorithm.progress, time.monotonic(), None
+        with self._counting_wall_time():
+            while progress.samples < self.milestones.next and not progress.stop_requested:
+                step_started = time.monotonic()
+                self._step()
+                if self._must_stop() or self._is_checkpoint_overdue():
+                    self.algorithm.request_stop()
+            self._losses.fetch_all()
+        with self.account.during("drains"):
+            self._own = self._own_parameters() if "evaluate" in self.milestones.next_actions else None
+            with self._counting_wall_time():
+                self._worker.finish()
+            self._drain_seconds = time.monotonic() - step_started
+            self._abort_if_diverged()
+
+    def _must_stop(self) -> bool:
+        return self.stop_signal() is not None or self._is_stopped_by_disk()
+
+    def _withdraw_timed_stop(self) -> bool:
+        """Cancels a stop if it was requested only to agree on the step of a checkpoint by time. It is collective."""
+        if self.settings.training.checkpoint_every_minutes is None:
+            return False
+        own = self._is_checkpoint_overdue(), self._must_stop()
+        are_overdue, must_stop = zip(*self.communicator.allgather(own), strict=True)
+        if is_timed := any(are_overdue) and not any(must_stop):
+            self.algorithm.withdraw_stop()
+        return is_timed
 
     # One training step
 
@@ -178,6 +209,8 @@ class TrainingLoop(Run):
     def _add_times(self, facts: StepFacts, times: Times) -> None:
         facts.update(cast(StepFacts, times))
         self._stragglers.add(facts)
+        if warning := self.speed_up.add(facts):
+            logger.warning(warning)
 
     def _measuring_last_update(self, samples: int) -> AbstractContextManager[None]:
         """Measures the step's update if this rank expects the step to be the last before an evaluation."""
@@ -260,19 +293,22 @@ class TrainingLoop(Run):
 
     # Milestones
 
-    def _act_on_milestone(self, own: torch.Tensor | None) -> None:
+    def _act_on_milestone(self, *, is_timed: bool) -> None:
         due = self.milestones.next_actions
         if (warning := self._stragglers.look()) and self.communicator.rank == 0:
             logger.warning(warning)
-        if own is not None:
+        if self._own is not None:
             try:
-                self._evaluate(own)
+                with self.account.during("evaluation"):
+                    self._evaluate(self._own)
             except EvaluationStoppedError:
                 # The evaluation could outlast the grace period, so save a checkpoint first and evaluate after resuming.
                 self.algorithm.request_stop()
                 return
+            finally:
+                self._own = None
         self.milestones.pass_next()
-        if "checkpoint" in due:
+        if "checkpoint" in due or is_timed:
             self._pause_for_checkpoint(self.record)
 
     def _evaluate(self, own: torch.Tensor) -> None:

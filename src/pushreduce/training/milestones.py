@@ -11,17 +11,22 @@ class Milestones:
     """Tracks the run's next milestone. All ranks pass the same milestones in the same order.
 
     Args:
-        settings: The intervals and the length of the run, in epochs.
+        settings: The intervals and the length of the run.
         num_train_samples: The samples in one epoch.
         global_batch_size: The samples in one step of all ranks. This is the shortest interval, because the model does
             not change within a step.
     """
 
     def __init__(self, settings: TrainingSettings, num_train_samples: int, global_batch_size: int) -> None:
-        self._intervals = {
-            "evaluate": max(global_batch_size, settings.evaluate_every_epochs * num_train_samples),
-            "checkpoint": max(global_batch_size, settings.checkpoint_every_epochs * num_train_samples),
+        epochs, steps = settings.checkpoint_every_epochs, settings.checkpoint_every_steps
+        self._intervals: dict[str, list[float]] = {
+            "evaluate": [max(global_batch_size, settings.evaluate_every_epochs * num_train_samples)],
+            "checkpoint": [],
         }
+        if epochs is not None:
+            self._intervals["checkpoint"].append(max(global_batch_size, epochs * num_train_samples))
+        if steps is not None:
+            self._intervals["checkpoint"].append(steps * global_batch_size)
         self._end = max(1, round(settings.epochs * num_train_samples))
         self._last_passed = 0  # The last milestone passed, in global samples.
 
@@ -49,10 +54,12 @@ class Milestones:
         self._last_passed = state["samples"]
 
     def _next_of(self, action: str) -> int:
-        """Returns the next multiple of the action's interval in whole samples, or the end if that comes first."""
-        interval = self._intervals[action]
+        """Returns the next multiple of one of the action's intervals, or the end if that comes first."""
+        return min([self._end, *map(self._next_multiple, self._intervals[action])])
+
+    def _next_multiple(self, interval: float) -> int:
         multiple = math.floor(self._last_passed / interval)
         # Rounding to whole samples keeps floating-point error from separating milestones that should coincide.
         while round(multiple * interval) <= self._last_passed:
             multiple += 1
-        return min(round(multiple * interval), self._end)
+        return round(multiple * interval)

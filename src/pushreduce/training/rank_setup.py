@@ -20,6 +20,7 @@ from pushreduce import algorithms, workloads
 from pushreduce.algorithms.auto.choice import Choice
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.communication.runtime.environment import describe_environment
 from pushreduce.communication.runtime.health import shutdown, stop_signals
 from pushreduce.communication.runtime.launch import is_torchrun
@@ -122,7 +123,8 @@ def run_rank(
     settings = replace(settings, data=replace(settings.data, batch_size_per_rank=batch_size))
     choice = None
     if settings.algorithm == algorithms.AUTO:
-        choice = choose_algorithm(settings, communicator, workload, model)
+        with account_of(communicator).during("measurement"):
+            choice = choose_algorithm(settings, communicator, workload, model)
         settings = with_algorithm(settings, choice.candidate.options)
     run_directory = build_on_all(communicator, lambda: RunDirectory.create(settings, communicator))
     with ExitStack() as at_end:
@@ -142,6 +144,8 @@ def run_rank(
             agree_with_root(communicator, open_log)
         if choice is not None and communicator.rank == 0:
             logger.info("%s", choice.reason)
+            if choice.warning:
+                logger.warning("%s", choice.warning)
         loop = build_on_all(
             communicator,
             lambda: TrainingLoop(
@@ -149,6 +153,10 @@ def run_rank(
             ),
         )
         at_end.callback(loop.checkpoints.close)
+        if choice is not None:
+            loop.speed_up.may_warn &= not choice.warning
+            if loop.copy_policy is not None:
+                loop.copy_policy.link = choice.link
         environments = communicator.allgather(environment)
         agree_with_root(communicator, lambda: console.announce(settings, loop, environments))
         _copy_records(loop)
@@ -165,6 +173,7 @@ def run_rank(
                 "all of them"
             )
         num_skipped = sum(communicator.allgather(workload.num_skipped))
+        whole_job = loop.speed_up.summarise(loop.algorithm.progress.samples - loop.resumed_from_samples)
         agree_with_root(
             communicator,
             lambda: console.conclude(
@@ -175,6 +184,7 @@ def run_rank(
                 num_skipped_files=num_skipped,
                 commit=environment["commit"],
                 time_stretch=environment["time_stretch"],
+                **whole_job,
                 **facts(),
             ),
         )

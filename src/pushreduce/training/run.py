@@ -17,17 +17,21 @@ from typing import Any
 import torch
 from torch import nn
 
-from pushreduce import algorithms
-from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.communication.interface.agreement import agree_with_root, build_on_all
+from pushreduce import algorithms, torch_private
+from pushreduce.algorithms.base.algorithm import Algorithm, migrate_algorithm_state
+from pushreduce.algorithms.base.initial_model import broadcast_model
+from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.engine.worker import Worker, build_algorithm
 from pushreduce.settings.atomic_file import atomic_directory, atomic_file
+from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import option
-from pushreduce.training.checkpointing.checkpoint import Checkpoints, fingerprint
+from pushreduce.training.checkpointing.checkpoint import Checkpoints, LoadedCheckpoint, fingerprint
 from pushreduce.training.checkpointing.draft import CheckpointError
 from pushreduce.training.checkpointing.stop_limit import StopLimit
-from pushreduce.training.checkpointing.verified_files import write_state
+from pushreduce.training.checkpointing.stored_once import sharing_memory
+from pushreduce.training.checkpointing.verified_files import copy_state, write_state
 from pushreduce.training.compute.device_batches import DeviceBatches
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.evaluate import reestimate_batch_norm
@@ -35,6 +39,7 @@ from pushreduce.training.milestones import Milestones
 from pushreduce.training.model import compile_model
 from pushreduce.training.moving_average import MovingAverage
 from pushreduce.training.replication.checkpoints import ReplicatedCheckpoints
+from pushreduce.training.replication.copy_policy import CopyPolicy
 from pushreduce.training.reporting.append_only_file import disk_failure_handler
 from pushreduce.training.reporting.metrics import MetricsRecord, RunMetadata
 from pushreduce.training.reporting.trace import Trace
@@ -139,7 +144,10 @@ class Run:
             num_train_samples=workload.num_train_samples,
             epochs=settings.training.epochs,
         )
+        self.account = account_of(communicator)
+        self.copy_policy: CopyPolicy | None = None
         self.checkpoints = self._open_checkpoints()
+        self._last_checkpoint_at = communicator.clock.now()
         self.stop_limit = StopLimit(settings.training.grace_seconds)
         self._drain_seconds = 0.0  # The real time that the last step and `worker.finish()` took.
         self.milestones = Milestones(settings.training, workload.num_train_samples, self.global_batch_size)
@@ -163,7 +171,14 @@ class Run:
         directory, replica = self.run_directory.checkpoints, self.run_directory.replica
         keep, workers = self.settings.training.keep_checkpoints, self.algorithm.worker_of_rank
         if replica is not None and replica.identity.is_replicated:
-            return ReplicatedCheckpoints(directory, replica, keep=keep, worker_of_rank=workers)
+            checkpoints = ReplicatedCheckpoints(directory, replica, keep=keep, worker_of_rank=workers)
+            if replica.disks.are_several:
+                mode = self.settings.training.copy_rank_states
+                self.copy_policy = CopyPolicy(mode, self.communicator, replica.disks, self.device)
+                checkpoints.copies_rank_states = self.copy_policy.copies
+            if (exchange := replica.exchange) is not None:
+                self.account.bytes_copied = lambda: exchange.bytes_sent
+            return checkpoints
         return Checkpoints(directory, self.communicator, keep=keep, worker_of_rank=workers)
 
     @cached_property
@@ -186,10 +201,19 @@ class Run:
         Raises:
             CheckpointError: The checkpoint failed and the run must not continue without it. All ranks raise the error.
         """
+        try:
+            with self.account.during("checkpoints"):
+                return self._save_checkpoint(record)
+        finally:
+            self._last_checkpoint_at = self.communicator.clock.now()
+
+    def _save_checkpoint(self, record: MetricsRecord) -> bool:
         clock, progress = self.communicator.clock, self.algorithm.progress
         start = clock.now()
         is_stopping = progress.stop_requested
         is_last = self.milestones.ended or is_stopping
+        if self.copy_policy is not None:
+            self.copy_policy.is_hurried = is_stopping
         record.flush()  # A run that resumes from this checkpoint must find all earlier metrics.
         is_retry = False
         try:
@@ -230,6 +254,13 @@ class Run:
             self.view.checkpoint(pause)
         return is_retry
 
+    def _is_checkpoint_overdue(self) -> bool:
+        """Returns whether `--checkpoint-every-minutes` have passed on this rank's clock."""
+        minutes = self.settings.training.checkpoint_every_minutes
+        return (
+            minutes is not None and self.communicator.clock.now() >= self._last_checkpoint_at + 60 * minutes
+        )
+
     def _is_stopped_by_disk(self) -> bool:
         """Returns whether the run must stop because this rank failed to write its part of the pending checkpoint."""
         return self.checkpoints.has_failed and self.settings.training.disk_failure == "stop"
@@ -241,16 +272,20 @@ class Run:
         """
         samples = self.algorithm.progress.samples
         with self._worker.consensus():
-            consensus = _weights(self.model) if self.communicator.rank == 0 else None
+            consensus = _weights(self.model) if self.checkpoints.writes_consensus else None
+        algorithm_state, position = self.algorithm.state_dict(), self.batches.state_dict()
+        steps, positions = zip(
+            *self.communicator.allgather((self.num_steps, _as_json(position))), strict=True
+        )
         return self.checkpoints.save(
             self.num_steps,
             own_state={
-                "model": self.model.state_dict(),
+                "model": sharing_memory(self.model.state_dict(), self.algorithm.parameters, algorithm_state),
                 "optimizer": self.optimizer.state_dict(),
                 "scaler": self.scaler.state_dict() if self.scaler else None,
-                "algorithm": self.algorithm.state_dict(),
+                "algorithm": algorithm_state,
                 "moving_average": self.moving_average.state_dict() if self.moving_average else None,
-                "batches": self.batches.state_dict(),
+                "batches": position,
                 "torch_rng": torch.get_rng_state(),
                 "cuda_rng": torch.cuda.get_rng_state(self.device) if self.device.type == "cuda" else None,
             },
@@ -258,7 +293,8 @@ class Run:
             facts={
                 "samples": samples,
                 **_fixed_settings(self.settings),
-                "steps_by_rank": self.communicator.allgather(self.num_steps),
+                "steps_by_rank": list(steps),
+                "batches_by_rank": list(positions),  # They outlive the disk of a rank's state.
                 "wall_seconds": self.wall_seconds,
                 "milestones": self.milestones.state_dict(),
                 "data": self.data_description,
@@ -294,25 +330,61 @@ class Run:
         self.num_steps = steps_by_rank.get(self.communicator.rank, 0)
         if loaded.own_state is not None:
             self._restore_own(loaded.own_state)
+        elif loaded.surviving_state is not None:
+            self._restore_after_loss(loaded, loaded.surviving_state)
         else:
-            assert loaded.consensus_state is not None
             if self.communicator.rank == 0:
                 logger.warning(
                     "%s was saved by %s, so the run resumes with %s from its consensus model and resets the "
-                    "optimizer state%s",
+                    "optimizer state%s%s",
                     loaded.path,
                     describe_workers(facts["num_workers"], facts["num_ranks"]),
                     describe_workers(self.algorithm.progress.size, self.communicator.size),
+                    " and the outer momentum" if self.algorithm.common_state() else "",
                     " and the moving average" if self.moving_average else "",
                 )
-            self.model.load_state_dict(loaded.consensus_state)
+            self._load_consensus(loaded)
             self.algorithm.begin_at(facts["samples"])
             if self.moving_average is not None:
                 self.moving_average.begin()
         return int(facts["samples"])
 
+    def _load_consensus(self, loaded: LoadedCheckpoint) -> None:
+        assert loaded.consensus_state is not None
+        self.model.load_state_dict(loaded.consensus_state)
+        # Each disk has its own copy, and different hardware may have rounded them differently.
+        broadcast_model(self.communicator, self.model)
+
     def _restore_own(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
+        self._restore_optimizer(state)
+        self.algorithm.load_state_dict(state["algorithm"])
+        self._restore_moving_average(state)
+        self._restore_data_order(state)
+
+    def _restore_after_loss(self, loaded: LoadedCheckpoint, state: dict[str, Any]) -> None:
+        """Restarts all workers from the consensus model. A rank whose state is lost has another rank's `state`."""
+        rank = self.communicator.rank
+        self._load_consensus(loaded)
+        self._restore_optimizer(state)
+        self.algorithm.begin_from(migrate_algorithm_state(state["algorithm"]))
+        self._restore_moving_average(state)
+        if rank not in loaded.lost_ranks:
+            self._restore_data_order(state)
+        elif (position := dict(enumerate(loaded.facts.get("batches_by_rank", ()))).get(rank)) is not None:
+            self.batches.load_state_dict(position)
+        if rank == 0:
+            logger.warning(
+                "no disk has the state of rank %s in %s, so a surviving rank's optimizer state takes its place. All "
+                "workers restart from the consensus model%s, and reset the rest of the algorithm's state, such as the "
+                "residuals of compression",
+                listed(map(str, loaded.lost_ranks), "and"),
+                loaded.path,
+                " and the outer momentum"
+                * any(each.any() for each in self.algorithm.common_state().values()),
+            )
+
+    def _restore_optimizer(self, state: dict[str, Any]) -> None:
         asked = [{k: v for k, v in g.items() if k != "params"} for g in self.optimizer.param_groups]
         for group, hyperparameters in zip(state["optimizer"]["param_groups"], asked, strict=True):
             # The current settings take precedence, because the user may have changed them to resume.
@@ -320,12 +392,15 @@ class Run:
         self.optimizer.load_state_dict(state["optimizer"])
         if self.scaler is not None and state.get("scaler") is not None:
             self.scaler.load_state_dict(state["scaler"])
-        self.algorithm.load_state_dict(state["algorithm"])
+
+    def _restore_moving_average(self, state: dict[str, Any]) -> None:
         if self.moving_average is not None:
             if state.get("moving_average") is None:
                 self.moving_average.begin()  # The stored run had no moving average.
             else:
                 self.moving_average.load_state_dict(state["moving_average"])
+
+    def _restore_data_order(self, state: dict[str, Any]) -> None:
         self.batches.load_state_dict(state["batches"])
         torch.set_rng_state(state["torch_rng"])
         if state["cuda_rng"] is not None and self.device.type == "cuda":
@@ -337,21 +412,35 @@ class Run:
         with self._worker.consensus(), nullcontext() if average is None else average.in_place():
             if self.settings.training.batch_norm == "reestimate":
                 reestimate_batch_norm(self.model, self.workload, self.communicator)
-            agree_with_root(self.communicator, lambda: self._write_model())
+            problems = agree(
+                self.communicator, self._write_model if self.checkpoints.writes_consensus else str
+            )
+        if self.communicator.rank == 0 and any(problems):
+            logger.warning("rank 0 has the final model, but %s", next(filter(None, problems)))
 
-    def _write_model(self) -> None:
-        path = self.run_directory.model_pt
+    def _write_model(self) -> str:
+        """Returns the problem if another disk than rank 0's has failed and the run tolerates that, or else ""."""
+        path, rank = self.run_directory.model_pt, self.communicator.rank
         try:
             with atomic_file(path) as file:
                 write_state(file, _weights(self.model))
-            if self.workload.exports:
+            if self.workload.exports and rank == 0:
                 path = self.run_directory.exported_model
                 with atomic_directory(path, replace=True) as directory:
                     self.workload.export(self.model, directory)
         except OSError as error:
-            raise CheckpointError(
-                f"cannot save {path} ({error.strerror}): free some disk space, then rerun with --resume"
-            ) from error
+            problem = f"rank {rank} " * (rank > 0) + f"cannot save {path} ({error.strerror})"
+            if rank > 0 and self.settings.training.disk_failure == "warn":
+                return problem
+            raise CheckpointError(f"{problem}: free some disk space, then rerun with --resume") from error
+        return ""
+
+
+def _as_json(position: dict[str, Any]) -> dict[str, Any] | None:
+    """Returns a position in the data if a manifest can hold it. Other packages' workloads may use any plain type."""
+    is_json = all(isinstance(each, int | float | str | None) for each in torch_private.tree_leaves(position))
+    is_flat = all(isinstance(key, str) and not isinstance(each, dict) for key, each in position.items())
+    return position if is_json and is_flat else None
 
 
 def _fixed_settings(settings: Settings) -> dict[str, str | bool]:
@@ -388,5 +477,5 @@ def describe_workers(num_workers: int, num_ranks: int) -> str:
 
 
 def _weights(model: nn.Module) -> dict[str, torch.Tensor]:
-    """Returns a state dict of independent CPU tensors. The model's own tensors are views of one flat buffer."""
-    return {name: tensor.detach().cpu().clone() for name, tensor in model.state_dict().items()}
+    """Returns a state dict of CPU tensors, in which only tied weights share memory."""
+    return copy_state(dict(model.state_dict()))

@@ -117,9 +117,9 @@ class RunDirectory:
         return directory
 
     def _of_rank_0(self) -> list[str]:
-        """Returns the names of the files, other than its metrics, that rank 0 writes directly into the directory."""
-        paths = (self.settings_yaml, self.environment_json, self.log_txt)
-        return [path.name for path in (*paths, self.model_pt, self.summary_json, self.curves_png)]
+        """Returns the names of the files, other than its metrics, that the other disks copy from rank 0's directory."""
+        paths = (self.settings_yaml, self.environment_json, self.log_txt, self.summary_json, self.curves_png)
+        return [path.name for path in paths]
 
 
 def _find_disks(path: Path, communicator: Communicator, made: list[Path]) -> Disks:

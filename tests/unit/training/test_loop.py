@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import weakref
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
 from small_loop import train
 
+from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster
 from pushreduce.training.checkpointing import checkpoint
@@ -19,7 +22,7 @@ from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.training.settings.run import Settings, run_settings
-from pushreduce.training.settings.training import TrainingSettings
+from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings
@@ -306,3 +309,60 @@ def test_a_stop_during_an_evaluation_saves_first_and_evaluates_after_the_resume(
         assert [record[key] for record in ours] == pytest.approx(
             [record[key] for record in expected], rel=1e-4
         )
+
+
+def checkpoint_steps(settings: Settings) -> list[int]:
+    records = read_records(Path(settings.run_dir) / "metrics.rank0.jsonl")
+    return [each["step"] for each in records if each["kind"] == "checkpoint"]
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "intervals", "expected"),
+    [
+        ("lasgd", {"checkpoint_every_steps": 20}, [20, 40, 50]),
+        ("lasgd", {"checkpoint_every_steps": 20, "checkpoint_every_epochs": 1.0}, [20, 25, 40, 50]),
+        # The request reaches the other ranks with the next step.
+        ("allreduce", {"checkpoint_every_minutes": 0.325}, [21, 42, 50]),
+        ("allreduce", {"checkpoint_every_minutes": 0.405}, [25, 50]),
+    ],
+)
+def test_checkpoints_by_steps_and_by_time(tmp_path, algorithm, intervals, expected):
+    training = TrainingSettings(epochs=2.0, **{"checkpoint_every_epochs": None, **intervals})
+    emulation = EmulationSettings(emulated_step_seconds=1.0)
+    settings = with_run_dir(tmp_path, algorithm=algorithm, training=training, emulation=emulation)
+    assert all(ended for ended, _ in train(SimulatedCluster(2), settings))
+    assert checkpoint_steps(settings) == expected
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "worker"),
+    [*((each, "process") for each in algorithms.specs()), ("lasgd", "host")],
+)
+def test_a_checkpoint_by_time_does_not_end_the_run_or_hide_a_signal(tmp_path, algorithm, worker):
+    training = TrainingSettings(epochs=1.0, checkpoint_every_minutes=1e-3)
+    emulation = EmulationSettings(emulated_step_seconds=1.0)
+    settings = with_run_dir(
+        tmp_path, algorithm=algorithm, worker=worker, training=training, emulation=emulation
+    )
+    cluster = partial(SimulatedCluster, 2, ranks_per_host=2 if worker == "host" else 1)
+    results = train(
+        cluster(), settings, stop_signal=lambda loop, rank: 15 if rank and loop.num_steps > 9 else None
+    )
+    assert not any(ended for ended, _ in results)
+    assert all(ended for ended, _ in train(cluster(), replace(settings, resume=True)))
+    assert len(checkpoint_steps(settings)) > 2
+
+
+def test_no_copy_of_the_model_outlives_an_evaluation(tmp_path, monkeypatch):
+    copies, own_parameters = [], TrainingLoop._own_parameters
+
+    def remember(loop):
+        copies.append(weakref.ref(own := own_parameters(loop)))
+        return own
+
+    def look(loop, _):
+        assert not loop.model.training or all(each() is None for each in copies)
+
+    monkeypatch.setattr(TrainingLoop, "_own_parameters", remember)
+    train(SimulatedCluster(1), with_run_dir(tmp_path), stop_signal=look)
+    assert len(copies) == 2

@@ -8,8 +8,9 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
+from operator import truediv
 from typing import Any
 
 import torch
@@ -52,6 +53,8 @@ class Decision:
     """The share of their time for which workers are predicted to wait."""
     is_fast_enough: bool
     """Whether the candidate was taken because it hardly waits. Otherwise it is only the fastest."""
+    lost_seconds: float = 0.0
+    """The time that waiting and IsoLoCo's arithmetic are predicted to add to a step."""
 
 
 def decide(
@@ -70,20 +73,20 @@ def decide(
         step_seconds, num_passes: see `Chooser.choose`.
     """
     seconds = link.average_seconds(sum(sizes)) * max(num_passes, 1)
-    lost = {ALL_REDUCE: seconds - _OVERLAPPED_SHARE * step_seconds}  # These are seconds per step.
+    lost = {ALL_REDUCE: max(seconds - _OVERLAPPED_SHARE * step_seconds, 0.0)}  # These are seconds per step.
     shares = {ALL_REDUCE: _share(lost[ALL_REDUCE], step_seconds)}
     if seconds < _NEGLIGIBLE_SECONDS or shares[ALL_REDUCE] <= MAX_BLOCKED_SHARE:
-        return Decision(ALL_REDUCE, shares[ALL_REDUCE], is_fast_enough=True)
+        return Decision(ALL_REDUCE, shares[ALL_REDUCE], is_fast_enough=True, lost_seconds=lost[ALL_REDUCE])
     for each in candidates:
         blocked = _blocked_seconds(link, each, sizes, step_seconds)
         shares[each] = _share(blocked, step_seconds)
         lost[each] = blocked + each.is_isotropic * isotropic_seconds / each.period
         if shares[each] <= MAX_BLOCKED_SHARE and lost[each] < lost[ALL_REDUCE]:
-            return Decision(each, shares[each], is_fast_enough=True)
+            return Decision(each, shares[each], is_fast_enough=True, lost_seconds=lost[each])
     # A lossier candidate has to be clearly faster.
     shortest = _WORTHWHILE_SPEED_UP * (step_seconds + min(lost.values()))
     best = next(each for each in lost if step_seconds + lost[each] <= shortest)
-    return Decision(best, shares[best], is_fast_enough=False)
+    return Decision(best, shares[best], is_fast_enough=False, lost_seconds=lost[best])
 
 
 def _blocked_seconds(link: Link, candidate: Candidate, sizes: Sequence[int], step_seconds: float) -> float:
@@ -107,6 +110,11 @@ class Choice:
     candidate: Candidate
     reason: str
     """One line that names the candidate and the measurements that led to it."""
+    lost_seconds: float = 0.0
+    """See `Decision`."""
+    warning: str = ""
+    """See `Chooser.with_warning`."""
+    link: Link | None = None
 
 
 class Chooser:
@@ -131,7 +139,9 @@ class Chooser:
         )
         self._kind = _kind_of(optimizer)
         self._num_workers = communicator.size
-        self.learning_rate: float = max(communicator.allgather(peak_rate(optimizer)))
+        own = peak_rate(optimizer), communicator.local_size
+        rates, self._ranks_on_host = zip(*communicator.allgather(own), strict=True)
+        self.learning_rate: float = max(rates)
         """The peak learning rate for which to choose. A caller may change it in the same way on all ranks."""
         self._link: Link | None = None
         self._seconds_per_product = 0.0
@@ -183,10 +193,34 @@ class Chooser:
         repeats = f" (for each of {num_passes} backward passes, unless you use no_sync())" * (num_passes > 1)
         facts = f"an all-reduce takes {_duration(seconds)}{repeats} and a step {_duration(step_seconds)}"
         decision = decide(self._link, candidates, sizes, step_seconds, isotropic_seconds, num_passes)
+        choice = self._explain(decision, facts, has_candidates=bool(candidates))
+        return replace(choice, lost_seconds=decision.lost_seconds, link=self._link)
+
+    def with_warning(self, choice: Choice, seconds_by_rank: Sequence[float]) -> Choice:
+        """Adds a warning if the fastest host alone is predicted to train on more samples per second than the job.
+
+        Args:
+            seconds_by_rank: the time of each rank's step without communication.
+        """
+        if self._ranks_on_host[0] == self._num_workers or min(seconds_by_rank) <= 0:
+            return choice
+        alone = max(map(truediv, self._ranks_on_host, seconds_by_rank))
+        speed_up = self._num_workers / (max(seconds_by_rank) + choice.lost_seconds) / alone
+        if speed_up >= 1:
+            return choice
+        is_uneven = self._num_workers / max(seconds_by_rank) < alone
+        remedy = "leave out the slowest host" if is_uneven else "accumulate gradients over more batches"
+        return replace(
+            choice,
+            warning=f"warning: this job is predicted to reach only {math.floor(100 * speed_up)} % of the throughput of "
+            f"its fastest host alone: {remedy}, or train on the fastest host",
+        )
+
+    def _explain(self, decision: Decision, facts: str, *, has_candidates: bool) -> Choice:
         best = decision.candidate
         if best is ALL_REDUCE and decision.is_fast_enough:
             return _choice(ALL_REDUCE, f"{facts}, so the link is fast enough")
-        if not candidates:
+        if not has_candidates:
             return _choice(
                 ALL_REDUCE,
                 f"no other setting has been validated for {self._optimizer_name} on this kind of model, although "

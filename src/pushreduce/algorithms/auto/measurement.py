@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from statistics import fmean
 
 import torch
 
@@ -16,6 +18,7 @@ from pushreduce.compression.formats import format_named
 _FIRST_ELEMENTS, _MAX_ELEMENTS, _GROWTH = 1 << 10, 1 << 24, 4
 _ENOUGH_SECONDS, _ENOUGH_LATENCIES = 0.25, 5.0
 """A message is large enough if its average takes this long. Smaller ones show the latency instead of the bandwidth."""
+_MARGIN = 1.2
 _NUM_TRIALS = 2
 _MAX_SIDE_ON_CPU = 384
 
@@ -39,19 +42,27 @@ def measure_link(
     """Times averages of growing size, up to `num_elements`, which takes a few seconds per format. It is collective."""
     seconds_of = partial(_average_seconds, communicator, device)
     latency_seconds = seconds_of("none", 1)
+    enough = max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency_seconds)
     largest, seconds_per_element = min(num_elements, _MAX_ELEMENTS), {}
     for compression in dict.fromkeys(["none", *compressions]):
         size = min(_FIRST_ELEMENTS, largest)
-        while (seconds := seconds_of(compression, size)) < max(
-            _ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency_seconds
-        ) and size < largest:
-            size = min(size * _GROWTH, largest)
+        while (
+            seconds := seconds_of(compression, size, enough * (size < largest))
+        ) < enough and size < largest:
+            # The last message should be only just large enough, because a short job may send little more.
+            needed = _MARGIN * (enough - latency_seconds) / max(seconds - latency_seconds, 1e-9)
+            size = min(_FIRST_ELEMENTS * math.ceil(size * min(needed, _GROWTH) / _FIRST_ELEMENTS), largest)
         seconds_per_element[compression] = max(seconds - latency_seconds, 0.0) / size
     return Link(latency_seconds, seconds_per_element)
 
 
-def _average_seconds(communicator: Communicator, device: torch.device, compression: str, size: int) -> float:
-    """Returns the shortest of a few trials. The first may have to open connections and to grow TCP's window."""
+def _average_seconds(
+    communicator: Communicator, device: torch.device, compression: str, size: int, enough_seconds: float = 0.0
+) -> float:
+    """Returns the shortest of a few trials. The first may have to open connections and to grow TCP's window.
+
+    A trial that takes less than `enough_seconds` is not repeated, because the caller goes on to a larger size.
+    """
     # Random values keep a VPN that compresses its traffic from looking faster than it is.
     values = torch.rand(size, generator=torch.Generator().manual_seed(0), dtype=torch.float32, device="cpu")
     values, name, trials = values.to(device), f"auto.{compression}.{size}", []
@@ -65,9 +76,11 @@ def _average_seconds(communicator: Communicator, device: torch.device, compressi
         else:
             communicator.average_compressed_async(message, name, format_named(compression), out=mean).wait()
         mean[-1].item()  # This waits for a GPU.
-        trials.append(communicator.clock.now() - start)
-    # The ranks leave a barrier at different times, so only their mean is the duration of one average.
-    return min(sum(each) / len(each) for each in zip(*communicator.allgather(trials), strict=True))
+        # The ranks leave a barrier at different times, so only their mean is the duration of one average.
+        trials.append(fmean(communicator.allgather(communicator.clock.now() - start)))
+        if trials[-1] < enough_seconds:
+            break
+    return min(trials)
 
 
 def measure_isotropic_step(communicator: Communicator, matrices: Sequence[torch.Tensor]) -> float:

@@ -152,6 +152,8 @@ class Communicator(ABC):
     """The rank among the processes of this host."""
     local_size: int
     clock: Clock
+    is_real: bool = False
+    """Whether the rank is a process of its own, which runs in real time and uses the machine's network."""
     can_wait_in_backward: bool = True
     """Whether a rank may wait or sleep inside a hook that `backward()` runs."""
     has_locked_vectors: bool = True

@@ -50,6 +50,8 @@ class SingleRankHandle:
 class RealCommunicator(Communicator):
     """What the communicators of both real backends share: the clock, the names in flight, and the end of the job."""
 
+    is_real = True
+
     def __init__(self, rank: int, size: int) -> None:
         self.rank, self.size = rank, size
         self.clock = WallClock()

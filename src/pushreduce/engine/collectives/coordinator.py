@@ -32,6 +32,7 @@ from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import CoordinationError, RankEndedError, TimeLimitError
 from pushreduce.communication.interface.side_channel import Gathering
+from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.engine.collectives.direct import open_direct_messages
 
 RESTART = "the restart after weights or a state were loaded"
@@ -277,7 +278,8 @@ class Coordinator:
         self._activity = _Activity(self._clock.now() + delay, call=RESTART if is_restart else own.description)
         try:
             if own.drains or self._wait_unless_needed(gathering, own) or _to_drain(self._headers(gathering)):
-                self._drain(gathering, own)
+                with account_of(self.communicator).during("drains"):
+                    self._drain(gathering, own)
         except RankEndedError as error:
             rank = self.communicator.rank
             raise left_alone(rank, own.description, "another rank has ended") from error

@@ -19,6 +19,7 @@ from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.engine.collectives.coordinator import RESTART, Coordinator, without_autograd
 from pushreduce.engine.collectives.sync_batchnorm import synchronise_batchnorm
 from pushreduce.engine.guards import ddp
@@ -299,6 +300,7 @@ class GuardedWorker(Worker):
         with self.coordinator.lock:
             if not self._has_stepped:
                 self._check_first_step()
+                account_of(self.coordinator.communicator).begin("training")
             self._follow_optimizer(in_step=True)
             self._restart_if_needed()
             if not self._has_checked_values:  # Auto may have replaced the algorithm.
@@ -466,10 +468,11 @@ class GuardedWorker(Worker):
         if is_needed(self.algorithm, reports):
             for buffer, values in zip(self.algorithm.parameters.buffers, written, strict=False):
                 buffer.copy_(values)
-            if loaded and places:
-                restart_from_other_parameters(self.algorithm, reports, loaded, places)
-            else:
-                restart(self.algorithm, reports, loaded)
+            with account_of(self.coordinator.communicator).during("resume" if loaded else "drains"):
+                if loaded and places:
+                    restart_from_other_parameters(self.algorithm, reports, loaded, places)
+                else:
+                    restart(self.algorithm, reports, loaded)
             if self.algorithm.replicas_are_identical:
                 self._checksum_at_restart = self.algorithm.parameters.checksum()
             if not all(reports) and steps_behind > 0:
@@ -507,7 +510,7 @@ class GuardedWorker(Worker):
             share_further_averages(self, averages)
             yield
             return
-        with ExitStack() as stack:
+        with account_of(self.coordinator.communicator).during("evaluation"), ExitStack() as stack:
             with self._unmerged():
                 with training_weights(each.algorithm for each in workers):
                     self.coordinator.meet("consensus()", drains=[each.algorithm.number for each in workers])

@@ -66,6 +66,10 @@ class LoadedCheckpoint:
     """The state that this rank saved, or None if the layout differs."""
     consensus_state: dict[str, Any] | None
     """The consensus model's state dict on every rank if the layout differs, and None otherwise."""
+    lost_ranks: tuple[int, ...] = ()
+    """The ranks whose states no disk has, if others' can stand in for them. `same_layout` is then False."""
+    surviving_state: dict[str, Any] | None = None
+    """If there are `lost_ranks`, this rank's state or that of a rank that stands in for it."""
 
 
 def fingerprint(model_state: Mapping[str, Any]) -> dict[str, str]:
@@ -115,6 +119,11 @@ class Checkpoints:
         return draft.final if draft is not None and draft.final.is_dir() else self._newest
 
     @property
+    def writes_consensus(self) -> bool:
+        """Whether this rank writes the consensus model. One rank of each disk does."""
+        return self._communicator.rank == 0
+
+    @property
     def has_failed(self) -> bool:
         """Whether this rank failed to write its part of the pending checkpoint. `settle` raises the error."""
         return self._draft is not None and self._written.done() and self._written.exception() is not None
@@ -130,12 +139,13 @@ class Checkpoints:
     ) -> Path:
         """Saves a checkpoint and returns its directory. Call `settle` first if the previous one is still pending.
 
-        Only rank 0's `step`, `consensus_state` and `facts` are used.
+        Only rank 0's `step` and `facts` are used.
 
         Args:
             step: The step number for the directory's name. It is only for display.
             own_state: This rank's state. It must satisfy `verified_files.is_plain`.
-            consensus_state: The consensus model's state dict. The caller must not modify it afterwards.
+            consensus_state: The consensus model's state dict, if this rank `writes_consensus`. The caller must not
+                modify it afterwards.
             facts: JSON-serialisable values for the manifest, such as the sample count and the algorithm.
             in_background: If True, the call returns once `own_state` has been copied, and a thread writes the files.
                 The checkpoint becomes visible when the last rank has written its part. `settle` waits for that.
@@ -147,9 +157,10 @@ class Checkpoints:
         communicator, rank = self._communicator, self._communicator.rank
         draft = self._begin(step)
         states, manifest = {}, None
+        if self.writes_consensus and consensus_state is not None:
+            states["consensus"] = consensus_state
         if rank == 0:
             assert consensus_state is not None
-            states["consensus"] = consensus_state
             manifest = with_format(
                 {
                     "facts": {**facts, "step": step},

@@ -14,7 +14,7 @@ logger = logging.getLogger(__name__)
 
 _TORCHRUN_SECONDS = 30.0
 """The time between torchrun's signal and its SIGKILL. It is fixed for restarts, and in older versions of torch."""
-_SAVE_OFTEN = "rely on regular checkpoints (--checkpoint-every-epochs)"
+_SAVE_OFTEN = "rely on regular checkpoints (--checkpoint-every-minutes)"
 
 
 class StopLimit:

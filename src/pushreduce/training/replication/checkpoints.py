@@ -1,7 +1,8 @@
 """Saves checkpoints on several disks, and copies their files between the disks while training continues.
 
-Every rank writes its files to its own disk. A thread on each disk's leader fetches the other files that this disk
-keeps, and then makes the checkpoint visible there. Old checkpoints are removed only when all disks have done so.
+Every rank writes its state to its own disk, and each disk's leader writes the consensus model from its own memory. A
+thread on the leader fetches the other files that this disk keeps, and then makes the checkpoint visible there. Old
+checkpoints are removed only when all disks have done so.
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, wait
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from pushreduce.communication.interface.agreement import agree, agree_with_root, build_on_all
 from pushreduce.settings.atomic_file import write_atomically
@@ -29,10 +31,12 @@ from pushreduce.training.checkpointing.draft import (
     cannot_save,
     checksum_path,
 )
-from pushreduce.training.checkpointing.verified_files import parse_sealed_json
+from pushreduce.training.checkpointing.verified_files import load_state, parse_sealed_json
 from pushreduce.training.replication.file_exchange import open_first
 from pushreduce.training.replication.recovery import (
+    HAS_COPIES,
     PREVIOUS,
+    Found,
     Recovery,
     remove_unfinished,
     states_kept,
@@ -68,12 +72,32 @@ class ReplicatedCheckpoints(Checkpoints):
         self._copied: Future[None] = Future()  # The outcome of this rank's `_complete`.
         self._copied.set_result(None)
         self._all_written = threading.Event()
-        self._has_warned = False
+        self._has_warned = self._has_own_consensus = False
+        self.copies_rank_states: Callable[[dict[str, Any]], bool] = lambda _: True
+        """Decides for each checkpoint, given this rank's state, whether all states go to a second disk."""
+
+    @property
+    def writes_consensus(self) -> bool:
+        return self._is_leader
 
     @property
     def has_failed(self) -> bool:
         has_failed_copy = self._copied.done() and self._copied.exception() is not None
         return super().has_failed or (self._draft is not None and has_failed_copy)
+
+    def save(
+        self,
+        step: int,
+        own_state: dict[str, Any],
+        consensus_state: dict[str, Any] | None,
+        facts: dict[str, Any],
+        *,
+        in_background: bool = False,
+    ) -> Path:
+        """See `Checkpoints.save`. A leader that has no `consensus_state` fetches that of rank 0."""
+        self._has_own_consensus = consensus_state is not None
+        self._labels[HAS_COPIES] = self.copies_rank_states(own_state)
+        return super().save(step, own_state, consensus_state, facts, in_background=in_background)
 
     def settle(self) -> None:
         """Waits until all ranks have written their own files. `await_copies` waits for the rest."""
@@ -90,7 +114,7 @@ class ReplicatedCheckpoints(Checkpoints):
             self._has_warned = True
             logger.warning(
                 "warning: a checkpoint is skipped whenever the previous one is still being copied between the hosts: "
-                "raise --checkpoint-every-epochs"
+                "save less often, or use --copy-rank-states never"
             )
         return is_last
 
@@ -141,8 +165,17 @@ class ReplicatedCheckpoints(Checkpoints):
         refuse_other_model(self._directory / found.part.name, found.manifest["model"], model_fingerprint)
         self._newest = recovery.distribute(found)
         self._labels[PREVIOUS] = found.part.mark
-        load = partial(self._load, self._newest, found.manifest, found.has_own_states)
-        return build_on_all(self._communicator, load)
+        return build_on_all(self._communicator, partial(self._load_found, self._newest, found))
+
+    def _load_found(self, path: Path, found: Found) -> LoadedCheckpoint:
+        loaded = self._load(path, found.manifest, found.has_own_states)
+        if found.has_own_states or not found.stand_ins:
+            return loaded
+        return replace(
+            loaded,
+            lost_ranks=tuple(rank for rank, other in enumerate(found.stand_ins) if other != rank),
+            surviving_state=load_state(path / f"rank{found.stand_ins[self._communicator.rank]}.pt"),
+        )
 
     def _begin(self, step: int) -> Draft:
         self._last_number += 1
@@ -165,6 +198,11 @@ class ReplicatedCheckpoints(Checkpoints):
             self.close()
             if self._is_leader:
                 draft.discard()
+                if not self._labels[
+                    HAS_COPIES
+                ]:  # This disk may have published its part, which suffices to resume.
+                    with suppress(CheckpointError):  # The first error is the one to report.
+                        replace(draft, keep=draft.keep + 1).remove_old_ones()
             raise
 
     def _remove_old_ones(self, draft: Draft) -> None:
@@ -195,8 +233,11 @@ class ReplicatedCheckpoints(Checkpoints):
         replica.records.update()  # A disk that has a checkpoint must also have the metrics that lead up to it.
         if rank != 0:
             write_atomically(draft.temporary / MANIFEST, self._await_file(0, draft, MANIFEST))
-        for name in states_kept(replica.disks, rank):
-            writer = 0 if name == CONSENSUS else int(name.removeprefix("rank").removesuffix(".pt"))
+        for name in states_kept(replica.disks, rank, with_copies=self._labels[HAS_COPIES]):
+            if name == CONSENSUS:
+                writer = rank if self._has_own_consensus else 0
+            else:
+                writer = int(name.removeprefix("rank").removesuffix(".pt"))
             source, path = replica.disks.leader_of_rank[writer], draft.temporary / name
             seal, damage = parse_sealed_json(self._await_file(source, draft, checksum_path(path).name), path)
             if seal is None or seal["mark"] != draft.mark:

@@ -12,7 +12,8 @@ class Disks:
     """The disks of a job. A disk is named by its leader, which is the lowest rank that sees it.
 
     Every disk keeps the files of its own ranks, and those that concern the whole run. Rank 0's disk keeps all files,
-    and one other disk keeps a copy of the files that were written on rank 0's disk.
+    and one other disk keeps a copy of the files that were written on rank 0's disk. The ranks' states are an exception
+    if copying them is expensive (`copy_policy.py`).
     """
 
     leader_of_rank: Sequence[int]

@@ -76,6 +76,8 @@ class FileExchange:
         self.cancelled = threading.Event()
         self.is_urgent = True
         """Whether training is paused, so that transfers need not leave room for its messages."""
+        self.bytes_sent = 0
+        """The bytes of the files that other ranks have read."""
         self._channel, self._directory = channel, directory
         self._lock = threading.Lock()  # Guards the channel and the awaited reply.
         self._numbers = itertools.count()
@@ -166,6 +168,7 @@ class FileExchange:
             reply, payload = self._answer(header)
         except OSError as error:
             reply, payload = {"errno": error.errno, "reason": error.strerror}, b""
+        self.bytes_sent += len(payload)
         with self._lock:
             self._channel.send(sender, _encode({**reply, "number": header["number"]}, payload))
 

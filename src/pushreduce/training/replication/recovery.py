@@ -37,6 +37,8 @@ _FOLDER = re.compile(r"(?:\.tmp-)?(([0-9]{4,})-step-[0-9]+)")
 _STATE = re.compile(r"(?:consensus|rank[0-9]+)\.pt")
 PREVIOUS = "previous"
 """The manifest's entry for the mark of the last checkpoint that had reached all disks when this one was begun."""
+HAS_COPIES = "has_copies"
+"""The manifest's entry for whether the ranks' states were copied to a second disk. Earlier releases always did."""
 Seal = dict[str, Any]
 
 
@@ -71,6 +73,21 @@ class Found:
     """Maps each state file to the disks on which it is intact."""
     has_own_states: bool
     """Whether the job has the checkpoint's layout, and the state of every rank is intact."""
+    stand_ins: tuple[int, ...] = ()
+    """For each rank, the rank whose state it can load. It is empty if the layout differs or too much is lost."""
+
+    @property
+    def has_copies(self) -> bool:
+        return bool(self.manifest.get(HAS_COPIES, True))
+
+    def states_needed(self, disks: Disks, leader: int) -> list[str]:
+        """Returns the state files that a disk must have before the job resumes."""
+        if self.has_own_states:
+            return states_kept(disks, leader, with_copies=self.has_copies)
+        loaded = {
+            other for other, own in zip(self.stand_ins, disks.leader_of_rank, strict=False) if own == leader
+        }
+        return [CONSENSUS, *(f"rank{rank}.pt" for rank in sorted(loaded))]
 
     def follows(self, older: Part) -> bool:
         """Returns whether `older` is from the same start of the run, or is the checkpoint that this one continued."""
@@ -102,10 +119,29 @@ def read_parts(directory: Path) -> list[Part]:
     return parts
 
 
-def states_kept(disks: Disks, leader: int) -> list[str]:
+def states_kept(disks: Disks, leader: int, *, with_copies: bool = True) -> list[str]:
     """Returns the state files that a disk keeps of a checkpoint. The consensus model is first, as it suffices alone."""
-    ranks = range(len(disks.leader_of_rank))
-    return [CONSENSUS, *(f"rank{rank}.pt" for rank in ranks if disks.keeps(leader, rank))]
+    ranks = (
+        rank
+        for rank, own in enumerate(disks.leader_of_rank)
+        if (disks.keeps(leader, rank) if with_copies else own == leader)
+    )
+    return [CONSENSUS, *(f"rank{rank}.pt" for rank in ranks)]
+
+
+def _stand_ins(worker_of_rank: Sequence[int], surviving: Sequence[int]) -> tuple[int, ...]:
+    """Returns the rank whose state each rank loads, or nothing if no state with an optimizer has survived.
+
+    If hosts are the workers, only the first rank of each runs its optimizer.
+    """
+    are_first = [worker_of_rank.index(worker) == rank for rank, worker in enumerate(worker_of_rank)]
+    first = next((rank for rank in surviving if are_first[rank]), None)
+    if first is None:
+        return ()
+    other = next((rank for rank in surviving if not are_first[rank]), first)
+    return tuple(
+        rank if rank in surviving else first if is_first else other for rank, is_first in enumerate(are_first)
+    )
 
 
 def store_state(path: Path, chunks: Iterable[bytes], seal: Seal) -> None:
@@ -150,6 +186,9 @@ class Recovery:
                 if not incomplete:
                     return found
                 break  # This checkpoint offers only a consensus model too, and an older one.
+            elif not found.has_own_states and found.stand_ins and not found.has_copies:
+                incomplete.append(found)
+                break  # An exact resume from an older checkpoint is not worth the steps since then.
             elif found.has_own_states:
                 for each in incomplete:
                     self._warn(
@@ -160,6 +199,8 @@ class Recovery:
                 incomplete.append(found)
         if not incomplete:
             return None
+        if usable := [each for each in incomplete if each.stand_ins]:
+            return usable[0]
         self._warn(
             "the state of a rank is missing from every recent checkpoint, so only a consensus model can be used"
         )
@@ -222,7 +263,10 @@ class Recovery:
                 else:
                     self._warn("%s on rank %d: this copy is not used", damage, leader)
         has_all = same_layout and all(name in sources for name in states_kept(self._disks, 0))
-        return Found(wanted, manifest, sources, has_all)
+        surviving = [rank for rank in range(len(worker_of_rank)) if f"rank{rank}.pt" in sources]
+        return Found(
+            wanted, manifest, sources, has_all, _stand_ins(worker_of_rank, surviving) if same_layout else ()
+        )
 
     def _make_room(self, chosen: Part) -> list[str]:
         """Moves the checkpoints of an abandoned history out of the way, and returns their new names."""
@@ -247,7 +291,7 @@ class Recovery:
             with atomic_file(folder / MANIFEST) as file:
                 name = f"{self._directory.name}/{manifest_part.folder}/{MANIFEST}"
                 file.writelines(self._exchange.read(manifest_source, [name]))
-        for name in states_kept(self._disks, rank) if found.has_own_states else [CONSENSUS]:
+        for name in found.states_needed(self._disks, rank):
             sources = found.sources[name]
             if rank not in sources:
                 source = list(sources)[rank % len(sources)]  # This spreads the load over the sources.

@@ -14,6 +14,7 @@ from typing import Any, TextIO
 
 import numpy as np
 
+from pushreduce.communication.runtime.accounting import TITLE_WIDTH, Costs
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.format_version import with_format
 from pushreduce.training.reporting.metrics import Record, RunMetadata
@@ -222,12 +223,17 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
     by_epoch = [summary.get(f"samples_per_second_{when}") for when in ("first_epoch", "later")]
     if None not in by_epoch:
         rows.append(("  first epoch, later epochs", ", ".join(map(form.format, by_epoch))))
+    if "speed_up_in_training" in summary:
+        rows.append(("  over the fastest host alone", f"{summary['speed_up_in_training']:.2f} x (estimated)"))
+        rows.append(("  the same, counting all but start-up", f"{summary['speed_up_after_start_up']:.2f} x"))
     rows.append(("waiting for data", _format("{:.1f} %", summary.get("loading_percent"))))
     rows += [(label, _format("{:.4g}", value)) for label, value in shown_rows(summary, run_metadata)]
     if summary.get("time") == "virtual":
         rows = [(f"{label} (virtual)" if label == "training time" else label, cell) for label, cell in rows]
-    width = max(len(label) for label, _ in rows)
+    width = max(TITLE_WIDTH, *(len(label) for label, _ in rows))
     lines = ["", *(f"  {label:<{width}}  {value}" for label, value in rows)]
+    if "whole_job" in summary:
+        lines += ["", *(f"  {line}" for line in Costs.from_json(summary["whole_job"]).lines(width))]
     lines += ["", f"  {'time per iteration, ms':<{width}}  {'median':>9} {'mean':>9}"]
     for name in ("iteration", *PHASES):
         label = "total" if name == "iteration" else "  " + name.replace("_", " ")

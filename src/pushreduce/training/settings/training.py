@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from pushreduce.settings.section import Section, SettingsError
@@ -16,8 +16,16 @@ class TrainingSettings(Section):
     """The number of passes over the training set, counting the samples of all workers together."""
     evaluate_every_epochs: float = 1.0
     """The number of epochs between evaluations of the consensus model."""
-    checkpoint_every_epochs: float = 5.0
+    checkpoint_every_epochs: float | None = 5.0
     """The number of epochs between checkpoints. One is always saved at the end."""
+    checkpoint_every_steps: int | None = field(default=None, kw_only=True)
+    """Also save a checkpoint whenever all ranks have taken this many steps, counted in full batches."""
+    checkpoint_every_minutes: float | None = field(default=None, kw_only=True)
+    """Also save a checkpoint whenever this many minutes have passed since the last one."""
+    copy_rank_states: Literal["auto", "always", "never"] = field(default="auto", kw_only=True)
+    """Whether hosts without a shared disk copy each rank's optimizer state and residuals to a second disk. "auto" does
+    so if it is cheap. Either way, the run can resume from any one disk.
+    """
     keep_checkpoints: int = 3
     """The number of complete checkpoints to keep. Older ones are removed."""
     background_checkpoints: bool = True
@@ -56,6 +64,8 @@ class TrainingSettings(Section):
         "epochs": "(0, 1e6]",
         "evaluate_every_epochs": "(0, 1e6]",
         "checkpoint_every_epochs": "(0, 1e6]",
+        "checkpoint_every_steps": "[1, inf)",
+        "checkpoint_every_minutes": "(0, 1e6]",
         "keep_checkpoints": "[1, inf)",
         "grace_seconds": "(0, 1e6]",
         "profile_steps": "[0, 1000]",

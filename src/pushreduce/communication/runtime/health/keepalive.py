@@ -7,11 +7,12 @@ listening socket passes its options on to the connections that it accepts later,
 from __future__ import annotations
 
 import gc
-import os
 import socket
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain
+
+from pushreduce.communication.runtime.sockets import Borrowed, borrowed, open_sockets
 
 _IDLE_SECONDS = 30
 _NUM_PROBES = 127
@@ -28,9 +29,9 @@ def for_new_sockets(*, opens_listener: bool = False, peers: Collection[str] = ()
         opens_listener: whether the library always does. If only one is found, that saves the search for its owner.
         peers: addresses to which new connections count as well, for a library that closes its listeners.
     """
-    before = _open_sockets()
+    before = open_sockets()
     yield
-    new = _ends(descriptor for name, descriptor in _open_sockets().items() if name not in before)
+    new = _ends(descriptor for name, descriptor in open_sockets().items() if name not in before)
     if peers or sum(peer is None for _, peer in new.values()) > opens_listener:
         for descriptor in _held_by_python():
             new.pop(descriptor, None)
@@ -46,7 +47,7 @@ def for_server(host: str, port: int) -> None:
     is_here = any(each.startswith("127.") for each in addresses) or bool(addresses & own_addresses())
     _enable(
         descriptor
-        for descriptor, (own_port, peer) in _ends(_open_sockets().values()).items()
+        for descriptor, (own_port, peer) in _ends(open_sockets().values()).items()
         if (is_here and own_port == port) or (peer and peer[0] in addresses and peer[1] == port)
     )
 
@@ -69,7 +70,7 @@ def _held_by_python() -> list[int]:
     return [
         each.fileno()
         for each in found
-        if issubclass(type(each), socket.socket) and type(each) is not _Borrowed
+        if issubclass(type(each), socket.socket) and type(each) is not Borrowed
     ]
 
 
@@ -77,43 +78,19 @@ def _ends(descriptors: Iterable[int]) -> dict[int, tuple[int, tuple[str, int] | 
     """Returns each TCP socket's own port, and its peer's address and port. A listener has no peer."""
     found = {}
     for descriptor in descriptors:
-        with suppress(OSError), _borrowed(descriptor) as each:  # It may be closed, or not yet connected.
+        with suppress(OSError), borrowed(descriptor) as each:  # It may be closed, or not yet connected.
             each.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)  # This fails for other protocols.
             peer = None if each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) else each.getpeername()
             found[descriptor] = each.getsockname()[1], (_plain(peer[0]), peer[1]) if peer else None
     return found
 
 
-def _open_sockets() -> dict[str, int]:
-    """Returns the file descriptors by the sockets' names, which unlike the descriptors are not used again."""
-    found = {}
-    for descriptor in os.listdir("/proc/self/fd"):
-        with suppress(OSError):
-            if (name := os.readlink(f"/proc/self/fd/{descriptor}")).startswith("socket:"):
-                found[name] = int(descriptor)
-    return found
-
-
 def _enable(descriptors: Iterable[int]) -> None:
     for descriptor in descriptors:
-        with suppress(OSError), _borrowed(descriptor) as each:  # It may have been closed.
+        with suppress(OSError), borrowed(descriptor) as each:  # It may have been closed.
             is_frequent = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) <= _IDLE_SECONDS
             if not (is_frequent and each.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)):
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _IDLE_SECONDS)
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _IDLE_SECONDS)
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _NUM_PROBES)
                 each.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-
-
-class _Borrowed(socket.socket):
-    """A socket that is only being examined, so Python is not its owner."""
-
-
-@contextmanager
-def _borrowed(descriptor: int) -> Iterator[socket.socket]:
-    # With this type, Python leaves the socket's blocking mode alone even after `socket.setdefaulttimeout`.
-    borrowed = _Borrowed(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
-    try:
-        yield borrowed
-    finally:
-        borrowed.detach()

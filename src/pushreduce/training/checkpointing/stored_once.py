@@ -1,0 +1,38 @@
+"""Lets a rank's state store the weights once, although the model and the algorithm each hold them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from pushreduce.communication.interface.flat import FlatParameters
+
+
+def sharing_memory(
+    model_state: dict[str, Any], parameters: FlatParameters, algorithm_state: dict[str, Any]
+) -> dict[str, Any]:
+    """Returns `model_state` with views of the algorithm's copy of the weights, if it has an equal one.
+
+    After a drain, an outer optimizer's weights are those of the model. `torch.save` writes shared memory once.
+    """
+    buffer, *others = parameters.buffers
+    vectors = (each for each in algorithm_state.values() if torch.is_tensor(each) and not others)
+    twin = next((each for each in vectors if _are_equal(each, buffer)), None)
+    if twin is None:
+        return model_state
+
+    def view_of(tensor: Any) -> Any:
+        offset = tensor.data_ptr() - buffer.data_ptr() if torch.is_tensor(tensor) else -1
+        if not 0 <= offset < buffer.nbytes:
+            return tensor
+        return twin.as_strided(
+            tensor.size(), tensor.stride(), twin.storage_offset() + offset // twin.itemsize
+        )
+
+    return {name: view_of(each) for name, each in model_state.items()}
+
+
+def _are_equal(vector: torch.Tensor, buffer: torch.Tensor) -> bool:
+    is_alike = (vector.shape, vector.dtype, vector.device) == (buffer.shape, buffer.dtype, buffer.device)
+    return is_alike and vector.is_contiguous() and torch.equal(vector, buffer)
