@@ -6,7 +6,8 @@ import json
 import random
 import shutil
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from pathlib import Path
 
 from experiments.harness.checkout import ROOT
 
@@ -33,6 +34,18 @@ def prepare_language_model() -> None:
     _run_commands(["documentation", "language_model"])
 
 
+def manual_pages(min_bytes: int) -> Iterator[Path]:
+    """Yields random short pages of scikit-learn's documentation, until they have this size together."""
+    _run_commands(["documentation"])
+    pages = sorted((ROOT / "data" / "documentation").glob("sklearn.*"))
+    random.Random(0).shuffle(pages)
+    num_bytes = 0
+    for page in pages:
+        if num_bytes < min_bytes and page.stat().st_size <= _MAX_PAGE_BYTES:
+            num_bytes += page.stat().st_size
+            yield page
+
+
 def prepare() -> None:
     _run_commands(_COMMANDS)
     data = ROOT / "data"
@@ -40,13 +53,8 @@ def prepare() -> None:
     if chats.exists():  # It is written last.
         return
     manual.mkdir(parents=True, exist_ok=True)
-    pages = sorted((data / "documentation").glob("sklearn.*"))
-    random.Random(0).shuffle(pages)
-    num_bytes = 0
-    for page in pages:
-        if num_bytes < _MANUAL_BYTES and page.stat().st_size <= _MAX_PAGE_BYTES:
-            num_bytes += page.stat().st_size
-            shutil.copy(page, manual)
+    for page in manual_pages(_MANUAL_BYTES):
+        shutil.copy(page, manual)
     sides = [(data / "short_en_de" / f"train.{each}").read_text().split("\n") for each in ("en", "de")]
     pairs = random.Random(0).sample([pair for pair in zip(*sides, strict=True) if all(pair)], _NUM_CHATS)
     rows = [{"prompt": f"In German: {english}", "completion": german} for english, german in pairs]
