@@ -221,7 +221,8 @@ class AutomaticChoice:
             seconds_by_rank = [each or 0.0 for each in self._seconds_by_rank]
             self._chosen_for_seconds = max(seconds_by_rank)
             self._adopt(worker, self._choose())
-            warning = self._chooser.with_warning(self._choice, seconds_by_rank).warning
+            choice = self._chooser.choose(self._chosen_for_seconds, self._parameters, self._num_passes)
+            warning = self._chooser.with_warning(choice, seconds_by_rank).warning
             if warning and self._communicator.rank == 0:
                 say(f"pushreduce: {warning}")
             is_lossy = self.chosen.algorithm != ALL_REDUCE.algorithm
@@ -295,7 +296,7 @@ class AutomaticChoice:
             return Chooser(self._communicator, self._model, self._optimizer)
 
     def _choose(self) -> Chosen:
-        self._choice = choice = self._chooser.choose(
+        choice = self._chooser.choose(
             self._chosen_for_seconds, self._parameters, self._num_passes
         )
         return Chosen(choice.candidate.algorithm, dict(choice.candidate.settings), choice.reason)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from operator import truediv
 from typing import Any
@@ -114,7 +114,8 @@ class Choice:
     """See `Decision`."""
     warning: str = ""
     """See `Chooser.with_warning`."""
-    link: Link | None = None
+    link: Link | None = field(default=None, compare=False)
+    """The measured link, if there are several workers."""
 
 
 class Chooser:
