@@ -296,7 +296,5 @@ class AutomaticChoice:
             return Chooser(self._communicator, self._model, self._optimizer)
 
     def _choose(self) -> Chosen:
-        choice = self._chooser.choose(
-            self._chosen_for_seconds, self._parameters, self._num_passes
-        )
+        choice = self._chooser.choose(self._chosen_for_seconds, self._parameters, self._num_passes)
         return Chosen(choice.candidate.algorithm, dict(choice.candidate.settings), choice.reason)

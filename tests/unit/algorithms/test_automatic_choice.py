@@ -208,8 +208,9 @@ def test_a_loop_switches_to_the_choice_for_its_own_step_time(family, bits, step_
     assert (settings or AllReduceSettings()) == settings_of(expected.algorithm, expected.settings)
     assert samples == 2 * (NUM_TIMED_STEPS + 12)
     torch.testing.assert_close(first, second, rtol=0, atol=1e-6)
-    (line,) = capsys.readouterr().err.splitlines()
+    line, *warnings = capsys.readouterr().err.splitlines()
     assert line.startswith(f"pushreduce: auto chose `{expected.options}`, because")
+    assert all("throughput of its fastest host alone" in each for each in warnings)
 
 
 def test_on_a_fast_link_a_loop_equals_all_reduce():

@@ -43,6 +43,9 @@ from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.compression.error_feedback import ErrorFeedback, Tensors
 
+_ROUNDING_STEPS = 4
+"""Weights that have moved by at most this many of their dtype's smallest relative steps do not count as loaded."""
+
 
 class LASGD(WeightAveraging):
     """Locally Asynchronous SGD.
@@ -138,14 +141,18 @@ class LASGD(WeightAveraging):
         """Compressed messages start from the present weights, because the caller may have loaded others."""
         if not self._keeps_residual:
             return super()._checksum_after_drain(is_stepping=is_stepping)
-        self._reset_common()
-        compressed = self._fragments[0].compressed
+        flat, compressed = self.parameters, self._fragments[0].compressed
         assert compressed is not None
+        # A script that swaps weights for an evaluation may leave rounding errors, which differ between ranks.
+        tolerance = _ROUNDING_STEPS * max(torch.finfo(each.dtype).eps for each in flat.buffers)
+        if flat.partial_distances(compressed.common).norm() > tolerance * compressed.common.norm():
+            self._reset_common()
         # Any parameter with a residual may have been frozen. `_take_snapshot` narrows them down.
         if residuals := compressed.compressor.feedback.residuals:
             are_left = torch.stack([each.any() for each in residuals.values()]).tolist()
             compressed.unchanged = list(compress(residuals, are_left))
-        return self.parameters.checksum()
+        with flat.redirected_to(compressed.common):
+            return flat.checksum()
 
     # -- gradient_point < 1 ----------------------------------------------------------------------------------------
 
