@@ -18,17 +18,17 @@ from typing import Any
 from experiments.harness import timing
 from experiments.harness.checkout import ROOT
 from experiments.harness.table_files import markdown_table, write_rows, write_table
-from experiments.task_suite import data, plan
-from pushreduce.algorithms.auto.candidates import CANDIDATES
+from experiments.task_suite import data
+from experiments.task_suite.plan import RULES
 from pushreduce.training.checkpointing.names import complete_checkpoints
 from pushreduce.training.reporting.summary import read_summary
 
 RESULTS = Path(__file__).with_suffix(".csv")
 _SEEDS, _TIMEOUT_SECONDS = (0, 1, 2), 1800
 _OPTIONS = [
-    *("--settings", str(plan.HERE / "tasks" / "pretraining.yaml")),
+    *("--settings", str(Path(__file__).with_suffix(".yaml"))),
     *("--data-dir", str(ROOT / "data" / "language_model")),
-    *CANDIDATES["adam"][0].options.split(),
+    *RULES["isoloco"].options.split(),
     *"--batch-size-per-rank 8 --checkpoint-every-steps 375 --copy-rank-states never".split(),
 ]
 

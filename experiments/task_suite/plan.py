@@ -2,124 +2,133 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
-from pushreduce.algorithms.auto.candidates import CANDIDATES
+import torch
+from torch import nn
+
+from experiments.task_suite import problems
+from pushreduce.training.schedule import build_optimizer
+from pushreduce.training.settings.optimizer import OptimizerSettings
 
 HERE = Path(__file__).parent
 STEP_SECONDS, LATENCY_SECONDS = 0.5, 1e-3
 """Every task is simulated with this step time, at which GPT-2 can send 2.7 bits per parameter over 1 Gbit/s."""
+SEEDS = (0, 1, 2)
+"""Learning rates are tuned with the first."""
 
 
 @dataclass(frozen=True)
 class Task:
     title: str
-    settings: str
-    """A file in tasks/."""
-    options: str = ""
+    problem: Callable[[], problems.Problem]
+    optimizer: Callable[[nn.Module], torch.optim.Optimizer]
+    first_rate: float
+    """The search for the best learning rate starts here, and moves by factors of 2."""
+    num_steps: int
+    batch_size: int
+    """It is that of one worker."""
     num_workers: int = 4
-    seeds: tuple[int, ...] = (0, 1, 2)
-    only: tuple[str, ...] = ()
-    """The rules that it runs, if it does not run all."""
+    is_for_tuning: bool = False
+    """Whether `auto`'s rule was tuned on it."""
+    variant_of: str = ""
+    """The task whose runs on one machine it shares."""
+    rate_factor: float = 1.0
+    """The workers' learning rate over DDP's best."""
 
 
-@dataclass(frozen=True)
-class Rule:
+def _muon_or_adamw(name: str) -> Callable[[nn.Module], torch.optim.Optimizer]:
+    settings = OptimizerSettings(adam_betas=(0.9, 0.95), weight_decay=0.1, decay_norms_and_biases=False)
+    return partial(build_optimizer, replace(settings, optimizer=name))
+
+
+def _adamw(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], fused=True)
+
+
+def _adam(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.Adam(model.parameters(), betas=(0.9, 0.98), fused=True)
+
+
+def _sgd(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.SGD(model.parameters(), momentum=0.9, nesterov=True, weight_decay=5e-4, fused=True)
+
+
+def _rmsprop(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.RMSprop(model.parameters())
+
+
+_tuning = partial(Task, is_for_tuning=True)
+TASKS = {
+    "adamw": _tuning("Pre-training, AdamW", problems.pretraining, _muon_or_adamw("adamw"), 5e-3, 300, 4),
+    "classifier": _tuning("Text classifier, AdamW", problems.classifier, _adamw, 5e-4, 150, 8),
+    "convolutional": _tuning("LeNet, SGD", partial(problems.fashion, "lenet"), _sgd, 0.1, 400, 16),
+    "muon": _tuning("Pre-training, Muon", problems.pretraining, _muon_or_adamw("muon"), 0.01, 300, 4),
+    "recurrent": _tuning("LSTM, RMSprop", problems.recurrent, _rmsprop, 4e-3, 400, 16),
+    "denoising": Task("Denoising CNN, Adam", problems.denoising, _adam, 0.01, 300, 8),
+    "perceptron": Task("Perceptron, SGD", partial(problems.fashion, "mlp"), _sgd, 0.1, 900, 16),
+    "translation": Task("Translation, Adam", problems.translation, _adam, 6e-3, 300, 160),
+    "fine-tuning": Task("Fine-tuning distilgpt2, AdamW", problems.fine_tuning, _adamw, 2e-4, 60, 1, 2),
+    "lora": Task("LoRA on SmolLM2, AdamW", problems.lora, _adamw, 1e-3, 60, 2, 2),
+}
+
+
+def _add_variant(base: str, suffix: str, title: str, **changes: object) -> None:
+    title = f"{TASKS[base].title}, {title}"
+    TASKS[f"{base}-{suffix}"] = replace(
+        TASKS[base], title=title, variant_of=base, is_for_tuning=False, **changes
+    )
+
+
+_add_variant("adamw", "8", "8 workers", num_workers=8)
+_add_variant("convolutional", "8", "8 workers", num_workers=8)
+_SKEWED = partial(problems.fashion, "lenet", shards="dirichlet", dirichlet_alpha=0.5)
+_add_variant("convolutional", "skewed", "non-IID", problem=_SKEWED)
+for _name in ("adamw", "convolutional"):
+    _add_variant(_name, "low", "a third of the rate", rate_factor=1 / 3)
+    _add_variant(_name, "high", "three times the rate", rate_factor=3.0)
+
+
+class Rule(NamedTuple):
     title: str
     options: str
     link_bits: float
     """The bits per parameter that the simulated link can average during one step."""
 
-    def has_made(self, options: str, num_workers: int) -> bool:
-        """Returns whether a stored run's options are this rule's, or a choice that `auto` can still make."""
-        if self.options != "--algorithm auto":
-            return options == self.options
-        candidates = (each for family in CANDIDATES.values() for each in family)
-        return any(options == each.options and each.suits(num_workers) for each in candidates)
 
-
-_SPARSELOCO = (
-    "--algorithm localsgd --local-steps 15 --outer sparseloco --outer-lr 0.6 --outer-momentum 0.95 "
-    "--compression topk:0.013"
-)
-UNTRAINED, BASELINE = "untrained", "allreduce"
+ALONE, DDP, AUTO = "alone", "ddp", "--algorithm auto"
+_LOCAL = "--algorithm localsgd --local-steps"
 RULES = {
-    UNTRAINED: Rule(
-        "Untrained", "--algorithm allreduce --base-lr 1e-30 --epochs 1e-9 --warmup-epochs 0", 2.5
-    ),
-    BASELINE: Rule("All-reduce", "--algorithm allreduce", 2.5),
-    "auto-2.5": Rule("`auto`, 2.5 bits", "--algorithm auto", 2.5),
-    "auto-0.25": Rule("`auto`, 0.25 bits", "--algorithm auto", 0.25),
-    "overlapped-sparseloco": Rule(
-        "Overlapped SparseLoCo", f"{_SPARSELOCO} --num-fragments 3 --staleness 5", 0.03
-    ),
-    "sparseloco": Rule("SparseLoCo", _SPARSELOCO, 0.03),
-    "powersgd": Rule("PowerSGD", "--algorithm powersgd --residual feedback --compression-rank 4", 2.5),
-    "diloco": Rule(
-        "DiLoCo",
-        "--algorithm localsgd --local-steps 10 --outer nesterov --outer-lr 1.0 --outer-momentum 0.25",
-        2.5,
-    ),
-    "pipesgd": Rule("Pipe-SGD", "--algorithm pipesgd", 2.5),
-    "look-ahead": Rule(
-        "Pipe-SGD, 2 bits",
-        "--algorithm pipesgd --staleness 1 --look-ahead 2.0 --compression 2bit:hadamard",
+    "auto-2.5": Rule("`auto`, 2.5 bits", AUTO, 2.5),
+    "auto-0.25": Rule("`auto`, 0.25 bits", AUTO, 0.25),
+    "isoloco": Rule(
+        "IsoLoCo",
+        f"{_LOCAL} 5 --num-fragments 3 --staleness 2 --compression 4bit:hadamard --outer isoloco --outer-lr 0.8 "
+        "--outer-momentum 0.7",
         2.5,
     ),
     "compressed-lasgd": Rule("LASGD, 2 bits", "--algorithm lasgd --compression 2bit:hadamard", 2.5),
-}
-
-_MUON = "--optimizer muon --base-lr 0.02"
-_LARGE = "--model gpt-10m --autocast bfloat16 --epochs 0.1085"
-TASKS = {
-    "adamw": Task("Pre-training, AdamW", "pretraining.yaml"),
-    "muon": Task("Pre-training, Muon", "pretraining.yaml", _MUON),
-    "muon-16": Task(
-        "Pre-training, Muon, 16 workers",
-        "pretraining.yaml",
-        f"{_MUON} --batch-size-per-rank 1",
-        num_workers=16,
-        only=(UNTRAINED, BASELINE, "auto-2.5", "compressed-lasgd"),
+    "look-ahead": Rule(
+        "Pipe-SGD, 2 bits", "--algorithm pipesgd --look-ahead 1.0 --compression 2bit:hadamard", 2.5
     ),
-    # These two check the result on a larger model. Their tuned rates are divided by the root of the ratio of widths.
-    "adamw-10m": Task(
-        "Pre-training, AdamW, 11 M",
-        "pretraining.yaml",
-        f"{_LARGE} --base-lr 0.002",
-        seeds=(0,),
-        only=(UNTRAINED, BASELINE, "auto-0.25"),
+    "powersgd": Rule("PowerSGD", "--algorithm powersgd --residual feedback --compression-rank 4", 2.5),
+    "diloco": Rule("DiLoCo", f"{_LOCAL} 10 --outer nesterov --outer-lr 1.0 --outer-momentum 0.25", 2.5),
+    "sparseloco": Rule(
+        "SparseLoCo",
+        f"{_LOCAL} 15 --outer sparseloco --outer-lr 0.6 --outer-momentum 0.95 --compression topk:0.013",
+        0.03,
     ),
-    "muon-10m": Task(
-        "Pre-training, Muon, 11 M",
-        "pretraining.yaml",
-        f"{_LARGE} --optimizer muon --base-lr 0.008",
-        seeds=(0,),
-        only=(UNTRAINED, BASELINE, "auto-2.5", "look-ahead"),
-    ),
-    "fine-tuning": Task("Fine-tuning distilgpt2", "fine_tuning.yaml", num_workers=2, seeds=(0, 1)),
-    "lora": Task("LoRA on SmolLM2", "lora.yaml", num_workers=2, seeds=(0, 1)),
-    # It checks the settings for Adam at low rates on a second task. `--recipe lora` has this rate on 2 workers.
-    "lora-slow": Task(
-        "LoRA, half the rate, 4 workers",
-        "lora.yaml",
-        "--base-lr 2.5e-4 --batch-size-per-rank 1",
-        seeds=(0,),
-        only=(UNTRAINED, BASELINE, "auto-2.5", "auto-0.25"),
-    ),
-    "translation": Task("Translation, Adam", "translation.yaml"),
-    "convolutional": Task("CNN with BatchNorm, SGD", "convolutional.yaml"),
-    "perceptron": Task("Perceptron, SGD", "perceptron.yaml"),
 }
 
 
-def planned_runs() -> list[tuple[str, str, int]]:
-    """Returns the task, the rule and the seed of every run. A suite that is stopped early has the first seeds."""
-    runs = [
-        (name, rule, seed)
-        for rule in RULES
-        for name, task in TASKS.items()
-        if rule in (task.only or RULES)
-        for seed in (task.seeds[:1] if rule == UNTRAINED else task.seeds)
-    ]
-    return sorted(runs, key=lambda run: run[2])
+class Run(NamedTuple):
+    task: str
+    rule: str
+    """A key of `RULES`, `ALONE` or `DDP`."""
+    steps: int
+    rate: float
+    seed: int

@@ -2,113 +2,119 @@
 
 from __future__ import annotations
 
-import math
-import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from statistics import geometric_mean, stdev
 
 import matplotlib
 from matplotlib.figure import Figure
-from matplotlib.ticker import NullLocator, StrMethodFormatter
 
-from experiments.harness.table_files import markdown_table, read_rows, write_table
-from experiments.task_suite.plan import BASELINE, HERE, RULES, TASKS, UNTRAINED
+from experiments.harness.table_files import markdown_table, write_table
+from experiments.task_suite.plan import ALONE, AUTO, DDP, HERE, RULES, SEEDS, TASKS, Task
+from experiments.task_suite.results import MIN_SPEED_UP, Comparison, Row, mean_of, read_results
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 
-RESULTS = HERE / "results.csv"
-Row = dict[str, Any]
-Results = dict[tuple[str, str, int], Row]
-_TRAINED = [name for name in RULES if name != UNTRAINED]
-_AUTOMATIC = [name for name in _TRAINED if name == BASELINE or name.startswith("auto")]
-_OTHERS = [name for name in _TRAINED if name not in _AUTOMATIC]
-_COLOURS = ["black", *COLOURS[:6], "#882255", "#999933", "#777777"]
-_NUM_COLUMNS = 4
-_MARKERS = "so^DvxP<>*"
+AUTOMATIC = [name for name, rule in RULES.items() if rule.options == AUTO]
+_TITLES = {ALONE: "One machine", DDP: "DDP"} | {name: rule.title for name, rule in RULES.items()}
+GROUPS: dict[str, Callable[[Task], bool]] = {
+    "Tasks used for tuning": lambda task: task.is_for_tuning,
+    "Other tasks": lambda task: not task.is_for_tuning and not task.variant_of,
+    "Variants": lambda task: bool(task.variant_of),
+    "All": lambda task: True,
+}
 
 
-def read_results() -> Results:
-    """Returns the rows of results.csv by task, rule and seed."""
-    rows = read_rows(RESULTS) if RESULTS.exists() else []
-    return {(row["task"], row["rule"], int(row["seed"])): row for row in rows}
+@dataclass(frozen=True)
+class Outcome:
+    rows: list[Row]
+    speed_up: float
+    over_ddp: float
+    """The speed-up over that of DDP with the same seeds."""
 
 
-def loss_reduction(results: Results, row: Row) -> float:
-    """Returns how much a run lowered the untrained model's loss, as a share of what all-reduce did with that seed."""
-    start, reference = (
-        float(results[key]["validation_loss"])
-        for key in ((row["task"], UNTRAINED, 0), (row["task"], BASELINE, int(row["seed"])))
-    )
-    return (start - float(row["validation_loss"])) / (start - reference)
+Outcomes = dict[tuple[str, str], Outcome]
 
 
-def paired_rows(results: Results, task: str, rule: str) -> list[Row]:
-    """Returns the runs of a task and a rule whose seed all-reduce has run too."""
-    return [
-        row for key, row in results.items() if key[:2] == (task, rule) and (task, BASELINE, key[2]) in results
-    ]
+def read_outcomes() -> Outcomes:
+    """Returns the outcome of each task and rule, with as many seeds as have all the runs that it needs."""
+    results, outcomes = read_results(), {}
+    for task, rule in ((task, rule) for task in TASKS for rule in _TITLES):
+        for count in range(1, len(SEEDS) + 1):
+            comparison = Comparison(task, SEEDS[:count], results.__getitem__)
+            try:
+                rows = comparison.rows_alone(1) if rule == ALONE else comparison.rows(rule)
+                speed_up = 1.0 if rule == ALONE else comparison.speed_up(mean_of(rows, "loss"))
+                of_ddp = comparison.speed_up(mean_of(comparison.rows(DDP), "loss"))
+            except KeyError:  # A run has not been made.
+                continue
+            outcomes[task, rule] = Outcome(rows, speed_up, speed_up / of_ddp)
+    return outcomes
+
+
+def ratios_of(outcomes: Outcomes, rule: str, group: str = "All") -> list[float]:
+    return [o.over_ddp for (task, its), o in outcomes.items() if its == rule and GROUPS[group](TASKS[task])]
 
 
 def write_report() -> None:
-    results = read_results()
-
-    def loss(rows: list[Row]) -> str:
-        losses = [float(row["validation_loss"]) for row in rows]
-        text = f"{statistics.mean(losses):.3f}"
-        if len(rows) > 1:
-            text += f" ± {statistics.stdev(losses):.3f}"
-        if rows[0]["rule"] == BASELINE:
-            return f"{text}, n = {len(rows)}"
-        share = statistics.mean(loss_reduction(results, row) for row in rows)
-        is_complete = len(rows) == len(paired_rows(results, rows[0]["task"], BASELINE))
-        return f"{text} ({100 * share:.1f} %)" + ("" if is_complete else f", n = {len(rows)}")
-
-    def traffic(rows: list[Row]) -> str:
-        return f"{_mean(rows, 'bits'):.3g} ({100 * _mean(rows, 'blocked_share'):.0f} %)"
-
-    write_table(HERE / "losses.md", _table(results, _AUTOMATIC, loss))
-    write_table(HERE / "peers.md", _table(results, _OTHERS, loss))
-    write_table(HERE / "traffic.md", _table(results, _TRAINED[1:], traffic))
-    _draw(results, HERE / "figure.png")
+    outcomes = read_outcomes()
+    peers = [name for name in RULES if name not in AUTOMATIC]
+    summary = [
+        [group, *(_summary(ratios_of(outcomes, rule, group)) for rule in AUTOMATIC)] for group in GROUPS
+    ]
+    write_table(HERE / "summary.md", markdown_table(["", *map(_TITLES.get, AUTOMATIC)], summary))
+    write_table(HERE / "speed_ups.md", _table(outcomes, [DDP, *AUTOMATIC], _speed_up))
+    write_table(HERE / "losses.md", _table(outcomes, [ALONE, DDP, *AUTOMATIC], _loss))
+    write_table(HERE / "peers.md", _table(outcomes, peers, _speed_up))
+    _draw(outcomes, HERE / "figure.png")
 
 
-def _mean(rows: list[Row], column: str) -> float:
-    return statistics.mean(float(row[column]) for row in rows)
+def _summary(ratios: Sequence[float]) -> str:
+    return f"{geometric_mean(ratios):.2f} (worst of {len(ratios)}: {min(ratios):.2f})" if ratios else ""
 
 
-def _table(results: Results, rules: list[str], cell: Callable[[list[Row]], str]) -> str:
+def _speed_up(task: Task, outcome: Outcome) -> str:
+    bound = {MIN_SPEED_UP: "≤ ", 2 * task.num_workers: "≥ "}.get(outcome.speed_up, "")
+    facts = [f"n = {len(outcome.rows)}"]
+    if outcome.rows[0]["bits"]:
+        facts.append(f"{mean_of(outcome.rows, 'bits'):.2g} bits")
+        if percent := round(100 * mean_of(outcome.rows, "blocked_share")):
+            facts.append(f"waits {percent} %")
+    return f"**{bound}{outcome.speed_up:.2f}** ({', '.join(facts)})"
+
+
+def _loss(_: Task, outcome: Outcome) -> str:
+    rows = outcome.rows
+    spread = f" ± {stdev(float(row['loss']) for row in rows):.3f}" if len(rows) > 1 else ""
+    accuracy = f" ({100 * mean_of(rows, 'accuracy'):.1f} %)" if rows[0]["accuracy"] else ""
+    return f"{mean_of(rows, 'loss'):.3f}{spread}{accuracy}"
+
+
+def _table(outcomes: Outcomes, rules: list[str], cell: Callable[[Task, Outcome], str]) -> str:
     lines = [
-        [task.title, *(cell(rows) if (rows := paired_rows(results, name, rule)) else "" for rule in rules)]
+        [
+            task.title,
+            *(cell(task, outcomes[name, rule]) if (name, rule) in outcomes else "" for rule in rules),
+        ]
         for name, task in TASKS.items()
     ]
-    headings = ["Task", *(RULES[rule].title for rule in rules)]
-    return markdown_table(headings, [line for line in lines if any(line[1:])])
+    return markdown_table(["Task", *map(_TITLES.get, rules)], [line for line in lines if any(line[1:])])
 
 
-def _draw(results: Results, png: Path) -> None:
-    """Plots each task's validation loss against the bits sent, with a marker for each run."""
+def _draw(outcomes: Outcomes, png: Path) -> None:
+    tasks = [name for name in TASKS if (name, DDP) in outcomes]
     with matplotlib.rc_context(STYLE):
-        tasks = {name: task for name, task in TASKS.items() if paired_rows(results, name, BASELINE)}
-        num_rows = max(1, math.ceil(len(tasks) / _NUM_COLUMNS))
-        figure = Figure(figsize=(2.75 * _NUM_COLUMNS, 0.8 + 2.3 * num_rows))
-        axes, handles = figure.subplots(num_rows, _NUM_COLUMNS, sharex=True), {}
-        for axis in axes.flat[len(tasks) :]:
-            axis.remove()
-        for axis, (name, task) in zip(axes.flat, tasks.items(), strict=False):
-            for rule, colour, marker in zip(_TRAINED, _COLOURS, _MARKERS, strict=True):
-                if rows := paired_rows(results, name, rule):
-                    points = ([float(row[column]) for row in rows] for column in ("bits", "validation_loss"))
-                    (handles[rule],) = axis.plot(*points, marker, color=colour)
-            reference = _mean(paired_rows(results, name, BASELINE), "validation_loss")
-            axis.axhline(reference, color="black", linewidth=0.8, linestyle=":")
-            axis.set(title=task.title, xscale="log")
-            axis.tick_params(labelbottom=True)
-            axis.margins(0.08, 0.15)
-            axis.xaxis.set_major_formatter(StrMethodFormatter("{x:g}"))
-            axis.xaxis.set_minor_locator(NullLocator())
-        shown = [rule for rule in _TRAINED if rule in handles]
-        labels = [RULES[rule].title.replace("`", "") for rule in shown]
-        figure.legend([handles[rule] for rule in shown], labels, loc="outside upper center", ncols=5)
-        figure.supxlabel("bits sent per parameter and step")
-        figure.supylabel("validation loss")
+        figure = Figure(figsize=(8, 1.2 + 0.27 * len(tasks)))
+        axis = figure.subplots()
+        axis.axvline(1, color="black", linewidth=0.8, linestyle=":")
+        for rule, colour, marker in zip([DDP, *AUTOMATIC], ["black", *COLOURS], "|o^", strict=False):
+            places = [place for place, name in enumerate(tasks) if (name, rule) in outcomes]
+            values = [outcomes[tasks[place], rule].speed_up for place in places]
+            axis.plot(
+                values, places, marker, color=colour, markersize=8, label=_TITLES[rule].replace("`", "")
+            )
+        axis.set_yticks(range(len(tasks)), [TASKS[name].title for name in tasks])
+        axis.set(xlabel="speed-up in steps over one machine", xlim=(0, None))
+        axis.invert_yaxis()
+        figure.legend(loc="outside upper center", ncols=3)
         figure.savefig(png)

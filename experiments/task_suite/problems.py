@@ -1,0 +1,161 @@
+"""The models, the data and the losses of the suite's tasks."""
+
+from __future__ import annotations
+
+import random
+import sysconfig
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from experiments.harness.checkout import ROOT
+from pushreduce.workloads import workload_of_rank
+from pushreduce.workloads.batches import Batch
+from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
+from pushreduce.workloads.language.settings import LanguageSettings
+from pushreduce.workloads.settings import DataSettings
+
+
+@dataclass(frozen=True)
+class Problem:
+    build_model: Callable[[], nn.Module]
+    loss: Callable[[nn.Module, Batch], Tensor]
+    shards: Callable[[int, int, int], list[Iterator[Batch]]]
+    """Returns each worker's batches, given the number of workers, their batch size and the seed."""
+    validation: list[Batch]
+    has_classes: bool = False
+
+
+def _of_workload(data: DataSettings, own: Any, validation_batch_size: int, num_batches: int) -> Problem:
+    data = replace(data, data_dir=str(ROOT / "data" / str(data.data_dir)), num_loader_workers=0)
+
+    def open_shards(num_workers: int, batch_size: int, seed: int) -> list[Any]:
+        of_rank = workload_of_rank(
+            replace(data, batch_size_per_rank=batch_size), own, seed=seed, size=num_workers
+        )
+        return [of_rank(rank) for rank in range(num_workers)]
+
+    (whole,) = open_shards(1, validation_batch_size, 0)
+    return Problem(
+        lambda: whole.place(whole.build_model(), torch.device("cpu"), torch.float32),
+        whole.loss,
+        lambda *arguments: [each.train_batches() for each in open_shards(*arguments)],
+        list(islice(whole.validation_batches(), num_batches)),
+    )
+
+
+@cache
+def pretraining() -> Problem:
+    data = DataSettings("text", "language_model", model="gpt-nano")
+    return _of_workload(data, LanguageSettings(context_length=64), 32, 24)
+
+
+@cache
+def translation() -> Problem:
+    return _of_workload(DataSettings("translation", "short_en_de", model="transformer-micro"), None, 2048, 16)
+
+
+@cache
+def fine_tuning() -> Problem:
+    data = DataSettings("fine-tuning", "task_suite/manual", model="distilbert/distilgpt2")
+    return _of_workload(data, FineTuningSettings(sequence_length=64), 4, 6)
+
+
+@cache
+def lora() -> Problem:
+    data = DataSettings("fine-tuning", "task_suite/chats.jsonl", model="HuggingFaceTB/SmolLM2-135M")
+    return _of_workload(data, FineTuningSettings(sequence_length=64, lora_rank=16), 8, 8)
+
+
+@cache
+def fashion(model: str, **partition: Any) -> Problem:
+    data = DataSettings("fashion-mnist", "fashion-mnist", model=model, **partition)
+    return replace(_of_workload(data, None, 100, 30), has_classes=True)
+
+
+class _RowReader(nn.Module):
+    """An LSTM that reads an image four rows at a time."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.lstm, self.head = nn.LSTM(4 * 28, 96, batch_first=True), nn.Linear(96, 10)
+
+    def forward(self, images: Tensor) -> Tensor:
+        return self.head(self.lstm(images.reshape(-1, 7, 4 * 28))[0][:, -1])
+
+
+def recurrent() -> Problem:
+    return replace(fashion("mlp"), build_model=_RowReader)
+
+
+def denoising() -> Problem:
+    """A convolutional network with BatchNorm restores images under Gaussian noise. It has no linear layer."""
+
+    def build_model() -> nn.Module:
+        layers = [nn.Conv2d(1, 32, 4, 2, 1), nn.Conv2d(32, 48, 3, 2, 1), nn.Conv2d(48, 48, 3, 1, 1)]
+        blocks = [nn.Sequential(each, nn.BatchNorm2d(each.out_channels), nn.SiLU()) for each in layers]
+        return nn.Sequential(*blocks, nn.Conv2d(48, 16, 3, 1, 1), nn.PixelShuffle(4))
+
+    def loss(model: nn.Module, batch: Batch) -> Tensor:
+        return functional.mse_loss(model(batch.inputs + torch.randn_like(batch.inputs)), batch.inputs)
+
+    return replace(fashion("mlp"), build_model=build_model, loss=loss, has_classes=False)
+
+
+_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+_PACKAGES = "asyncio email xml unittest multiprocessing tkinter logging importlib".split()
+_LINES_PER_PACKAGE, _MIN_LINE_LENGTH, _NUM_HELD_OUT = 1500, 31, 1000
+
+
+class _TextClassifier(nn.Module):
+    def __init__(self) -> None:
+        from transformers import AutoModelForSequenceClassification
+
+        super().__init__()
+        load = partial(AutoModelForSequenceClassification.from_pretrained, num_hidden_layers=2)
+        self.encoder = load(_ENCODER, num_labels=len(_PACKAGES))
+        self.encoder.bert.embeddings.requires_grad_(False)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return self.encoder(tokens, attention_mask=tokens > 0).logits
+
+
+def _lines_of(package: str) -> list[str]:
+    files = Path(sysconfig.get_path("stdlib"), package).rglob("*.py")
+    lines = {line.strip() for file in files for line in file.read_text(errors="ignore").splitlines()}
+    long = sorted(each for each in lines if len(each) >= _MIN_LINE_LENGTH)
+    return random.Random(0).sample(long, min(len(long), _LINES_PER_PACKAGE))
+
+
+@cache
+def classifier() -> Problem:
+    """The first two layers of a pretrained encoder assign lines of Python's standard library to their packages."""
+    from transformers import AutoTokenizer
+
+    examples = [(line, label) for label, package in enumerate(_PACKAGES) for line in _lines_of(package)]
+    random.Random(0).shuffle(examples)
+    lines, labels = zip(*examples, strict=True)
+    encode = partial(AutoTokenizer.from_pretrained(_ENCODER), truncation=True, padding="max_length")
+    tokens, targets = torch.tensor(encode(list(lines), max_length=16)["input_ids"]), torch.tensor(labels)
+
+    def batches(rank: int, num_workers: int, batch_size: int, seed: int) -> Iterator[Batch]:
+        generator = torch.Generator().manual_seed(seed)
+        while True:
+            order = _NUM_HELD_OUT + torch.randperm(len(tokens) - _NUM_HELD_OUT, generator=generator)
+            for rows in order[rank::num_workers].split(batch_size)[:-1]:
+                yield Batch(tokens[rows], targets[rows])
+
+    return Problem(
+        _TextClassifier,
+        lambda model, batch: functional.cross_entropy(model(batch.inputs), batch.targets),
+        lambda num_workers, *rest: [batches(rank, num_workers, *rest) for rank in range(num_workers)],
+        [Batch(tokens[rows], targets[rows]) for rows in torch.arange(_NUM_HELD_OUT).split(100)],
+        has_classes=True,
+    )
