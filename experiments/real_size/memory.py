@@ -29,6 +29,7 @@ HERE = Path(__file__).parent
 SIZES = {"20M": (256, 9), "124M": (768, 12), "1B": (2048, 18)}
 """The width and the number of layers of each model. The smallest one only checks that the benchmark runs."""
 SYSTEMS = [*algorithms.specs(), "osgp", "diloco", "damped-pipesgd", "lasgd+bfloat16", "lasgd+2bit"]
+SYSTEMS += ["whitened-4", "whitened-10"]
 NEED_MPI = ("adpsgd", "preduce", "easgd", "parameter-server")
 NEED_LARGEST_MATRIX = ("powersgd",)
 """The systems that are documented to need a copy of the largest matrix too."""

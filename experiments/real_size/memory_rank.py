@@ -123,6 +123,11 @@ def train(system: str, tensors: Tensors) -> None:
         tensors.backward(model)
         optimizer.step()
     optimizer.finish()
+    if system.startswith(
+        "whitened"
+    ):  # The figures of `auto`'s settings include an evaluation and a checkpoint.
+        with optimizer.consensus():
+            torch.save([model.state_dict(), optimizer.state_dict()], os.devnull)
     optimizer.close()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.engine.keywords import settings_of
 
 BACKENDS = {"mpi": "MPI", "torch": "gloo"}
@@ -21,6 +22,8 @@ PEERS = {
 }
 """The titles of PyTorch's own systems, which always run over gloo."""
 _VARIANTS: dict[str, tuple[str, dict[str, Any]]] = {
+    "whitened-4": ("localsgd", streaming(4, 1, 4, False).settings),
+    "whitened-10": ("localsgd", streaming(10, 1, 2, False).settings),
     "osgp": ("sgp", {"staleness": 1}),
     "damped-pipesgd": ("pipesgd", {"damped_rank": 4}),
     "diloco": (

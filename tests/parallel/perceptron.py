@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 import torch
+from choices_of_auto import CHOICES
 from torch import nn
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import CANDIDATES
 
 OF_AUTO = {
     f"{family}-{number}": {"algorithm": each.algorithm, **each.settings}
-    for family, candidates in CANDIDATES.items()
+    for family, candidates in CHOICES.items()
     for number, each in enumerate(candidates)
 }
 SETTINGS = {
@@ -22,7 +22,7 @@ SETTINGS = {
 }
 
 
-def with_settings(names=SETTINGS, short=("allreduce", "adam-0", "sgd-0")):
+def with_settings(names=SETTINGS, short=("allreduce", "whitened-0", "sgd-0")):
     marks = {name: [] if name in short else [pytest.mark.further_settings] for name in names}
     return pytest.mark.parametrize(
         "settings", [pytest.param(SETTINGS[name], id=name, marks=marks[name]) for name in names]

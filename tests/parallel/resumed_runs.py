@@ -6,17 +6,18 @@ import io
 
 import pytest
 import torch
+from choices_of_auto import CHOICES
 from torch import nn
 
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, CANDIDATES
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.engine.optimizer import DistributedOptimizer
 
-ISOLOCO, PIPESGD, LASGD = CANDIDATES["adam"][0], CANDIDATES["sgd"][0], CANDIDATES["muon"][0]
+ISOLOCO, PIPESGD, LASGD = CHOICES["adam"][0], CHOICES["sgd"][0], CHOICES["muon"][0]
 
 
 def every_candidate(*fast):
     """Parametrises a test. All candidates but the given ones are marked slow."""
-    named = {f"{family}{i}": each for family, own in CANDIDATES.items() for i, each in enumerate(own)}
+    named = {f"{family}{i}": each for family, own in CHOICES.items() for i, each in enumerate(own)}
     cases = [
         pytest.param(each, id=name, marks=() if each in fast else pytest.mark.slow)
         for name, each in {"allreduce": ALL_REDUCE, **named}.items()

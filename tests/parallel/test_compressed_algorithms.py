@@ -7,11 +7,11 @@ import copy
 import numpy as np
 import pytest
 import torch
+from choices_of_auto import CHOICES
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import CANDIDATES
 from pushreduce.algorithms.oracles.global_view import SGD
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.keywords import settings_of
@@ -41,6 +41,11 @@ CASES = [
     (
         "localsgd",
         {"compression": "topk:0.03", **DILOCO, "outer": "sparseloco", "staleness": 2, "num_fragments": 2},
+    ),
+    ("localsgd", {**DILOCO, "outer": "whitened", "num_fragments": 2}),
+    (
+        "localsgd",
+        {"compression": "2bit", "local_steps": 5, "outer": "whitened", "staleness": 2, "num_fragments": 5},
     ),
     ("pipesgd", {"compression": "2bit", "staleness": 2}),
     ("pipesgd", {"compression": "2bit:hadamard", "look_ahead": 1.0, "damped_rank": 0}),
@@ -89,7 +94,7 @@ def test_equals_its_oracle(name, options):
 
 
 @pytest.mark.parametrize(
-    "candidate", [each for family in CANDIDATES.values() for each in family], ids=lambda each: each.options
+    "candidate", [each for family in CHOICES.values() for each in family], ids=lambda each: each.options
 )
 def test_a_candidate_of_auto_equals_its_oracle(ranks, candidate):
     compare_with_oracle(ranks, candidate.algorithm, candidate.settings)

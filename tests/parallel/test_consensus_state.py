@@ -7,22 +7,22 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from choices_of_auto import CHOICES
 from slow_cases import slow
 from torch import nn
 
-from pushreduce.algorithms.auto.candidates import CANDIDATES
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.optimizer import DistributedOptimizer
 
 SETTINGS = {name: {"algorithm": name} for name in ("allreduce", "lasgd")} | {
     f"{family}-{index}": {"algorithm": each.algorithm, **each.settings}
-    for family, candidates in CANDIDATES.items()
+    for family, candidates in CHOICES.items()
     for index, each in enumerate(candidates)
 }
 every_setting = pytest.mark.parametrize(
     "setting",
-    [name if name in ("allreduce", "lasgd", "sgd-0", "adam-0") else slow(name) for name in SETTINGS],
+    [name if name in ("allreduce", "lasgd", "sgd-0", "whitened-0") else slow(name) for name in SETTINGS],
 )
 every_size = pytest.mark.parametrize("size", [2, slow(3)])
 

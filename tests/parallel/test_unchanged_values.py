@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 import torch
+from choices_of_auto import CHOICES
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import CANDIDATES
 from pushreduce.algorithms.auto.choice import peak_rate
 from pushreduce.algorithms.localsgd import algorithm as localsgd
 from pushreduce.algorithms.oracles.global_view import SGD
@@ -16,9 +16,7 @@ from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.worker import build_algorithm
 
-OF_AUTO = [
-    {"algorithm": each.algorithm, **each.settings} for family in CANDIDATES.values() for each in family
-]
+OF_AUTO = [{"algorithm": each.algorithm, **each.settings} for family in CHOICES.values() for each in family]
 ISOLOCO = next(each for each in OF_AUTO if each.get("outer") == "isoloco")
 OTHERS = [
     {"algorithm": "allreduce", "compression": "1bit:hadamard"},
@@ -96,7 +94,13 @@ def test_rows_that_only_decay_shrink_by_one_factor(settings):
         return consensus_of(model, optimizer)["0.weight"]
 
     factors = (SimulatedCluster(3).run(body)[0] / new_model()[0].weight)[1::2]
-    assert factors.max() - factors.min() < 1e-5
+    if (
+        settings.get("outer") == "whitened"
+    ):  # Its momentum has 16 bits, and rows differ in their last outer step.
+        assert (factors.amax(1) - factors.amin(1)).max() < 2**-7 * (1 - factors.mean())
+        assert factors.max() - factors.min() < 0.1 * (1 - factors.mean())
+    else:
+        assert factors.max() - factors.min() < 1e-5
     assert 0.999**100 < factors.mean() < 0.999**20  # An outer momentum multiplies the decay of 25 steps.
 
 

@@ -5,6 +5,15 @@ as "module:name" relative to the package `adapters`, and it is imported on first
 """
 
 OLD_ATTRIBUTES: dict[str, str] = {
+    "algorithms.auto.candidates:Candidate.is_isotropic": "candidates:is_isotropic",
+    "algorithms.auto.candidates:Candidate.loss_reduction": "candidates:loss_reduction",
+    "algorithms.auto.candidates:Candidate.max_workers": "candidates:max_workers",
+    "algorithms.auto.candidates:Candidate.min_workers": "candidates:min_workers",
+    "algorithms.auto.candidates:Candidate.suits": "candidates:suits",
+    "algorithms.auto.candidates:Candidate.validated_workers": "candidates:validated_workers",
+    "algorithms.auto.choice:Chooser.fits": "chooser:fits",
+    "algorithms.auto.choice:Chooser.learning_rate": "chooser:learning_rate",
+    "algorithms.auto.choice:Chooser.suits_rate": "chooser:suits_rate",
     "algorithms.families.gradient_averaging:GradientAveraging._take_note": "_apply_counters",
     "algorithms.families.gradient_averaging:GradientAveraging._take_alone": "_single_worker_step",
     "algorithms.families.gradient_averaging:GradientAveraging._rate_watch": "_learning_rate_check",
@@ -111,6 +120,8 @@ RENAMED_ARGUMENTS: dict[str, dict[str, str]] = {
 """Maps a function to the old and new names of its arguments."""
 
 OLD_SIGNATURES: dict[str, str] = {
+    "algorithms.auto.candidates:Candidate.__init__": "candidates:init_candidate",
+    "algorithms.auto.choice:Chooser.__init__": "chooser:init_chooser",
     "_compat.adapters.recommendation:choose": "simulation:with_accuracies",
     "_compat.adapters.recommendation:recommend": "simulation:with_accuracies",
     "algorithms.components.round_counters:RoundCounters.__init__": "algorithms:init_round_tally",
@@ -124,6 +135,7 @@ OLD_SIGNATURES: dict[str, str] = {
     "communication.simulated.cluster.weight_averages:weight_averages": "cost_models:weight_averages",
     "communication.simulated.cluster.weight_averages:weights_seconds": "cost_models:weights_seconds",
     "communication.simulated.communicator:SimulatedCommunicator.broadcast": "communication:broadcast",
+    "simulation.plan_report:report_plan": "candidates:report_plan",
     "simulation.plan_view:draw": "simulation:draw",
     "simulation.plan_view:to_csv": "simulation:with_accuracies",
     "simulation.plan_view:to_markdown": "simulation:with_accuracies",

@@ -18,8 +18,13 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "algorithms.allreduce.oracle": {"_compat.adapters.oracles": "replay_allreduce"},
     "algorithms.allreduce.votes": {"_compat.adapters.votes": "Poll Vote"},
+    "algorithms.auto.candidates": {
+        "_compat.adapters.candidates": "CANDIDATES MAX_VALIDATED_WORKERS MIN_LOSS_REDUCTION family_of"
+    },
+    "algorithms.auto.choice": {"_compat.adapters.chooser": "current_rate peak_rate scheduled_peak"},
     "algorithms.auto.measurement": {
-        "communication.simulated.cluster.work": "num_products=newton_schulz_products"
+        "_compat.adapters.chooser": "measure_isotropic_step",
+        "communication.simulated.cluster.work": "num_products=newton_schulz_products",
     },
     "algorithms.averaged_gradients": {"_compat.adapters.algorithms": "AveragedGradients average_gradients"},
     "algorithms.base": {

@@ -30,7 +30,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar, Literal
 
-from pushreduce.algorithms.auto.candidates import family_of
 from pushreduce.cli.entry import clean_exit
 from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
 from pushreduce.communication.simulated.cluster.model import (
@@ -73,9 +72,9 @@ class _Options(Section):
     max_workers: int = MAX_RANKS
     """The largest number of ranks to predict."""
     optimizer: Literal["sgd", "adam", "adamw", "muon"] = "sgd"
-    """The optimizer that you will train with, on which the validated settings depend."""
+    """It has no effect, because the recommendation is the same for all optimizers."""
     learning_rate: float = 1e-3
-    """The peak learning rate. Adam has other validated settings up to 2.5e-4."""
+    """It has no effect, because the recommendation is the same for all learning rates."""
     shards: Literal["iid", "dirichlet"] = "iid"
     """Whether the workers' data are IID, or non-IID with few classes each."""
     tolerance: float = field(default=TOLERANCE, metadata={"metavar": "POINTS"})
@@ -154,7 +153,6 @@ def plan(arguments: argparse.Namespace) -> None:
         seed=arguments.seed,
         output=arguments.output,
         compressions=[each.name for each in formats if not each.is_none],
-        family=family_of(arguments.optimizer, arguments.learning_rate),
     )
 
 

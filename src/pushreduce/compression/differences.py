@@ -16,7 +16,7 @@ import torch
 
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.communication.interface.host_copy import LateReads
-from pushreduce.compression.compressors import CombinedHandle, compressor_for
+from pushreduce.compression.compressors import CombinedHandle, LeanCompressor, compressor_for
 from pushreduce.compression.error_feedback import Tensors
 from pushreduce.compression.setting import Compression
 from pushreduce.compression.weight_decay import remove_decay
@@ -33,6 +33,7 @@ class CompressedWeights:
             weights, as long as that is the same on all ranks.
         late_reads: if it is given, it reports an overflow on a GPU a step later, without waiting for the device.
         decaying: the indices of the matrices whose weight decay is sent apart (`weight_decay.py`).
+        workspace: if it is given, hardly any residual is kept. See `LeanCompressor`.
     """
 
     def __init__(
@@ -46,11 +47,14 @@ class CompressedWeights:
         late_reads: LateReads | None = None,
         counts_senders: bool = False,
         decaying: Sequence[int] = (),
+        workspace: torch.Tensor | None = None,
     ) -> None:
         self._communicator, self._late_reads, self.common = communicator, late_reads, common
         self._may_not_fit = compression.name == "float16"
-        self.compressor = compressor_for(
-            communicator, compression, parameters, seed=seed, counts_senders=counts_senders
+        self.compressor = (
+            compressor_for(communicator, compression, parameters, seed=seed, counts_senders=counts_senders)
+            if workspace is None
+            else LeanCompressor(communicator, compression.name, parameters, workspace)
         )
         self.full_precision = True
         """Whether the next all-reduce is uncompressed, because c is not known yet or no residual may remain.
@@ -68,6 +72,12 @@ class CompressedWeights:
         """Whether each mean becomes c. Otherwise the algorithm sets c, as an outer optimizer does."""
         self.decaying = decaying
         self._decay = common.new_zeros(len(decaying))
+
+    def use_workspace(self, workspace: torch.Tensor | None) -> None:
+        """Replaces the constructor's `workspace` for the next average."""
+        if workspace is not None:
+            assert isinstance(self.compressor, LeanCompressor)
+            self.compressor.workspace = workspace
 
     def num_bytes(self, message: torch.Tensor) -> int:
         """Returns the number of bytes that the next all-reduce of `message` sends."""

@@ -12,15 +12,13 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from itertools import islice
 from statistics import fmean, median_low
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate
-from pushreduce.algorithms.auto.choice import Choice, Chooser, current_rate, peak_rate, scheduled_peak
+from pushreduce.algorithms.auto.choice import Choice, Chooser
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
@@ -34,10 +32,8 @@ from pushreduce.engine.guards.restart import broadcast_optimizer_state
 from pushreduce.engine.guards.worker import GuardedWorker
 
 NUM_TIMED_STEPS = 5
-_NUM_TRIAL_STEPS = 3
 _ASSUMED_STEP_SECONDS = 1.0
-_STEPS_AFTER_PEAK = 20
-"""A learning rate that has not risen for this many steps is taken to have had its peak."""
+_LONG_PASS_SECONDS = 1.0
 
 
 def choose_by_trial(
@@ -47,18 +43,14 @@ def choose_by_trial(
     passes: Iterator[Callable[[], None]],
     *,
     passes_per_step: int,
-    is_full_fine_tuning: bool,
 ) -> Choice:
     """Measures the link and the step time, and returns the same choice on all ranks. It is collective.
 
     Args:
-        optimizer: An optimizer at its peak learning rate, which cannot be used afterwards.
+        optimizer: An optimizer, which cannot be used afterwards.
         passes: Yields functions that each run one forward and backward pass on a batch that is already loaded.
     """
-    chooser, device = (
-        Chooser(communicator, model, optimizer, is_full_fine_tuning),
-        next(model.parameters()).device,
-    )
+    chooser, device = Chooser(communicator, model, optimizer), next(model.parameters()).device
 
     def seconds_of(action: Callable[[], object]) -> float:
         start = communicator.clock.now()
@@ -66,10 +58,19 @@ def choose_by_trial(
         synchronise(device)
         return communicator.clock.now() - start
 
-    def time_step(run_pass: Callable[[], None]) -> float:
-        seconds = passes_per_step * seconds_of(run_pass)
+    def time_update() -> float:
         optimizer.zero_grad(set_to_none=False)  # Even a learning rate of 0 would pass on an overflow.
-        return seconds + seconds_of(optimizer.step)
+        return seconds_of(optimizer.step)
+
+    def time_step() -> float:
+        seconds_of(next(passes))  # The first pass and the first update only warm up.
+        model.zero_grad()
+        seconds = seconds_of(next(passes))
+        # A long pass dominates the step, and a CPU needs no update to show its peak memory.
+        if device.type == "cpu" and seconds > _LONG_PASS_SECONDS:
+            return passes_per_step * seconds
+        time_update()
+        return passes_per_step * fmean([seconds, seconds_of(next(passes))]) + time_update()
 
     if communicator.size == 1:
         return chooser.choose(0.0)
@@ -77,10 +78,11 @@ def choose_by_trial(
         group["lr"] = 0.0
     model.train()
     with _keeping_buffers(model):
-        trials = agree(communicator, lambda: list(map(time_step, islice(passes, _NUM_TRIAL_STEPS))))
+        seconds_by_rank = agree(communicator, time_step)
     model.zero_grad()
-    # The first trial only warms up, and all candidates advance at the pace of the slowest rank.
-    seconds_by_rank = [fmean(each[1:]) for each in trials]
+    optimizer.state.clear()
+    chooser.measure(has_trained=True)
+    # All candidates advance at the pace of the slowest rank.
     return chooser.with_warning(chooser.choose(max(seconds_by_rank)), seconds_by_rank)
 
 
@@ -120,36 +122,6 @@ class _PassCounter:
             self.hook.remove()
 
 
-class _RateCheck:
-    """Warns if the rates that steps use contradict the peak rate for which the choice was made.
-
-    A script that sets its rates by hand, or scales a nominal rate of 1, does not reveal its peak in advance.
-    """
-
-    def __init__(self, chooser: Chooser, optimizer: torch.optim.Optimizer) -> None:
-        self._chooser, self._optimizer = chooser, optimizer
-        self._highest, self._steps_since_highest = 0.0, 0
-        self.may_warn = False
-
-    def after_step(self) -> None:
-        rate, assumed = current_rate(self._optimizer), self._chooser.learning_rate
-        self._steps_since_highest = 0 if rate > self._highest else self._steps_since_highest + 1
-        self._highest = max(self._highest, rate)
-        if not self.may_warn or self._chooser.suits_rate(self._highest):
-            return
-        # A scheduler may stay low for whole epochs, so its recorded peak is trusted unless that is only a factor.
-        is_scheduled = 0 < scheduled_peak(self._optimizer) < 1
-        has_peaked = not is_scheduled and self._highest > 0 and self._steps_since_highest >= _STEPS_AFTER_PEAK
-        if has_peaked or rate > assumed:
-            self.may_warn = False
-            warnings.warn(
-                f"auto chose for a peak learning rate of {assumed:.2g}, but the highest rate so far is "
-                f"{self._highest:.2g}, which calls for another setting: if {assumed:.2g} is not the peak, create the "
-                "optimizer with its peak rate as lr",
-                stacklevel=1,
-            )
-
-
 class AutomaticChoice:
     """Holds the current choice, by which the worker builds its algorithm. The constructor is collective."""
 
@@ -161,8 +133,7 @@ class AutomaticChoice:
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = _ASSUMED_STEP_SECONDS, 1
         self._passes: _PassCounter | None = None
-        self._rate_check = _RateCheck(self._chooser, optimizer)
-        self.chosen = self._choose()
+        self.chosen = _as_data(self._choose())
         self.is_final = self._has_begun = False
         self._step_seconds: list[float] = []
         # It is measured on a clock that stops during communication and evaluations.
@@ -171,30 +142,18 @@ class AutomaticChoice:
         self._seconds_by_rank: list[float | None] = []
 
     def for_parameters(self, parameters: list[nn.Parameter]) -> Chosen:
-        """Returns the choice for the parameters. A later optimizer may have taken some, or the script unfrozen more.
-
-        Raises:
-            UsageError: if training has begun with a choice that does not fit the remaining parameters.
-        """
+        """Returns the choice for the parameters. A later optimizer may have taken some, or the script added more."""
         if self._parameters is not None and not set(parameters) <= set(self._parameters):
             # What was measured for a small head says little about a whole model.
-            rate, self._chooser = self._chooser.learning_rate, self._measure()
-            self._chooser.learning_rate = rate
-            self._rate_check = _RateCheck(self._chooser, self._optimizer)
+            self._chooser = self._measure()
+            self.chosen = self.chosen._replace(settings=self._chooser.placed(self.chosen.settings))
         self._parameters = parameters
         if not self._has_begun:
-            self.chosen = self._choose()
-        elif not self._chooser.fits(Candidate(*self.chosen[:2]), parameters):
-            raise UsageError(
-                "auto's choice for an earlier optimizer needs the parameters of this one: wrap all optimizers before "
-                "you train or load a state"
-            )
+            self.chosen = _as_data(self._choose())
         return self.chosen
 
     def after_step(self, worker: GuardedWorker) -> None:
         """Times the step that has just ended, and makes the final choice when enough steps have been timed."""
-        if self._rate_check.may_warn or not self.is_final:
-            self._rate_check.after_step()
         if self.is_final:
             return
         self._has_begun = True
@@ -220,13 +179,13 @@ class AutomaticChoice:
         if None not in self._seconds_by_rank:
             seconds_by_rank = [each or 0.0 for each in self._seconds_by_rank]
             self._chosen_for_seconds = max(seconds_by_rank)
-            self._adopt(worker, self._choose())
-            choice = self._chooser.choose(self._chosen_for_seconds, self._parameters, self._num_passes)
+            with worker.coordinator.lock, account_of(self._communicator).during("measurement"):
+                self._chooser.measure(has_trained=True)
+            choice = self._choose()
+            self._adopt(worker, _as_data(choice))
             warning = self._chooser.with_warning(choice, seconds_by_rank).warning
             if warning and self._communicator.rank == 0:
                 say(f"pushreduce: {warning}")
-            is_lossy = self.chosen.algorithm != ALL_REDUCE.algorithm
-            self._rate_check.may_warn = is_lossy and self._communicator.rank == 0
 
     def at_drain(self) -> None:
         """Finds out whether all ranks are ready to choose. All ranks call it."""
@@ -234,10 +193,10 @@ class AutomaticChoice:
             return
         count = len(self._step_seconds) + (self._last_end is not None)
         num_passes = median_low(self._passes.by_step) if self._passes and self._passes.by_step else 1
-        own = self._own_seconds, count, peak_rate(self._optimizer, self._chooser.learning_rate), num_passes
-        seconds, counts, rates, passes = zip(*self._communicator.allgather(own), strict=True)
+        own = self._own_seconds, count, num_passes
+        seconds, counts, passes = zip(*self._communicator.allgather(own), strict=True)
         self._num_passes = max(passes)
-        self._seconds_by_rank, self._chooser.learning_rate = list(seconds), max(rates)
+        self._seconds_by_rank = list(seconds)
         if len(set(counts)) > 1:  # All count again, so that they are ready in the same step.
             self._step_seconds, self._last_end = [], None
 
@@ -295,6 +254,9 @@ class AutomaticChoice:
         with account_of(self._communicator).during("measurement"):
             return Chooser(self._communicator, self._model, self._optimizer)
 
-    def _choose(self) -> Chosen:
-        choice = self._chooser.choose(self._chosen_for_seconds, self._parameters, self._num_passes)
-        return Chosen(choice.candidate.algorithm, dict(choice.candidate.settings), choice.reason)
+    def _choose(self) -> Choice:
+        return self._chooser.choose(self._chosen_for_seconds, self._parameters, self._num_passes)
+
+
+def _as_data(choice: Choice) -> Chosen:
+    return Chosen(choice.candidate.algorithm, dict(choice.candidate.settings), choice.reason)

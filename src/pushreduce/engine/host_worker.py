@@ -241,7 +241,7 @@ class HostWorker(Algorithm):
                 self._follow()
                 yield
             return
-        own = [buffer.clone() for buffer in self.parameters.buffers]
+        own = self.parameters.host_copies()
         self._follow()
         try:
             yield
@@ -256,6 +256,10 @@ class HostWorker(Algorithm):
     def _restore(self, state: dict[str, Any]) -> None:
         if self._inner is not None:
             self._inner.load_state_dict(state)
+
+    def discard_state(self) -> None:
+        if self._inner:
+            self._inner.discard_state()
 
     def common_state(self) -> dict[str, torch.Tensor]:
         return self._inner.common_state() if self._inner else {}

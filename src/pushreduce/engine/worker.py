@@ -78,8 +78,9 @@ class Worker:
         """Replaces the drained algorithm by a new result of `build`. All ranks must call it."""
         previous = self.algorithm
         self._stop()
+        previous.discard_state()
         # The script may have frozen some of them for a while, and a new algorithm would leave those out.
-        with unfrozen(parameters):
+        with unfrozen(parameters), previous.parameters.handed_over():
             self._start(parameters)
         if previous.progress.stop_requested:
             self.algorithm.request_stop()

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, groupby
+from itertools import groupby
 from pathlib import Path
 
 from tqdm import tqdm
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import CANDIDATES, Candidate, candidates_for
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate, all_streaming, evidence_for
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Variant
 from pushreduce.settings.atomic_file import write_atomically
@@ -38,7 +38,6 @@ def report_plan(
     seed: int,
     output: Path,
     compressions: Sequence[str] = (),
-    family: str = "sgd",
 ) -> None:
     """Prints the tables and the recommendation, draws the plot `output`, and writes .md and .csv files next to it.
 
@@ -46,9 +45,12 @@ def report_plan(
         parameter_bytes: the size of each parameter tensor, in the order of the forward pass.
         counts: the numbers of ranks to predict.
         compressions: see `predict`.
-        family: the family of optimizers whose validated settings are predicted and recommended.
     """
     predictions = []
+    choices = {each: choice_of_auto(model, parameter_bytes, each) for each in counts}
+    shown = [each for each in dict.fromkeys(choices.values()) if each is not ALL_REDUCE] or all_streaming()[
+        :1
+    ]
     work = sum(num_ranks * num_draws_of(num_ranks) for num_ranks in counts)
     with tqdm(total=work, unit="rank", disable=None, leave=False) as bar:
         for num_ranks in counts:
@@ -61,7 +63,7 @@ def report_plan(
                 seed=seed,
                 tick=tick,
                 compressions=compressions,
-                further=[variant_of(each) for each in candidates_for(family, num_ranks)],
+                further=[variant_of(each) for each in shown],
             )
 
     # Importing matplotlib takes a second.
@@ -79,7 +81,6 @@ def report_plan(
             "on more than one task. The tables show which ones may be worth a trial.\n"
         )
     else:
-        choices = {each: choice_of_auto(model, parameter_bytes, each, family) for each in counts}
         recommendation = "".join(f"- {advice}\n" for advice in describe_choices(choices, predictions))
     if compressions:
         recommendation += (
@@ -103,14 +104,14 @@ def describe_choices(choices: Mapping[int, Candidate], predictions: Sequence[Pre
         doubt = ""
         if chosen.variant == baseline():
             doubt = _gain_beyond_the_rule(of_variant)
-        elif chosen.speed_up.value < 1:  # The rule leaves out most arithmetic, which the predictions include.
+        elif chosen.speed_up.value < 1:  # The predictions are more detailed than the rule.
             doubt = " Time it against all-reduce first, because the plan predicts no gain."
         yield paragraph_about(candidate, counts[0], chosen, of_variant[baseline()]) + doubt
 
 
 def _gain_beyond_the_rule(of_variant: Mapping[Variant, Prediction]) -> str:
     """Names a validated setting that is clearly faster although the rule, which ignores slow ranks, sees no need."""
-    for candidate in chain.from_iterable(CANDIDATES.values()):
+    for candidate in all_streaming():
         if (other := of_variant.get(variant_of(candidate))) and other.speed_up.value >= _CLEAR_SPEED_UP:
             return (
                 f" That ignores uneven step times, with which {candidate.options} is predicted to be "
@@ -128,16 +129,12 @@ def paragraph_about(candidate: Candidate, first: int, chosen: Prediction, refere
             f"{ranks}: use PyTorch DDP or {reference.variant.options}, because no validated setting saves enough "
             f"time on this link. With {last} ranks, {name} waits {waiting(reference)} per iteration."
         )
-    most, share = candidate.validated_workers, candidate.loss_reduction
-    limit = " Compare its loss with all-reduce's, because more workers may lose more." * (last > most)
-    if candidate.is_isotropic:
-        limit += " It needs a model with hidden linear layers, such as a Transformer."
+    clause = evidence_for(candidate, last)
+    evidence = f" {clause[0].upper()}{clause[1:]}." * (candidate in all_streaming())
     return (
         f"{ranks}: use --algorithm {algorithms.AUTO}, or {chosen.variant.options}. With {last} ranks, that setting is "
         f"predicted to be {chosen.speed_up:.2f} times as fast, because it waits {waiting(chosen)} per iteration where "
-        f"{name} waits {waiting(reference)}. With up to {most} workers and IID data, it reached at "
-        f"least {100 * share:.0f} % of all-reduce's loss reduction on the suite's tasks for its "
-        f"optimizer.{limit}"
+        f"{name} waits {waiting(reference)}.{evidence}"
     )
 
 

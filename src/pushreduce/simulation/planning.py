@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from scipy.stats import t as student_t
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate, candidates_for
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate, all_streaming
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import (
     Seconds,
@@ -32,7 +32,7 @@ BYTES_PER_ELEMENT = 4
 NUM_WARM_UP, NUM_ITERATIONS = 20, 120
 _MAX_DRAWS, _MIN_DRAWS = 20, 5
 _RANKS_TIMES_DRAWS = 1280  # This limit keeps predictions for large clusters from taking hours.
-_TITLES = {"isoloco": "IsoLoCo", "nesterov": "DiLoCo"}
+_TITLES = {"isoloco": "IsoLoCo", "nesterov": "DiLoCo", "whitened": "whitened"}
 
 
 def variants() -> list[Variant]:
@@ -95,30 +95,36 @@ def variant_of(candidate: Candidate) -> Variant:
     assert spec.cost_model_of_settings is not None
     title = _TITLES.get(candidate.settings.get("outer", ""), spec.title)
     name = f"auto: {title}({candidate.period}), {candidate.compression.removesuffix(':hadamard')}"
+    if candidate.staleness > 1 and title == "whitened":
+        name += f", staleness {candidate.staleness}"
     settings = dataclass_from_values(spec.settings, candidate.settings)
     return algorithms.load(spec.cost_model_of_settings)(name, candidate.options, settings)
 
 
-def choice_of_auto(
-    model: ClusterModel, parameter_bytes: Sequence[int], num_ranks: int, family: str
-) -> Candidate:
-    """Returns what auto chooses for a family of optimizers if it measures the times of this cluster model."""
+def choice_of_auto(model: ClusterModel, parameter_bytes: Sequence[int], num_ranks: int) -> Candidate:
+    """Returns what auto chooses if it measures the times of this cluster model."""
     from pushreduce.algorithms.auto.choice import decide  # Importing torch takes seconds.
     from pushreduce.algorithms.auto.measurement import Link
 
-    sizes = [each // BYTES_PER_ELEMENT for each in parameter_bytes]
-    candidates = [each for each in candidates_for(family, num_ranks) if each.num_fragments <= len(sizes)]
-    latency_seconds = model.average_seconds(BYTES_PER_ELEMENT, num_ranks)
-    seconds_per_element, isotropic_seconds = {}, 0.0
-    for each in (ALL_REDUCE, *candidates):
-        encoding = encoding_of(each.compression, parameter_bytes)
-        seconds = encoding.average_seconds(model, sum(parameter_bytes), num_ranks)
-        seconds_per_element[each.compression] = max(seconds - latency_seconds, 0.0) / sum(sizes)
-        if each.is_isotropic:
-            isotropic_seconds = variant_of(each).work.newton_schulz_seconds(model, parameter_bytes)
+    candidates, num_bytes = all_streaming(), sum(parameter_bytes)
+    num_elements, latency_seconds = (
+        num_bytes // BYTES_PER_ELEMENT,
+        model.average_seconds(BYTES_PER_ELEMENT, num_ranks),
+    )
+    encodings = {
+        each.compression: encoding_of(each.compression, parameter_bytes) for each in (ALL_REDUCE, *candidates)
+    }
+    seconds_per_element = {
+        name: max(each.average_seconds(model, num_bytes, num_ranks) - latency_seconds, 0.0) / num_elements
+        for name, each in encodings.items()
+    }
+    arithmetic_seconds = variant_of(candidates[0]).work.own_seconds(model, parameter_bytes)
+    arithmetic_seconds += encodings[candidates[0].compression].coding_seconds(model, num_bytes, num_ranks)
     link = Link(latency_seconds, seconds_per_element)
     slowest_step_seconds = model.step_seconds * max((model.rank_slowness or (1.0,))[:num_ranks])
-    return decide(link, candidates, sizes, slowest_step_seconds, isotropic_seconds).candidate
+    return decide(
+        link, candidates, num_elements, num_ranks, slowest_step_seconds, arithmetic_seconds
+    ).candidate
 
 
 @dataclass(frozen=True)

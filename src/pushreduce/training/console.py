@@ -15,7 +15,7 @@ from typing import Any
 from tqdm import tqdm
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import family_of, too_many_workers
+from pushreduce.algorithms.auto.candidates import too_many_workers
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.settings.atomic_file import write_atomically
@@ -167,8 +167,9 @@ def _worker_warnings(run: Run) -> list[str]:
     if (own := settings.of_algorithm) is None:
         return []
     values = dict(leaves(own)) | {each.shared.name: getattr(own, each.setting) for each in own.ALIASES}
-    family = family_of(settings.optimizer.optimizer, run.learning_rate.peak)
-    warning = too_many_workers(family, settings.algorithm, values, run.algorithm.communicator.size)
+    warning = too_many_workers(
+        settings.optimizer.optimizer, settings.algorithm, values, run.algorithm.communicator.size
+    )
     return [f"warning: {warning}"] if warning else []
 
 

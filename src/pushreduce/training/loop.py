@@ -261,8 +261,11 @@ class TrainingLoop(Run):
             self._abort(str(error))
 
     def _own_parameters(self) -> torch.Tensor:
-        own = self.algorithm.parameters.new_payload()
-        self.algorithm.parameters.copy_to(own)
+        """Returns a copy in host memory. On a CPU, it takes the place of the gradients."""
+        self.optimizer.zero_grad()
+        flat = self.algorithm.parameters
+        own = torch.empty(flat.num_elements, dtype=flat.payload_dtype, device="cpu")
+        flat.copy_to(own)
         return own
 
     def _abort_if_diverged(self) -> None:

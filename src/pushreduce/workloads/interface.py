@@ -58,7 +58,7 @@ class Workload(ABC):
     exports: bool = False
     """Whether the final model is also saved with `export`."""
     is_full_fine_tuning: bool = False
-    """Whether it trains all weights of a pretrained model. `--algorithm auto` takes that into account."""
+    """Whether it trains all weights of a pretrained model."""
 
     @property
     @abstractmethod

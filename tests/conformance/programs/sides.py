@@ -23,7 +23,7 @@ import torch.distributed as dist
 
 import pushreduce
 from pushreduce.algorithms.auto import choice
-from pushreduce.algorithms.auto.candidates import CANDIDATES
+from pushreduce.algorithms.auto.candidates import CANDIDATES, streaming
 from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.communication.runtime import backend
 from pushreduce.communication.runtime.launch import this_launch
@@ -31,7 +31,7 @@ from pushreduce.communication.runtime.launch import this_launch
 RANK, SIZE = this_launch().rank, this_launch().num_ranks
 SETTINGS_OF_AUTO = {
     f"{family}-{index}": {"algorithm": each.algorithm, **each.settings}
-    for family, candidates in CANDIDATES.items()
+    for family, candidates in {**CANDIDATES, "whitened": [streaming(4, 1, 4, False)]}.items()
     for index, each in enumerate(candidates)
 }
 _compared, _only_pushreduce = [], []
@@ -66,7 +66,7 @@ def supported(names):
 def link_for_auto(*, is_slow):
     """Gives `auto` a link without delay, or one on which only compressed averages are fast, whatever a step takes."""
     link = Link(0.0, defaultdict(float, none=1e3 * is_slow))
-    with mock.patch.multiple(choice, measure_link=lambda *_: link, measure_isotropic_step=lambda *_: 0.0):
+    with mock.patch.multiple(choice, measure_link=lambda *_: link, measure_arithmetic=lambda *_: 0.0):
         yield
 
 

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, CANDIDATES
-from pushreduce.algorithms.auto.choice import Chooser
-from pushreduce.algorithms.auto.measurement import measure_link
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, CANDIDATES, all_streaming, streaming
+from pushreduce.algorithms.auto.choice import Choice, Chooser, decide
+from pushreduce.algorithms.auto.measurement import Link, measure_link
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
@@ -30,11 +30,12 @@ NUM_PARAMETERS = NUM_LAYERS * WIDTH**2
 OPTIMIZERS = {
     "sgd": lambda model: torch.optim.SGD(model.parameters(), 0.01, momentum=0.9),
     "adam": lambda model: torch.optim.AdamW(model.parameters()),
-    "slow adam": lambda model: torch.optim.AdamW(model.parameters(), 5e-5),
+    "rmsprop": lambda model: torch.optim.RMSprop(model.parameters(), 5e-5),
     "muon": lambda model: CombinedOptimizer(
         [torch.optim.Muon(model[:-1].parameters()), torch.optim.AdamW(model[-1].parameters())]
     ),
 }
+FIRST = streaming(4, 1, 4, False)
 
 
 def slow(*values):
@@ -83,56 +84,65 @@ def test_the_measured_link_predicts_an_average_of_the_whole_model(latency_second
 
 @pytest.mark.parametrize("family", OPTIMIZERS)
 def test_slower_links_get_lossier_candidates(family):
-    first, last = CANDIDATES[family][0], CANDIDATES[family][-1]
     fast, slow, slower, hopeless = (choice_of(OPTIMIZERS[family], bits) for bits in (1000, 2.5, 0.25, 0.03))
-    assert [each.candidate for each in (fast, slow, slower, hopeless)] == [ALL_REDUCE, first, last, last]
+    assert [each.candidate for each in (fast, slow)] == [ALL_REDUCE, FIRST]
+    assert slower.candidate.compression == hopeless.candidate.compression == "2bit:hadamard"
+    assert slower.candidate.period in (9, 10)
+    assert hopeless.candidate.period == 24
     assert re.fullmatch(
         r"auto chose `.*`, because an all-reduce takes 12\.\d s and a step 1\.00 s, .*", slow.reason
     )
-    assert re.search(r"waits [89]\d % of the time", hopeless.reason)
+    assert re.search(r"waits [67]\d % of the time", hopeless.reason)
+
+
+@pytest.mark.parametrize(("num_hosts", "is_validated"), [(4, True), (9, False)])
+def test_the_reason_gives_the_measured_speed_up_and_its_limit(num_hosts, is_validated):
+    reason = choice_of(OPTIMIZERS["adam"], 2.5, num_hosts=num_hosts).reason
+    assert "times DDP's speed-up in steps over one machine" in reason
+    assert ("at most 8 workers" not in reason) == is_validated
 
 
 @pytest.mark.parametrize(
-    ("family", "num_hosts", "algorithm", "cost"),
-    [
-        ("muon", 4, "lasgd", "5 % of the loss reduction on our tasks, and may cost more on yours"),
-        ("muon", 5, "pipesgd", "13 % of the loss reduction on our tasks, and may cost more on yours"),
-        ("sgd", 5, "pipesgd", "5 % of the loss reduction on our tasks, which had at most 4 workers"),
-    ],
+    ("latency_seconds", "arithmetic_seconds", "expected"),
+    [(0.0, 0.0, (4, 1)), (1.5, 0.0, (6, 2)), (2.5, 0.0, (9, 3)), (0.0, 1.1, (10, 1))],
 )
-def test_the_choice_and_its_stated_cost_depend_on_the_number_of_workers(family, num_hosts, algorithm, cost):
-    choice = choice_of(OPTIMIZERS[family], 2.5, num_hosts=num_hosts)
-    assert choice.candidate.algorithm == algorithm
-    assert f"it cost up to {cost}" in choice.reason
+def test_latency_raises_the_staleness_and_arithmetic_the_period(
+    latency_seconds, arithmetic_seconds, expected
+):
+    link = Link(latency_seconds, {"none": 8.0, "4bit:hadamard": 1.0, "2bit:hadamard": 0.5})
+    decision = decide(link, all_streaming(), 1, 2, 1.0, arithmetic_seconds)
+    assert (decision.candidate, decision.blocked_share) == (streaming(*expected, 4, False), 0.0)
 
 
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize(("bits", "latency_seconds"), [(2.5, 0.6), (0.3, 1e-4)])
+def test_the_choice_really_hides_the_communication(bits, latency_seconds):
+    def body(communicator):
+        model, optimizer = wrapped(communicator, "sgd")
+        train(communicator, model, optimizer, range(NUM_TIMED_STEPS), 1.0)
+        start = communicator.clock.now()
+        train(communicator, model, optimizer, range(20), 1.0)
+        seconds = communicator.clock.now() - start
+        optimizer.finish()
+        return seconds
+
+    assert max(cluster(bits, latency_seconds).run(body)) < 1.1 * 20  # The time is simulated.
+
+
 @pytest.mark.parametrize(("num_hosts", "latency_seconds"), [(2, 1e-4), slow(2, 0.025), slow(6, 1e-4)])
-def test_the_plan_recommends_what_auto_chooses_on_the_same_cluster(family, num_hosts, latency_seconds):
+def test_the_plan_recommends_what_auto_chooses_on_the_same_cluster(num_hosts, latency_seconds):
     hosts, chosen = {"num_hosts": num_hosts, "latency_seconds": latency_seconds}, set()
     for bits in (1000, 120, 90, 10, 2.5, 1.5, 0.5, 0.03):
-        planned = choice_of_auto(cluster_model(bits, **hosts), [4 * WIDTH**2] * NUM_LAYERS, num_hosts, family)
-        assert planned is choice_of(OPTIMIZERS[family], bits, **hosts).candidate, bits
+        planned = choice_of_auto(cluster_model(bits, **hosts), [4 * WIDTH**2] * NUM_LAYERS, num_hosts)
+        assert planned is choice_of(OPTIMIZERS["adam"], bits, **hosts).candidate, bits
         chosen.add(planned)
-    assert len(chosen) == 3
+    assert len(chosen) == 4
 
 
-def test_an_optimizer_or_a_model_without_a_validated_setting_gets_all_reduce():
+def test_a_convolutional_network_gets_the_same_rule():
     def convolutions():
         return nn.Sequential(*(nn.Conv1d(WIDTH, WIDTH, 1) for _ in range(NUM_LAYERS)))
 
-    for choice, name in (
-        (choice_of(lambda model: torch.optim.RMSprop(model.parameters()), 2.5), "RMSprop"),
-        (choice_of(OPTIMIZERS["adam"], 2.5, convolutions), "AdamW"),
-    ):
-        assert choice.candidate == ALL_REDUCE
-        assert f"no other setting has been validated for {name} on this kind of model" in choice.reason
-
-
-@pytest.mark.parametrize("name", ["Adamax", "RAdam", "NAdam", "ASGD"])
-def test_a_relative_with_another_update_rule_does_not_count_as_adam_or_sgd(name):
-    choice = choice_of(lambda model: getattr(torch.optim, name)(model.parameters()), 2.5)
-    assert f"no other setting has been validated for {name}" in choice.reason
+    assert choice_of(OPTIMIZERS["adam"], 2.5, convolutions).candidate is FIRST
 
 
 @pytest.mark.parametrize(
@@ -140,19 +150,20 @@ def test_a_relative_with_another_update_rule_does_not_count_as_adam_or_sgd(name)
     [
         ("FusedAdam", torch.optim.Optimizer),
         ("PagedAdamW8bit", torch.optim.Optimizer),
+        ("Lion", torch.optim.Optimizer),
         ("Mine", torch.optim.AdamW),
     ],
 )
-def test_another_implementation_of_adam_counts_as_adam(name, base):
+def test_a_known_optimizer_of_another_library_gets_the_same_rule(name, base):
     def initialise(self, model):
         torch.optim.Optimizer.__init__(self, model.parameters(), {"lr": 1e-3})
 
-    assert choice_of(type(name, (base,), {"__init__": initialise}), 2.5).candidate == CANDIDATES["adam"][0]
+    assert choice_of(type(name, (base,), {"__init__": initialise}), 2.5).candidate is FIRST
 
 
 @pytest.mark.parametrize(
     ("name", "algorithm"),
-    [("SingleDeviceMuonWithAuxAdam", "lasgd"), ("Muon", "allreduce"), ("MuonWithAuxAdam", "allreduce")],
+    [("SingleDeviceMuonWithAuxAdam", "localsgd"), ("Muon", "allreduce"), ("MuonWithAuxAdam", "allreduce")],
 )
 def test_a_muon_that_may_share_its_matrices_among_the_ranks_gets_all_reduce(name, algorithm):
     def initialise(self, model):
@@ -161,10 +172,10 @@ def test_a_muon_that_may_share_its_matrices_among_the_ranks_gets_all_reduce(name
     optimizer_class = type(name, (torch.optim.Optimizer,), {"__init__": initialise})
     choice = choice_of(optimizer_class, 2.5)
     assert choice.candidate.algorithm == algorithm
-    assert ("not torch.optim.Muon" in choice.reason) == (algorithm == "allreduce")
+    assert (f"{name} may need averaged gradients" in choice.reason) == (algorithm == "allreduce")
 
 
-@pytest.mark.parametrize("candidate", [each for family in CANDIDATES.values() for each in family])
+@pytest.mark.parametrize("candidate", [FIRST, all_streaming(offload=True)[-1]])
 def test_the_options_and_the_keywords_of_a_candidate_are_the_same_settings(candidate):
     assert parse(candidate.options.split()).of_algorithm == settings_of(
         candidate.algorithm, candidate.settings
@@ -204,13 +215,27 @@ def test_a_loop_switches_to_the_choice_for_its_own_step_time(family, bits, step_
         )
 
     (samples, settings, first), (_, _, second) = cluster(bits).run(body)
-    expected = choice_of(OPTIMIZERS[family], bits * step_seconds).candidate
+    expected = choice_of(
+        OPTIMIZERS[family], bits * step_seconds, latency_seconds=1e-4 / step_seconds
+    ).candidate
     assert (settings or AllReduceSettings()) == settings_of(expected.algorithm, expected.settings)
     assert samples == 2 * (NUM_TIMED_STEPS + 12)
     torch.testing.assert_close(first, second, rtol=0, atol=1e-6)
     line, *warnings = capsys.readouterr().err.splitlines()
     assert line.startswith(f"pushreduce: auto chose `{expected.options}`, because")
     assert all("throughput of its fastest host alone" in each for each in warnings)
+
+
+def test_a_script_may_replace_the_data_of_a_parameter_after_a_switch():
+    def body(communicator):
+        model, optimizer = wrapped(communicator, "sgd")
+        for step in range(NUM_TIMED_STEPS + 2):
+            train(communicator, model, optimizer, [step], 0.01)
+            model[0].weight.data = model[0].weight.data.clamp(-1, 1)
+        optimizer.finish()
+        return optimizer.name
+
+    assert cluster(250.0).run(body) == ["localsgd"] * 2
 
 
 def test_on_a_fast_link_a_loop_equals_all_reduce():
@@ -283,7 +308,7 @@ def test_two_optimizers_of_one_model_each_choose_for_their_own_parameters():
         return [each.name for each in both], weights(model)
 
     (names, first), (_, second) = cluster(2.5).run(body)
-    assert names == ["lasgd", "allreduce"]  # The output layer is no hidden matrix.
+    assert names == ["localsgd"] * 2
     assert torch.equal(first, second)
 
 
@@ -314,53 +339,6 @@ def test_the_defaults_in_an_earlier_release_s_file_do_not_reach_the_choice(tmp_p
     assert with_algorithm(settings, "--algorithm pipesgd").of_algorithm.damped_rank == 0
 
 
-@pytest.mark.parametrize(("rate", "peak", "outer"), [(1e-3, 5e-5, "nesterov"), (1e-5, 1e-3, "isoloco")])
-def test_the_peak_of_a_later_scheduler_decides_among_the_settings_for_adam(rate, peak, outer):
-    def body(communicator):
-        model = network()
-        inner = torch.optim.AdamW(model.parameters(), rate)
-        optimizer = DistributedOptimizer(inner, model, "auto", communicator=communicator)
-        torch.optim.lr_scheduler.OneCycleLR(optimizer, peak, total_steps=1000)
-        train(communicator, model, optimizer, range(NUM_TIMED_STEPS), 1.0)
-        optimizer.finish()
-        return optimizer.algorithm.settings.outer
-
-    assert cluster(2.5).run(body) == [outer] * 2
-
-
-@pytest.mark.parametrize(
-    ("created_with", "peak", "is_misjudged"),
-    [(1e-3, 2e-5, True), slow(0.0, 1e-3, True), slow(1e-3, 1e-3, False), slow(2e-5, 2e-5, False)],
-)
-def test_rates_that_contradict_the_choice_give_one_warning(created_with, peak, is_misjudged, recwarn):
-    def body(communicator):
-        model = network()
-        inner = torch.optim.AdamW(model.parameters(), created_with)
-        optimizer = DistributedOptimizer(inner, model, "auto", communicator=communicator)
-        for step in range(60):
-            optimizer.param_groups[0]["lr"] = peak * min(step / 30, 1.0)
-            train(communicator, model, optimizer, [step], 1.0)
-        optimizer.finish()
-
-    cluster(2.5).run(body)
-    assert sum("calls for another setting" in str(each.message) for each in recwarn) == is_misjudged
-
-
-@pytest.mark.parametrize(("rate", "factor", "is_misjudged"), [(1e-3, 0.1, False), (1.0, 5e-5, True)])
-@pytest.mark.slow
-def test_a_scheduler_s_peak_is_trusted_unless_it_is_only_a_factor(rate, factor, is_misjudged, recwarn):
-    def body(communicator):
-        model = network()
-        inner = torch.optim.AdamW(model.parameters(), rate)
-        optimizer = DistributedOptimizer(inner, model, "auto", communicator=communicator)
-        torch.optim.lr_scheduler.LambdaLR(optimizer, lambda epoch: factor)
-        train(communicator, model, optimizer, range(30), 1.0)
-        optimizer.finish()
-
-    cluster(2.5).run(body)
-    assert sum("calls for another setting" in str(each.message) for each in recwarn) == is_misjudged
-
-
 def test_evaluations_inside_consensus_do_not_count_as_step_time():
     def body(communicator):
         model, optimizer = wrapped(communicator, "adam")
@@ -371,15 +349,6 @@ def test_evaluations_inside_consensus_do_not_count_as_step_time():
         return optimizer.name
 
     assert cluster(2.5).run(body) == ["localsgd"] * 2
-
-
-def test_a_small_group_with_a_high_rate_does_not_count_as_pre_training():
-    def with_head(model):
-        return torch.optim.AdamW(
-            [{"params": model[:-1].parameters(), "lr": 2e-5}, {"params": model[-1].parameters()}]
-        )
-
-    assert choice_of(with_head, 2.5).candidate == CANDIDATES["slow adam"][0]
 
 
 @pytest.mark.filterwarnings("ignore:.*is in no wrapped optimizer")
@@ -432,6 +401,14 @@ def test_a_loaded_state_keeps_its_choice_on_another_link_and_resumes_exactly(fam
         assert torch.equal(resumed, expected)
 
 
+@pytest.fixture
+def released_choice_for_muon(monkeypatch):
+    monkeypatch.setattr(
+        Chooser, "choose", lambda *_: Choice(CANDIDATES["muon"][0], "auto chose `--algorithm lasgd`")
+    )
+
+
+@pytest.mark.usefixtures("released_choice_for_muon")
 def test_a_choice_for_few_workers_warns_when_its_state_is_loaded_on_many():
     def save(communicator):
         model, optimizer = wrapped(communicator, "muon")
@@ -468,7 +445,7 @@ def without_signals_and_plots(monkeypatch):
     monkeypatch.setattr("pushreduce.training.console.draw_curves", lambda *_: None)
 
 
-@pytest.mark.usefixtures("without_signals_and_plots")
+@pytest.mark.usefixtures("without_signals_and_plots", "released_choice_for_muon")
 @pytest.mark.slow
 def test_a_run_with_a_choice_for_few_workers_warns_when_it_resumes_on_many(tmp_path):
     command = (
@@ -503,7 +480,7 @@ def test_a_run_equals_one_with_the_chosen_options_and_resumes_with_them(tmp_path
         )
         return json.loads((tmp_path / name / "summary.json").read_text())["validation_loss"]
 
-    expected = CANDIDATES["sgd"][-1]
+    expected = streaming(24, 1, 2, False)
     loss = run("auto", "--algorithm auto", 1e3)
     assert f"auto chose `{expected.options}`, because" in (tmp_path / "auto" / "log.txt").read_text()
     assert loss == run("named", expected.options, 1e3)

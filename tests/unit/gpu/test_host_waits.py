@@ -35,6 +35,10 @@ VARIANTS = [
     ("localsgd", {"local_steps": 2, "staleness": 1, "num_fragments": 2, "wire_dtype": "bfloat16"}),
     ("pipesgd", {"staleness": 2, "damped_rank": 4, "compression_rank": 2}),
     ("localsgd", {"local_steps": 2, "outer": "isoloco", "compression": "8bit"}),
+    (
+        "localsgd",
+        {"local_steps": 3, "num_fragments": 3, "staleness": 1, "outer": "whitened", "compression": "8bit"},
+    ),
     ("localsgd", {"local_steps": 2, "outer": "sparseloco", "compression": "topk:0.01", "staleness": 2}),
     ("pipesgd", {"compression": "2bit:hadamard", "look_ahead": 1.0}),
     ("pipesgd", {"compression": "topk:0.1"}),

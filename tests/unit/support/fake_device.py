@@ -130,7 +130,9 @@ class _FakeGpus(TorchDispatchMode):
             written += [self.allocate(each) for each in inputs if _memory(each) is None]
         elif has_device:
             new = [each for each in _tensors([result]) if not any(each is other for other in inputs)]
-            written += [self.allocate(each) for each in new if each.layout == torch.strided]
+            written += [
+                self.allocate(each) for each in new if each.layout == torch.strided and not each.is_meta
+            ]
         if gpu is None:
             return result
         if has_device:
@@ -257,6 +259,13 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
     patch(torch.cuda, "set_device", lambda device: None)
     patch(torch.cuda, "stream", on_stream)
     patch(torch.cuda, "synchronize", lambda device=None: mode.gpu and mode.gpu.synchronize())
+    patch(
+        torch.cuda,
+        "mem_get_info",
+        lambda device=None: (mode.gpu.capacity - mode.gpu.num_bytes, mode.gpu.capacity),
+    )
+    patch(torch.cuda, "memory_reserved", lambda device=None: mode.gpu.num_bytes)
+    patch(torch.cuda, "max_memory_allocated", lambda device=None: mode.gpu.peak_bytes)
     patch(torch.cuda, "get_rng_state", lambda device=None: torch.get_rng_state())
     patch(torch.cuda, "set_rng_state", lambda state, device=None: None)
     patch(torch, "autocast", on_cpu(torch.autocast))

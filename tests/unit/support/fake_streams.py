@@ -40,6 +40,7 @@ class Gpu:
         self.streams: list[Stream] = []
         self.stream = Stream(self)
         self.num_launches = self.num_bytes = self.peak_bytes = 0
+        self.capacity = 24e9
         self.host_clock: dict[Stream, int] = {}
         self.waits: list[Counter[str]] = []
         """For each `step`, how often each function has made the host wait for that step's work."""

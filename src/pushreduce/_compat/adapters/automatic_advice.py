@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import groupby
 
+from pushreduce._compat.adapters.candidates import CANDIDATES, suits
 from pushreduce._compat.adapters.recommendation import MIN_SPEED_UP
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, CANDIDATES, MAX_BLOCKED_SHARE
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, MAX_BLOCKED_SHARE
 from pushreduce.communication.simulated.cluster.timeline import Variant
 from pushreduce.simulation.plan_report import paragraph_about
 from pushreduce.simulation.planning import Prediction, baseline, variant_of
@@ -21,7 +22,7 @@ def candidate_variants(family: str) -> list[Variant]:
 
 def suitable(candidates: Sequence[Variant], num_ranks: int) -> list[Variant]:
     """Returns those of the candidates that auto may choose for this many ranks."""
-    return [each for each in candidates if _CANDIDATE_OF_OPTIONS[each.options].suits(num_ranks)]
+    return [each for each in candidates if suits(_CANDIDATE_OF_OPTIONS[each.options], num_ranks)]
 
 
 def advise(predictions: Sequence[Prediction], candidates: Sequence[Variant]) -> list[str]:

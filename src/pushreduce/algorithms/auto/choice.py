@@ -1,4 +1,4 @@
-"""Chooses the least lossy candidate that hides its communication, and says why.
+"""Chooses the candidate that is expected to reach a given loss soonest, and says why.
 
 `decide` is the rule. `Chooser` gives it the measured times of a job, and `pushreduce plan` those of a cluster file.
 """
@@ -9,7 +9,6 @@ import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
 from operator import truediv
 from typing import Any
 
@@ -20,29 +19,28 @@ from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
     MAX_BLOCKED_SHARE,
     Candidate,
-    candidates_for,
-    family_of,
+    all_streaming,
+    evidence_for,
+    relative_steps,
     too_many_workers,
 )
-from pushreduce.algorithms.auto.measurement import Link, measure_isotropic_step, measure_link
+from pushreduce.algorithms.auto.measurement import Link, measure_arithmetic, measure_link, spare_bytes
 from pushreduce.algorithms.components.combined_optimizer import parts_of
-from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.interface.flat import fragment_ends
-from pushreduce.communication.simulated.cluster.work import newton_schulz_products
 
 _OVERLAPPED_SHARE = 0.2
 """The share of a step for which all-reduce SGD's transfers are taken to run beside the backward pass."""
 _NEGLIGIBLE_SECONDS = 0.02
 """An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
-_WORTHWHILE_SPEED_UP = 1.1
-_OPTIMIZER_CLASS = re.compile(
-    r"(Distributed|Fused|Hybrid|Paged|DeepSpeedCPU)*(?P<family>Adam|SGD)W?(\d+bit|Fp8)?"
+_MAX_EXTRA_COPIES = 4
+"""No candidate needs more copies of the float32 weights than this, with its intermediate results."""
+_NEGLIGIBLE_MEMORY_SHARE = 0.05
+_LOCAL_OPTIMIZER = re.compile(
+    r"(Distributed|Fused|Hybrid|Paged|DeepSpeedCPU)*(Adam|SGD)W?(\d+bit|Fp8)?|SingleDeviceMuon(WithAuxAdam)?"
+    r"|(Fused|Paged)?(?i:Lion|Lamb|Lars|Adafactor|Adagrad|AdaBelief|Adan|AdEMAMix|RMSprop(TF)?|SOAP)(\d+bit)?"
 )
-"""It leaves out relatives with another update rule, such as Adamax, RAdam and ASGD."""
-_LOCAL_MUON_CLASSES = ("SingleDeviceMuon", "SingleDeviceMuonWithAuxAdam")
-"""Other libraries' classes that are called just Muon often share the matrices out among the ranks. Each matrix would
-then learn from one rank's data alone, unless the gradients have been averaged.
+"""Other libraries' optimizers that are known to take a step by themselves. An unknown one may share the matrices out
+among the ranks, as many called Muon do, or overwrite the weights from a hidden copy. Both need averaged gradients.
 """
 
 
@@ -51,54 +49,38 @@ class Decision:
     candidate: Candidate
     blocked_share: float
     """The share of their time for which workers are predicted to wait."""
-    is_fast_enough: bool
-    """Whether the candidate was taken because it hardly waits. Otherwise it is only the fastest."""
-    lost_seconds: float = 0.0
-    """The time that waiting and IsoLoCo's arithmetic are predicted to add to a step."""
+    lost_seconds: float
+    """The time that waiting and the candidate's arithmetic are predicted to add to a step."""
 
 
 def decide(
     link: Link,
     candidates: Sequence[Candidate],
-    sizes: Sequence[int],
+    num_elements: int,
+    num_workers: int,
     step_seconds: float,
-    isotropic_seconds: float,
+    arithmetic_seconds: float,
     num_passes: int = 1,
 ) -> Decision:
-    """Takes the least lossy of all-reduce SGD and `candidates` that hides its communication, or else the fastest.
+    """Takes that of all-reduce SGD and `candidates` whose step time times its `relative_steps` is the smallest.
 
     Args:
-        sizes: the number of elements of each parameter.
-        isotropic_seconds: the time of IsoLoCo's outer step for the whole model.
+        arithmetic_seconds: the time of a candidate's compression and outer step for the whole model.
         step_seconds, num_passes: see `Chooser.choose`.
     """
-    seconds = link.average_seconds(sum(sizes)) * max(num_passes, 1)
-    lost = {ALL_REDUCE: max(seconds - _OVERLAPPED_SHARE * step_seconds, 0.0)}  # These are seconds per step.
-    shares = {ALL_REDUCE: _share(lost[ALL_REDUCE], step_seconds)}
-    if seconds < _NEGLIGIBLE_SECONDS or shares[ALL_REDUCE] <= MAX_BLOCKED_SHARE:
-        return Decision(ALL_REDUCE, shares[ALL_REDUCE], is_fast_enough=True, lost_seconds=lost[ALL_REDUCE])
-    for each in candidates:
-        blocked = _blocked_seconds(link, each, sizes, step_seconds)
-        shares[each] = _share(blocked, step_seconds)
-        lost[each] = blocked + each.is_isotropic * isotropic_seconds / each.period
-        if shares[each] <= MAX_BLOCKED_SHARE and lost[each] < lost[ALL_REDUCE]:
-            return Decision(each, shares[each], is_fast_enough=True, lost_seconds=lost[each])
-    # A lossier candidate has to be clearly faster.
-    shortest = _WORTHWHILE_SPEED_UP * (step_seconds + min(lost.values()))
-    best = next(each for each in lost if step_seconds + lost[each] <= shortest)
-    return Decision(best, shares[best], is_fast_enough=False, lost_seconds=lost[best])
-
-
-def _blocked_seconds(link: Link, candidate: Candidate, sizes: Sequence[int], step_seconds: float) -> float:
-    """Returns the mean time per step for which a worker would wait."""
-    ends = fragment_ends(sizes, candidate.num_fragments)
-    late_seconds = [
-        link.average_seconds(end - first, candidate.compression) - candidate.staleness * step_seconds
-        for first, end in pairwise(ends)
-    ]
-    # Fragments that are in flight together share the link.
-    excess = link.seconds_per_element[candidate.compression] * ends[-1] - candidate.period * step_seconds
-    return max(sum(max(each, 0.0) for each in late_seconds), excess) / candidate.period
+    seconds = link.average_seconds(num_elements) * max(num_passes, 1)
+    blocked = max(seconds - _OVERLAPPED_SHARE * step_seconds, 0.0)
+    decisions = [Decision(ALL_REDUCE, _share(blocked, step_seconds), blocked)]
+    for each in candidates if seconds >= _NEGLIGIBLE_SECONDS else ():
+        transfer = link.average_seconds(num_elements / each.num_fragments, each.compression)
+        blocked = max(transfer / each.staleness - step_seconds, 0.0)
+        decisions.append(
+            Decision(each, _share(blocked, step_seconds), blocked + arithmetic_seconds / each.period)
+        )
+    return min(
+        decisions,
+        key=lambda each: (step_seconds + each.lost_seconds) * relative_steps(each.candidate, num_workers),
+    )
 
 
 def _share(blocked_seconds: float, compute_seconds: float) -> float:
@@ -119,59 +101,51 @@ class Choice:
 
 
 class Chooser:
-    """Looks at the model and the optimizer, and measures the link. The constructor is collective.
-
-    Args:
-        is_full_fine_tuning: whether all weights of a pretrained model are known to be trained.
-    """
+    """Looks at the model and the optimizer, and measures the link. The constructor is collective."""
 
     def __init__(
-        self,
-        communicator: Communicator,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        is_full_fine_tuning: bool = False,
+        self, communicator: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer
     ) -> None:
-        self._is_full_fine_tuning = is_full_fine_tuning
-        self._parameters = parameters = [each for each in model.parameters() if each.requires_grad]
-        self._matrices = hidden_matrices(model)
-        self._optimizer_name = " and ".join(
-            dict.fromkeys(_title_of(type(each)) for each in parts_of(optimizer))
-        )
-        self._kind = _kind_of(optimizer)
+        self._communicator, self._model, self._optimizer = communicator, model, optimizer
         self._num_workers = communicator.size
-        own = peak_rate(optimizer), communicator.local_size
-        rates, self._ranks_on_host = zip(*communicator.allgather(own), strict=True)
-        self.learning_rate: float = max(rates)
-        """The peak learning rate for which to choose. A caller may change it in the same way on all ranks."""
+        self._parameters = [each for each in model.parameters() if each.requires_grad]
+        self._ranks_on_host = communicator.allgather(communicator.local_size)
         self._link: Link | None = None
-        self._seconds_per_product = 0.0
-        if communicator.size > 1 and parameters:
-            # The learning rate may yet change, and with it the family.
-            possible = self._candidates(0.0) + self._candidates(1.0)
-            compressions = [each.compression for each in possible]
-            num_elements = sum(each.numel() for each in parameters)
-            self._link = measure_link(communicator, num_elements, parameters[0].device, compressions)
-            if self._matrices and any(each.is_isotropic for each in possible):
-                self._seconds_per_product = measure_isotropic_step(communicator, self._matrices)
+        self._offloads = False
+        self.measure(has_trained=False)
 
-    def _candidates(self, learning_rate: float) -> tuple[Candidate, ...]:
-        family = family_of(self._kind, learning_rate, self._is_full_fine_tuning)
-        return candidates_for(family, self._num_workers)
+    def measure(self, *, has_trained: bool) -> None:
+        """Finds out whether all GPUs have room for the outer state, and times what depends on that. It is collective.
+
+        Args:
+            has_trained: whether the peak memory so far includes a step. Otherwise only a small model is sure to fit.
+        """
+        if self._num_workers == 1 or not self._parameters:
+            return
+        communicator, device = self._communicator, self._parameters[0].device
+        num_elements = sum(each.numel() for each in self._parameters)
+        room = spare_bytes(device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
+        offloads = any(communicator.allgather(room < _MAX_EXTRA_COPIES * 4 * num_elements))
+        if self._link is not None and offloads == self._offloads:
+            return
+        self._offloads, place = offloads, torch.device("cpu") if offloads else device
+        self._link = measure_link(
+            communicator, num_elements, device, [each.compression for each in all_streaming()], place
+        )
+        self._seconds_per_element = measure_arithmetic(communicator, num_elements, device, place)
+
+    def placed(self, settings: dict[str, Any]) -> dict[str, Any]:
+        """Returns the settings of an earlier choice, with offloading if the last measurement calls for it."""
+        return (
+            settings | {"offload": True}
+            if self._offloads and settings.get("outer") == "whitened"
+            else settings
+        )
 
     def warning_about(self, algorithm: str, settings: dict[str, Any]) -> str:
         """Returns a warning if an earlier choice was made for fewer workers and does not suit these, or else ""."""
-        family = family_of(self._kind, self.learning_rate, self._is_full_fine_tuning)
-        return too_many_workers(family, algorithm, settings, self._num_workers)
-
-    def suits_rate(self, learning_rate: float) -> bool:
-        """Returns whether this peak rate leads to the same candidates as `self.learning_rate`."""
-        return self._candidates(learning_rate) == self._candidates(self.learning_rate)
-
-    def fits(self, candidate: Candidate, parameters: Sequence[nn.Parameter]) -> bool:
-        """Returns whether a candidate can synchronise these parameters."""
-        has_matrices = not set(self._matrices).isdisjoint(parameters)
-        return candidate.num_fragments <= len(parameters) and (has_matrices or not candidate.is_isotropic)
+        is_muon = any("Muon" in type(each).__name__ for each in parts_of(self._optimizer))
+        return too_many_workers("muon" * is_muon, algorithm, settings, self._num_workers)
 
     def choose(
         self, step_seconds: float, parameters: Sequence[nn.Parameter] | None = None, num_passes: int = 1
@@ -185,16 +159,23 @@ class Chooser:
         if self._link is None:
             return _choice(ALL_REDUCE, "there is only one worker")
         parameters = self._parameters if parameters is None else parameters
-        sizes, matrices = [each.numel() for each in parameters], set(self._matrices).intersection(parameters)
-        isotropic_seconds = self._seconds_per_product * sum(
-            newton_schulz_products(each.shape) for each in matrices
-        )
-        candidates = [each for each in self._candidates(self.learning_rate) if self.fits(each, parameters)]
-        seconds = self._link.average_seconds(sum(sizes))
+        num_elements = sum(each.numel() for each in parameters)
+        arithmetic_seconds = self._seconds_per_element * num_elements
+        seconds = self._link.average_seconds(num_elements)
         repeats = f" (for each of {num_passes} backward passes, unless you use no_sync())" * (num_passes > 1)
         facts = f"an all-reduce takes {_duration(seconds)}{repeats} and a step {_duration(step_seconds)}"
-        decision = decide(self._link, candidates, sizes, step_seconds, isotropic_seconds, num_passes)
-        choice = self._explain(decision, facts, has_candidates=bool(candidates))
+        job = num_elements, self._num_workers, step_seconds, arithmetic_seconds, num_passes
+        decision = decide(self._link, all_streaming(offload=self._offloads), *job)
+        unknown = [type(each).__name__ for each in parts_of(self._optimizer) if not _is_local(type(each))]
+        if unknown and decision.candidate is not ALL_REDUCE:
+            because = (
+                f"{unknown[0]} may need averaged gradients, although {facts}: if it does not communicate, try "
+                f"`{decision.candidate.options}` and compare the loss"
+            )
+            decision = decide(self._link, [], *job)
+        else:
+            because = f"{facts}, {self._explain(decision, seconds)}"
+        choice = _choice(decision.candidate, because)
         return replace(choice, lost_seconds=decision.lost_seconds, link=self._link)
 
     def with_warning(self, choice: Choice, seconds_by_rank: Sequence[float]) -> Choice:
@@ -217,79 +198,23 @@ class Chooser:
             f"its fastest host alone: {remedy}, or train on the fastest host",
         )
 
-    def _explain(self, decision: Decision, facts: str, *, has_candidates: bool) -> Choice:
-        best = decision.candidate
-        if best is ALL_REDUCE and decision.is_fast_enough:
-            return _choice(ALL_REDUCE, f"{facts}, so the link is fast enough")
-        if not has_candidates:
-            return _choice(
-                ALL_REDUCE,
-                f"no other setting has been validated for {self._optimizer_name} on this kind of model, although "
-                f"{facts}: to wait less, name an algorithm and compare its loss",
-            )
-        if decision.is_fast_enough:
-            optimizer = f"{self._optimizer_name} at a rate of {self.learning_rate:.2g}"
-            why = f"this is the least lossy setting for {optimizer} that hides the communication"
-        else:
-            why = f"no setting is faster, although this one waits {100 * decision.blocked_share:.0f} % of the time"
-        return _choice(best, f"{facts}, and {why}" + ("" if best is ALL_REDUCE else f" ({self._cost(best)})"))
-
-    def _cost(self, candidate: Candidate) -> str:
-        percent, most = 100 * (1 - candidate.loss_reduction), candidate.validated_workers
-        cost = f"it cost up to {percent:.0f} % of the loss reduction on our tasks"
-        if self._num_workers > most:
-            return f"{cost}, which had at most {most} workers, so check its loss"
-        return f"{cost}, and may cost more on yours"
+    def _explain(self, decision: Decision, all_reduce_seconds: float) -> str:
+        best, share = decision.candidate, decision.blocked_share
+        waits = f"and no setting is expected to finish sooner, although this one waits {100 * share:.0f} % of the time"
+        if best is ALL_REDUCE:
+            is_fast = share <= MAX_BLOCKED_SHARE or all_reduce_seconds < _NEGLIGIBLE_SECONDS
+            return "so the link is fast enough" if is_fast else waits
+        why = waits if share > MAX_BLOCKED_SHARE else "and this setting hides the communication"
+        memory = ", with its state in host memory because a GPU has no room for it" * self._offloads
+        return f"{why}{memory} ({evidence_for(best, self._num_workers)})"
 
 
-def peak_rate(optimizer: torch.optim.Optimizer, earlier: float = 0.0) -> float:
-    """Returns the peak learning rate of the largest parameter group, as far as it can be known.
-
-    Args:
-        earlier: an earlier result. It counts unless one of torch's schedulers has recorded its peak in the group.
-    """
-    return max(scheduled_peak(optimizer) or earlier, current_rate(optimizer))
-
-
-def scheduled_peak(optimizer: torch.optim.Optimizer) -> float:
-    """Returns the peak rate that one of torch's schedulers has recorded in the largest parameter group, or 0."""
-    group = _largest_group(optimizer)
-    return max(float(group.get(key, 0.0)) for key in ("initial_lr", "max_lr"))
-
-
-def current_rate(optimizer: torch.optim.Optimizer) -> float:
-    """Returns the learning rate of the largest parameter group."""
-    return float(_largest_group(optimizer).get("lr") or 0.0)
-
-
-def _largest_group(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """A group that a rate of 0 holds still says nothing about training, so it counts only if all groups are such."""
-    groups = optimizer.param_groups
-    training = [group for group in groups if any(group.get(key) for key in ("lr", "initial_lr", "max_lr"))]
-    return max(training or groups, key=lambda group: sum(each.numel() for each in group["params"]))
-
-
-def _kind_of(optimizer: torch.optim.Optimizer) -> str:
-    """Returns "muon", "adam", "sgd" or "". It goes by class names, to include other libraries' implementations."""
-    families = {_kind_of_class(type(each)) for each in parts_of(optimizer)}
-    if families == {"muon", "adam"}:
-        return "muon"
-    return families.pop() if len(families) == 1 else ""
-
-
-def _kind_of_class(optimizer_class: type) -> str:
-    for each in optimizer_class.__mro__:
-        if each.__name__ in _LOCAL_MUON_CLASSES or each is getattr(torch.optim, "Muon", None):
-            return "muon"
-        if match := _OPTIMIZER_CLASS.fullmatch(each.__name__):
-            return match["family"].lower()
-    return ""
-
-
-def _title_of(optimizer_class: type) -> str:
-    name = optimizer_class.__name__
-    is_other_muon = "Muon" in name and not _kind_of_class(optimizer_class)
-    return f"{name} (which is not torch.optim.Muon)" if is_other_muon else name
+def _is_local(optimizer_class: type) -> bool:
+    return any(
+        (each.__module__.startswith("torch.optim") and each is not torch.optim.Optimizer)
+        or _LOCAL_OPTIMIZER.fullmatch(each.__name__)
+        for each in optimizer_class.__mro__
+    )
 
 
 def _duration(seconds: float) -> str:

@@ -1,18 +1,17 @@
-"""Measures how long an average takes on the job's own ranks in each format, and how long IsoLoCo's outer step takes."""
+"""Measures what `auto` chooses by: the times of averages and of the arithmetic around them, and a GPU's memory."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
 
 import torch
 
-from pushreduce.algorithms.localsgd.isotropic import make_isotropic
+from pushreduce.algorithms.localsgd.whitening import whiten
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.simulated.cluster.work import newton_schulz_products
 from pushreduce.compression.formats import format_named
 
 _FIRST_ELEMENTS, _MAX_ELEMENTS, _GROWTH = 1 << 10, 1 << 24, 4
@@ -20,7 +19,10 @@ _ENOUGH_SECONDS, _ENOUGH_LATENCIES = 0.25, 5.0
 """A message is large enough if its average takes this long. Smaller ones show the latency instead of the bandwidth."""
 _MARGIN = 1.2
 _NUM_TRIALS = 2
-_MAX_SIDE_ON_CPU = 384
+_USABLE_SHARE = 0.85
+_SAMPLE_COLUMNS, _MAX_ELEMENTS_ON_CPU = 2048, 1 << 21
+_ELEMENTWISE_OPERATIONS = 16
+"""About this many pass over a fragment between its snapshot and the end of its outer step."""
 
 
 @dataclass(frozen=True)
@@ -37,15 +39,23 @@ class Link:
 
 
 def measure_link(
-    communicator: Communicator, num_elements: int, device: torch.device, compressions: Iterable[str]
+    communicator: Communicator,
+    num_elements: int,
+    device: torch.device,
+    compressions: Iterable[str],
+    compressed_on: torch.device | None = None,
 ) -> Link:
-    """Times averages of growing size, up to `num_elements`, which takes a few seconds per format. It is collective."""
-    seconds_of = partial(_average_seconds, communicator, device)
-    latency_seconds = seconds_of("none", 1)
+    """Times averages of growing size, up to `num_elements`, which takes a few seconds per format. It is collective.
+
+    Args:
+        compressed_on: the device of the compressed averages, if it is not `device`.
+    """
+    latency_seconds = _average_seconds(communicator, device, "none", 1)
     enough = max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency_seconds)
     largest, seconds_per_element = min(num_elements, _MAX_ELEMENTS), {}
     for compression in dict.fromkeys(["none", *compressions]):
-        size = min(_FIRST_ELEMENTS, largest)
+        place = device if compression == "none" else compressed_on or device
+        size, seconds_of = min(_FIRST_ELEMENTS, largest), partial(_average_seconds, communicator, place)
         while (
             seconds := seconds_of(compression, size, enough * (size < largest))
         ) < enough and size < largest:
@@ -64,8 +74,7 @@ def _average_seconds(
     A trial that takes less than `enough_seconds` is not repeated, because the caller goes on to a larger size.
     """
     # Random values keep a VPN that compresses its traffic from looking faster than it is.
-    values = torch.rand(size, generator=torch.Generator().manual_seed(0), dtype=torch.float32, device="cpu")
-    values, name, trials = values.to(device), f"auto.{compression}.{size}", []
+    values, name, trials = _random_values(size, device), f"auto.{compression}.{size}", []
     mean = torch.empty_like(values)
     for _ in range(_NUM_TRIALS):
         message = values.clone()
@@ -83,15 +92,44 @@ def _average_seconds(
     return min(trials)
 
 
-def measure_isotropic_step(communicator: Communicator, matrices: Sequence[torch.Tensor]) -> float:
-    """Returns the slowest rank's time to make a typical matrix isotropic, per multiplication. It is collective."""
-    typical = sorted(matrices, key=lambda each: newton_schulz_products(each.shape))[len(matrices) // 2]
-    # A CPU reaches its full speed with small matrices, and would need minutes for a large one.
-    shape = [min(each, _MAX_SIDE_ON_CPU) if typical.is_cpu else each for each in typical.shape]
-    sample, trials = torch.ones(shape, dtype=torch.float32, device=typical.device).triu_(), []
-    for _ in range(_NUM_TRIALS):
+def measure_arithmetic(
+    communicator: Communicator, num_elements: int, device: torch.device, state_device: torch.device
+) -> float:
+    """Returns the slowest rank's time per element to compress a fragment and take its outer step. It is collective.
+
+    Args:
+        state_device: where the messages are. Only the whitening runs on `device`.
+    """
+    size = min(num_elements, _MAX_ELEMENTS_ON_CPU if state_device.type == "cpu" else _MAX_ELEMENTS)
+    shape, wire_format = (-(-size // _SAMPLE_COLUMNS), _SAMPLE_COLUMNS), format_named("4bit:hadamard")
+    values = _random_values(math.prod(shape), state_device)
+    mean, payload = (
+        torch.empty_like(values),
+        values.new_empty(wire_format.num_bytes(len(values)), dtype=torch.uint8),
+    )
+
+    def time_round() -> float:
         start = communicator.clock.now()
-        make_isotropic(sample)
-        sample[0, 0].item()  # This waits for a GPU.
-        trials.append(communicator.clock.now() - start)
-    return float(max(communicator.allgather(min(trials)))) / newton_schulz_products(shape)
+        wire_format.encode(values, payload)
+        for alpha in (None, 1.0, -1.0):
+            wire_format.decode(payload, mean, alpha=alpha)
+        for _ in range(_ELEMENTWISE_OPERATIONS):
+            mean.add_(values)
+        whiten(mean.view(shape), device)
+        mean[-1].item()  # This waits for a GPU.
+        return (communicator.clock.now() - start) / len(values)
+
+    return float(max(communicator.allgather(min(time_round() for _ in range(_NUM_TRIALS)))))
+
+
+def spare_bytes(device: torch.device) -> float:
+    """Returns the memory that a GPU had left at this process's peak so far, less a reserve for larger batches."""
+    if device.type != "cuda":
+        return math.inf
+    usable = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    return _USABLE_SHARE * usable - torch.cuda.max_memory_allocated(device)
+
+
+def _random_values(size: int, device: torch.device) -> torch.Tensor:
+    generator = torch.Generator().manual_seed(0)
+    return torch.rand(size, generator=generator, dtype=torch.float32, device="cpu").to(device)

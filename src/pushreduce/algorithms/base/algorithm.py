@@ -274,6 +274,9 @@ class Algorithm(ABC):
         self._closed = True
         self._algorithm_group.leave(self)
 
+    def discard_state(self) -> None:
+        """Drops the copies of the weights after `close()`, to make room for the algorithm that replaces this one."""
+
     @property
     def is_in_flight(self) -> bool:
         """Whether messages may be in flight, so that `state_dict()` would be incomplete."""

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import compress, pairwise
+from itertools import compress
 from typing import Any
 
 import torch
@@ -25,34 +25,11 @@ from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage, check_num_ranks
 from pushreduce.algorithms.components.drain_check import DrainCheck
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
+from pushreduce.algorithms.families.fragments import Fragment, MessageMemory, layout_of
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.compressors import CombinedHandle, Compressor, load_states, states_of
 from pushreduce.compression.differences import CompressedWeights
 from pushreduce.compression.setting import Compression, compression_named
-
-
-class Fragment:
-    """A part of the weights that has its own all-reduce. It covers `num_elements` elements, starting at `first`."""
-
-    def __init__(self, first: int, message: torch.Tensor, result: torch.Tensor) -> None:
-        self.first, self.num_elements = first, message.numel() - ControlCounters.LENGTH
-        self.compressed: CompressedWeights | None = None
-        """Sends the fragment if it is compressed."""
-        self.sent_at_step = 0
-        self.message, self.result = message, result
-        """The message and its mean, which may share memory. Each holds the weights followed by the control counters."""
-        self.counted = CountedMessage(message, ControlCounters.LENGTH, result)
-        """The part of the message that is sent, and the place of its counters."""
-
-    @property
-    def sent(self) -> torch.Tensor:
-        """The weights that were sent [num_elements]. If they share memory with the mean, the mean overwrites them."""
-        return self.message[: self.num_elements]
-
-    @property
-    def mean(self) -> torch.Tensor:
-        """The mean of all workers' weights [num_elements]."""
-        return self.result[: self.num_elements]
 
 
 @dataclass(frozen=True)
@@ -68,8 +45,10 @@ class WeightAveraging(Algorithm):
     """One worker of a weight-averaging algorithm.
 
     Round t averages fragment t mod `num_fragments`. `_send` starts a round and `_synchronise` completes it, and several
-    rounds may be in flight. It needs extra memory for one payload, one more with `keeps_sent`, and two more with
-    compression. The two methods record these events, where the fragment is the elements a to b - 1 of the weights:
+    rounds may be in flight. It needs extra memory for the fragments in flight, twice that with `keeps_sent`, and two
+    payloads with compression.
+
+    The two methods record these events, where the fragment is the elements a to b - 1 of the weights:
 
         {"event": "post", "round": t, "first": a, "end": b, "learning_rate": eta, "rounded": r}    eta = 0 in `finish()`
         {"event": "apply", "round": t}
@@ -80,6 +59,9 @@ class WeightAveraging(Algorithm):
 
     Args:
         num_fragments: see `FlatParameters.fragment_ends`.
+        max_in_flight: the largest number of rounds in flight. The default is one for each fragment.
+        streams: whether fragments consist of rows instead of whole parameters, and are sent by a `LeanCompressor`.
+        offload: whether the messages and the copies of the weights are in host memory.
         rounds_per_step: the largest number of rounds per step. It converts the learning-rate check's patience to
             rounds.
         keeps_sent: whether the sent weights remain available beside the mean. Otherwise the mean overwrites them.
@@ -113,6 +95,9 @@ class WeightAveraging(Algorithm):
         alone_is_mean: bool = True,
         keeps_residual: bool = False,
         counts_senders: bool = False,
+        max_in_flight: int | None = None,
+        streams: bool = False,
+        offload: bool = False,
         **shared: Unpack[Shared],
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
@@ -122,20 +107,29 @@ class WeightAveraging(Algorithm):
         self._is_compressed = not compression.is_none and communicator.size > 1
         self._keeps_residual = keeps_residual and self._is_compressed
         self._keeps_sent = keeps_sent or (self._is_compressed and wire_dtype != "full")
-        ends = self.parameters.fragment_ends(num_fragments)
-        num_extra = num_fragments * ControlCounters.LENGTH
-        lengths = [end - first + ControlCounters.LENGTH for first, end in pairwise(ends)]
-        messages = self.parameters.new_payload(num_extra).split(lengths)
-        results = self.parameters.new_payload(num_extra).split(lengths) if self._keeps_sent else messages
-        self._fragments = [Fragment(*each) for each in zip(ends, messages, results, strict=False)]
+        self._streams, self._state_device = (
+            streams,
+            torch.device("cpu") if offload else self.parameters.device,
+        )
+        ends = (self.parameters.row_ends if streams else self.parameters.fragment_ends)(num_fragments)
+        self._max_in_flight = min(max_in_flight or num_fragments, len(ends) - 1)
+        self._memory = memory = MessageMemory(
+            self.parameters,
+            ends,
+            num_fragments if self._is_own_mean else self._max_in_flight,
+            1 + self._keeps_sent,
+            has_workspace=streams and self._is_compressed,
+            is_offloaded=offload,
+        )
+        self._fragments = [Fragment(first, *memory.of_round(i)) for i, first in enumerate(ends[:-1])]
         if self._is_own_mean:
             for fragment in self._fragments:
                 tails = [each[fragment.num_elements :] for each in (fragment.message, fragment.result)]
                 fragment.counted = CountedMessage(tails[0], ControlCounters.LENGTH, tails[1])
         if self._is_compressed:
-            self._common = self.parameters.new_payload()
+            self._common = self._new_state()
             common = self._common.split([each.num_elements for each in self._fragments])
-            for fragment, its_common in zip(self._fragments, common, strict=True):
+            for index, (fragment, its_common) in enumerate(zip(self._fragments, common, strict=True)):
                 layout = self._layout_of(fragment)
                 fragment.compressed = CompressedWeights(
                     communicator,
@@ -146,6 +140,7 @@ class WeightAveraging(Algorithm):
                     late_reads=self._late_reads,
                     counts_senders=counts_senders,
                     decaying=self._decaying_in(layout) if "bit" in compression.name else (),
+                    workspace=memory.workspace_of(index),
                 )
                 fragment.compressed.full_precision = not keeps_residual
         self._reset_common()
@@ -159,20 +154,13 @@ class WeightAveraging(Algorithm):
         self._mean_learning_rate = 0.0  # The latest mean over the ranks that are still training.
         self._learning_rate_check = LearningRateCheck(communicator.rank, rounds_per_step=rounds_per_step)
 
+    def _new_state(self, dtype: torch.dtype | None = None) -> torch.Tensor:
+        """Allocates an uninitialised payload on the device of the messages."""
+        flat = self.parameters
+        return torch.empty(flat.num_elements, dtype=dtype or flat.payload_dtype, device=self._state_device)
+
     def _layout_of(self, fragment: Fragment) -> dict[int, torch.Tensor]:
-        """Returns views of the mean like the parameters in it, by index. A part of a parameter is a vector."""
-        dtypes = [buffer.dtype for buffer in self.parameters.buffers]
-        layout, begin = {}, -fragment.first
-        for index, each in sorted(
-            enumerate(self.parameters.parameters), key=lambda item: dtypes.index(item[1].dtype)
-        ):
-            part = fragment.mean[max(begin, 0) : max(begin + each.numel(), 0)]
-            if len(part) > 0:
-                layout[index] = (
-                    part.as_strided(each.size(), each.stride()) if len(part) == each.numel() else part
-                )
-            begin += each.numel()
-        return layout
+        return layout_of(self.parameters, fragment, by_rows=self._streams)
 
     def _decaying_in(self, layout: dict[int, torch.Tensor]) -> list[int]:
         """Returns the indices of the matrices that have weight decay. In a single column, any change looks like it."""
@@ -232,7 +220,11 @@ class WeightAveraging(Algorithm):
         number = self._round + len(self._in_flight)
         index = number % len(self._fragments)
         fragment = self._fragments[index]
-        assert len(self._in_flight) < len(self._fragments), "the fragment is still in flight"
+        assert len(self._in_flight) < self._max_in_flight, "the round's memory is still in use"
+        if self._memory.is_shared:
+            fragment.use_memory(*self._memory.of_round(number))
+            if fragment.compressed is not None:
+                fragment.compressed.use_workspace(self._memory.workspace_of(number))
         with self._timed("communication_seconds"):
             self._leave_drain(is_stepping=True)
             if not self._is_own_mean:
@@ -388,18 +380,31 @@ class WeightAveraging(Algorithm):
     def _parameters_averaged(self) -> Iterator[None]:
         assert not self._in_flight  # The payloads' memory must be free.
         are_equal = self._workers_are_equal()
-        for index, fragment in enumerate(self._fragments):
+        own = self._keep_own_weights()
+        for index, fragment in enumerate(() if are_equal else self._fragments):
             self.parameters.copy_to(fragment.sent, fragment.first)
-            if are_equal:
-                continue
             out = fragment.mean if fragment.result is not fragment.message else None
             name = self._name(f"consensus.weights.{index}")
             self.parameters.copy_from(self.communicator.average(fragment.sent, name, out=out), fragment.first)
         try:
             yield
         finally:
-            for fragment in self._fragments:
-                self.parameters.copy_from(fragment.sent, fragment.first)
+            for first, weights in own.items():
+                self.parameters.copy_from(weights, first)
+
+    def _keep_own_weights(self) -> dict[int, torch.Tensor]:
+        """Returns the present weights in parts, by their first elements, without taking more of a GPU's memory."""
+        flat, parts = self.parameters, {each.first: each.sent for each in self._fragments}
+        if self._memory.is_shared:
+            parts = {0: torch.empty(flat.num_elements, dtype=flat.payload_dtype, device="cpu")}
+        for first, part in parts.items():
+            flat.copy_to(part, first)
+        return parts
+
+    def discard_state(self) -> None:
+        self._fragments = []
+        del self._memory
+        self._common = torch.empty(0, device="cpu")
 
     def _state(self) -> dict[str, Any]:
         """Returns the round and any low-rank bases. `finish()` has left no residual, except with `keeps_residual`."""

@@ -38,7 +38,8 @@ from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
-from pushreduce.algorithms.families.weight_averaging import Fragment, WeightAveraging
+from pushreduce.algorithms.families.fragments import Fragment
+from pushreduce.algorithms.families.weight_averaging import WeightAveraging
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.compression.error_feedback import ErrorFeedback, Tensors

@@ -7,12 +7,16 @@ _PLAIN_MEAN = ("nesterov", 1.0, 0.0)
 
 
 def _memory_model_sizes(settings: LocalSGDSettings) -> float:
-    """Returns the memory of the message, a delayed mean, and an outer optimizer's weights and momentum.
+    """Returns the memory of the messages in flight, and of an outer optimizer's weights and momentum.
 
     Compression also stores the residual, and the previous mean unless the outer optimizer's weights take its place.
+    The fragments are taken to be equal.
     """
+    in_flight, num_copies = settings.max_in_flight / settings.num_fragments, 1 + (settings.delay_steps > 0)
+    if settings.outer == "whitened":  # Its momentum has 16 bits, and a workspace takes the residual's place.
+        return 1.5 + in_flight * (num_copies + settings.is_compressed)
     outer = {"none": 0.0, "sparseloco": 1.0}.get(settings.outer, 2.0)
-    return 1.0 + (settings.delay_steps > 0) + settings.is_compressed * (1.0 if outer else 2.0) + outer
+    return in_flight * num_copies + settings.is_compressed * (1.0 if outer else 2.0) + outer
 
 
 SPEC = AlgorithmSpec(

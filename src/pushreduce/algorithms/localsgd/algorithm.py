@@ -13,8 +13,9 @@ progress as the gradient of an outer optimizer. With y the weights that all work
         y <- y - alpha u, or y - alpha (d + beta u)     (6)  SlowMo (times gamma), or DiLoCo (Nesterov momentum)
         x_i <- y                                        (3')
 
-IsoLoCo is DiLoCo with the singular values of each hidden matrix of d made equal (`isotropic.py`). SparseLoCo (Sarfi et
-al. 2025) has no u. Each worker accumulates its own progress in its residual e_i, and sends only the largest entries:
+IsoLoCo is DiLoCo with the singular values of each hidden matrix of d made equal (`isotropic.py`). Our whitened
+variant treats all matrices, and keeps their norms (`whitening.py`). SparseLoCo (Sarfi et al. 2025) has no u. A worker
+accumulates its own progress in its residual e_i, and sends only the largest entries:
 
         e_i <- beta e_i + x_i - y,  m_i <- topk(e_i),  e_i <- e_i - m_i       (7)
         y <- y + alpha sum_i m_i / (the number of workers that sent the entry)    (8)
@@ -31,8 +32,8 @@ outer step may cover fewer than H local steps.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -45,23 +46,38 @@ from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import AveragedGradients
 from pushreduce.algorithms.components.control_counters import ControlCounters
 from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
-from pushreduce.algorithms.families.weight_averaging import Fragment, WeightAveraging
+from pushreduce.algorithms.families.fragments import Fragment
+from pushreduce.algorithms.families.weight_averaging import WeightAveraging
 from pushreduce.algorithms.localsgd.group_rates import GroupRates
 from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.localsgd.whitening import whiten
 from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.flat import in_cpu_pieces, row_elements
 
 _NUM_COMPARED = 509
 _PIECE_ELEMENTS = 1 << 22
 _MAX_REPLICA_DISTANCE = 2.0**-10
 """The relative distance from which the workers' copies of y are made equal again. Rounding to bfloat16 does more."""
+_EQUALISED: dict[str, Callable[[nn.Module], list[nn.Parameter]]] = {
+    "isoloco": hidden_matrices,
+    "whitened": lambda model: [each for each in model.parameters() if each.dim() > 1],
+}
+
+
+class _Matrix(NamedTuple):
+    """The place of a matrix in its fragment."""
+
+    offset: int
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+
+    def view_of(self, values: torch.Tensor) -> torch.Tensor:
+        return values[self.offset :].as_strided(self.shape, self.strides)
 
 
 class LocalSGD(WeightAveraging):
     """One worker of Local SGD or one of its extensions.
-
-    It needs extra memory for one payload, or two with staleness. An outer optimizer and compression need two more
-    each, or three together.
 
     The `settings` give the block length, the outer optimizer, the staleness, the fragments and the warm-up steps. The
     default is plain Local SGD. See `Algorithm` for the other arguments.
@@ -90,6 +106,9 @@ class LocalSGD(WeightAveraging):
             alone_is_mean=settings.outer == "none",
             keeps_residual=settings.keeps_residual,
             counts_senders=settings.outer == "sparseloco",
+            max_in_flight=settings.max_in_flight,
+            streams=settings.outer == "whitened",
+            offload=settings.offload,
             **shared,
         )
         self._gradients = AveragedGradients(self, self._name("averaged.gradients"))
@@ -99,17 +118,22 @@ class LocalSGD(WeightAveraging):
         self._outer_weights = self._outer_momentum = torch.empty(0, device="cpu")  # y and u
         if settings.outer != "none":
             # Compressed messages hold the difference from y, so that even the first need not be sent in full.
-            self._outer_weights = self._common if self._is_compressed else self.parameters.new_payload()
+            self._outer_weights = self._common if self._is_compressed else self._new_state()
         if settings.outer not in ("none", "sparseloco"):
-            self._outer_momentum = self.parameters.new_payload().zero_()
-        if self._keeps_residual and settings.num_fragments > len(self.parameters.parameters):
+            is_narrow = self._streams and self.parameters.payload_dtype == torch.float32
+            self._outer_momentum = self._new_state(torch.bfloat16 if is_narrow else None).zero_()
+        if (
+            self._keeps_residual
+            and not self._streams
+            and settings.num_fragments > len(self.parameters.parameters)
+        ):
             raise ValueError(
                 f"--outer {settings.outer} keeps a residual per parameter, so it needs whole ones in each fragment: "
                 f"give at most --num-fragments {len(self.parameters.parameters)}"
             )
         # A mean of more than two equal weights is rounded, but a mean of zeros is not.
         self._sends_changes = settings.outer != "none" and not self._is_compressed and communicator.size > 2
-        self._isotropic = self._find_isotropic()
+        self._matrices = self._find_matrices()
         # Whether a local step has followed each fragment's last message.
         self._has_progress = dict.fromkeys(self._fragments, False)
         self._sizes: dict[Fragment, dict[int, int]] = {}  # The elements of each parameter, by its index.
@@ -121,21 +145,27 @@ class LocalSGD(WeightAveraging):
                 parameters = [self.parameters.parameters[index] for index in self._sizes[fragment]]
                 self._group_rates[fragment] = GroupRates(optimizer, parameters)
             if fragment.compressed is not None:
-                fragment.compressed.leaves_out_decay = settings.outer == "isoloco"
+                fragment.compressed.leaves_out_decay = settings.outer in _EQUALISED
                 fragment.compressed.updates_common = settings.outer == "none"
         self._begin_blocks(0)
 
-    def _find_isotropic(self) -> dict[Fragment, list[torch.Tensor]]:
-        """Returns the hidden matrices in each fragment's mean, if the outer optimizer is IsoLoCo's."""
-        hidden = set(hidden_matrices(self.model)) if self.settings.outer == "isoloco" else set()
-        found = {
-            fragment: [
-                view
-                for index, view in self._layout_of(fragment).items()
-                if self.parameters.parameters[index] in hidden and view.dim() == 2
-            ]
-            for fragment in self._fragments
-        }
+    def _find_matrices(self) -> dict[Fragment, list[_Matrix]]:
+        """Returns the matrices in each fragment whose singular values the outer optimizer changes."""
+        find = _EQUALISED.get(self.settings.outer)
+        chosen = set(find(self.model)) if find else set()
+        found: dict[Fragment, list[_Matrix]] = {fragment: [] for fragment in self._fragments}
+        for fragment, matrices in found.items():
+            for index, view in self._layout_of(fragment).items():
+                if self.parameters.parameters[index] in chosen and view.dim() > 1:
+                    offset, row = (
+                        int(view.storage_offset() - fragment.mean.storage_offset()),
+                        row_elements(view),
+                    )
+                    matrices.append(
+                        _Matrix(offset, view.size(), view.stride())
+                        if view.dim() == 2
+                        else _Matrix(offset, (view.numel() // row, row), (row, 1))
+                    )
         if self.settings.outer == "isoloco" and not any(found.values()):
             raise ValueError(
                 "--outer isoloco changes the matrices of hidden linear layers, but no fragment holds a whole one: use "
@@ -144,10 +174,7 @@ class LocalSGD(WeightAveraging):
         return found
 
     def _describe(self, fragment: Fragment) -> dict[str, Any]:
-        places = [
-            [view.storage_offset() - fragment.mean.storage_offset(), *view.shape]
-            for view in self._isotropic[fragment]
-        ]
+        places = [[each.offset, *each.shape] for each in self._matrices[fragment]]
         sizes = {} if self.settings.outer == "none" else {"sizes": list(self._sizes[fragment].values())}
         return super()._describe(fragment) | sizes | ({"isotropic": places} if places else {})
 
@@ -218,7 +245,7 @@ class LocalSGD(WeightAveraging):
             self._mean_rates = self._group_rates[fragment].receive() or self._mean_rates
         if self._have_moved(fragment):  # Otherwise momentum alone would move the mean at every finish().
             if self._keeps_sent:
-                distances = torch.dist(mean, fragment.sent).view(1)
+                distances = torch.stack([torch.dist(*each) for each in in_cpu_pieces(mean, fragment.sent)])
             else:
                 distances = self.parameters.partial_distances(mean, first)
             self._late_reads.add(distances, self._report_drift)
@@ -257,31 +284,36 @@ class LocalSGD(WeightAveraging):
         ):  # The schedule has ended, or no rate is known yet. The block's progress still counts.
             weights.lerp_(fragment.mean, settings.outer_lr)
             return
-        gradient = torch.sub(weights, fragment.mean, out=fragment.mean).div_(gamma)  # (4)
+        gradient = torch.sub(weights, fragment.mean, out=fragment.mean)  # (4)
+        if gamma != 1.0:
+            gradient.div_(gamma)
         if settings.outer == "sparseloco":
             weights.sub_(gradient, alpha=settings.outer_lr)  # (8)
             return
-        for matrix in self._isotropic[fragment]:
-            # An entry that has never changed, such as a pruned weight, must not take a share of the others' change.
-            offset = momentum.storage_offset() + matrix.storage_offset() - gradient.storage_offset()
-            is_still = matrix.logical_or(
-                momentum.as_strided(matrix.size(), matrix.stride(), offset)
-            ).logical_not_()
-            make_isotropic(matrix)
-            matrix.masked_fill_(is_still, 0.0)
+        for each in self._matrices[fragment]:
+            self._equalise(each.view_of(gradient), each.view_of(momentum))
         if fragment.compressed is not None and fragment.compressed.leaves_out_decay:
             fragment.compressed.add_decay(gradient, weights, sign=-1)
         have_changed = self._have_changed(fragment, gradient)
-        if not is_late_part:
-            momentum.mul_(settings.outer_momentum)
-        momentum.add_(gradient)  # (5)
-        step = gradient if is_late_part else momentum
-        if settings.outer != "slowmo":
-            step = gradient.add_(step, alpha=settings.outer_momentum)
+        for d, stored in in_cpu_pieces(gradient, momentum):  # The step takes the place of d.
+            u = stored.to(d.dtype)
+            stored.copy_((u if is_late_part else u.mul_(settings.outer_momentum)).add_(d))  # (5)
+            if settings.outer != "slowmo":
+                d.add_(d if is_late_part else u, alpha=settings.outer_momentum)
+            elif not is_late_part:
+                d.copy_(u)
         if have_changed is not None:  # Momentum alone must not move a layer that has been frozen.
-            step = gradient.copy_(step)
-            torch_private.foreach_mul_(self._by_parameter(fragment, step), have_changed.unbind())
-        weights.sub_(step, alpha=settings.outer_lr * gamma)  # (6)
+            torch_private.foreach_mul_(self._by_parameter(fragment, gradient), have_changed.unbind())
+        weights.sub_(gradient, alpha=settings.outer_lr * gamma)  # (6)
+
+    def _equalise(self, matrix: torch.Tensor, momentum: torch.Tensor) -> None:
+        # An entry that has never changed, such as a pruned weight, must not take a share of the others' change.
+        is_still = matrix.logical_not().logical_and_(momentum.logical_not())
+        if self.settings.outer == "whitened":
+            whiten(matrix, self.parameters.device)
+        else:
+            make_isotropic(matrix)
+        matrix.masked_fill_(is_still, 0.0)
 
     def _have_changed(self, fragment: Fragment, gradient: torch.Tensor) -> torch.Tensor | None:
         """Returns whether each parameter has an outer gradient, or None if all are known to have one."""
@@ -367,18 +399,29 @@ class LocalSGD(WeightAveraging):
         sample = self._outer_weights[:: flat.num_elements // _NUM_COMPARED + 1].cpu().double()
         mean = communicator.average(sample.clone(), self._name("replicas.sample"))
         if any(communicator.allgather(bool(sample.dist(mean) > _MAX_REPLICA_DISTANCE * mean.norm()))):
-            are_at_y = [x == y for x, y in self._weights_and_outer_weights()]
+            are_at_y = [(x == y).to(self._state_device) for x, y in self._weights_and_outer_weights()]
             communicator.broadcast(self._outer_weights, self._name("replicas"))
             for is_at_y, (x, y) in zip(are_at_y, self._weights_and_outer_weights(), strict=True):
-                torch.where(is_at_y, y, x, out=x)
+                torch.where(is_at_y.to(x.device), y, x, out=x)
         return True
 
     def _weights_and_outer_weights(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yields matching pieces of x and y, both in the dtype of x."""
+        """Yields matching pieces of x and y, both in the dtype and on the device of x."""
         buffers = self.parameters.buffers
         for buffer, outer in zip(buffers, self._outer_weights.split(list(map(len, buffers))), strict=True):
             for x, y in zip(buffer.split(_PIECE_ELEMENTS), outer.split(_PIECE_ELEMENTS), strict=True):
-                yield x, y.to(x.dtype)
+                yield x, y.to(x.device, x.dtype)
+
+    def _keep_own_weights(self) -> dict[int, torch.Tensor]:
+        may_use_y = self._memory.is_shared and self.settings.outer != "none"
+        if may_use_y and all(torch.equal(x, y) for x, y in self._weights_and_outer_weights()):
+            return {0: self._outer_weights}
+        return super()._keep_own_weights()
+
+    def discard_state(self) -> None:
+        super().discard_state()
+        self._outer_weights = self._outer_momentum = self._common
+        self._matrices, self._has_progress, self._sizes, self._group_rates = {}, {}, {}, {}
 
     def _state(self) -> dict[str, Any]:
         outer = {"outer_weights": self._outer_weights, "outer_momentum": self._outer_momentum}

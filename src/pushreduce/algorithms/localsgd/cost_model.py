@@ -21,6 +21,8 @@ _OUTER_PASSES = {"none": 0, "sparseloco": 3 * ADD + 2 * COPY}
 _MOMENTUM_PASSES = 4 * ADD + 2 * COPY
 """The outer step of the other outer optimizers: the difference, the momentum and the step."""
 _NEWTON_SCHULZ_STEPS = 7
+_WHITENING_FLOPS = 600
+"""The two products with a block of 128 rows take 512 operations per weight, and the inverses a few more."""
 
 
 def variant_of(name: str, options: str, settings: LocalSGDSettings, demand: float = 60.0) -> Variant:
@@ -47,6 +49,7 @@ def variant_of(name: str, options: str, settings: LocalSGDSettings, demand: floa
     passes = _DELAYED_PASSES if delay_steps else _BLOCKING_PASSES
     work = Work(
         passes=passes + _OUTER_PASSES.get(settings.outer, _MOMENTUM_PASSES),
+        flops_per_element=_WHITENING_FLOPS * (settings.outer == "whitened"),
         is_serial=num_fragments == 1 or not delay_steps,
         overlap=min(1.0, num_fragments * delay_steps / local_steps),
         min_steps=local_steps,

@@ -10,7 +10,8 @@ It must share no code with `algorithm.py`. The trace has one list of events per 
 
 The warm-up steps, which average the gradients, come before all other events. With compression, r says whether the round
 is compressed, and a fragment's first "post" has "parameters" (see `CompressedMean`). With IsoLoCo it has "isotropic",
-a list of [a, m, n] for each hidden matrix [m, n], which starts at element a of the fragment.
+a list of [a, m, n] for each hidden matrix [m, n], which starts at element a of the fragment. So it has with
+whitening, where a matrix may be a kernel or some rows of a parameter.
 
 With an outer optimizer, that event also has "sizes", the number of elements of each parameter. A parameter without any
 outer gradient then stays where it is, and so does an entry of a hidden matrix that has never had one. Earlier releases
@@ -57,8 +58,8 @@ def replay(
     If only residuals arrive, they amend the previous outer step. A trace without "parameters" is from commit 0a30a58,
     which subtracted each residual from its s_i.
 
-    With IsoLoCo and SparseLoCo, all rounds are compressed. A worker sends nothing if it has taken no step since it last
-    sent these elements.
+    With IsoLoCo, SparseLoCo and whitening, all rounds are compressed. A worker sends nothing if it has taken no step
+    since it last sent these elements. Whitening discards most residuals.
 
     Args:
         x0, events, gradient, rule: see `oracles/global_view.py`. Every worker gets a copy of the rule.
@@ -204,8 +205,10 @@ class _Outer:
         sizes = self._sizes.setdefault(a, post.get("sizes", []))
         changes, unchanged = np.stack([each.values - y for each in sent]), [each.unchanged for each in sent]
         decay = wire.take_decay(changes, y) if wire and post["rounded"] else 0.0
-        if wire and (self._settings.always_compress or outer in ("isoloco", "sparseloco")):
+        if wire and (self._settings.always_compress or outer in ("isoloco", "sparseloco", "whitened")):
             sends = np.array([each.has_progress for each in sent], dtype=float)
+            if outer == "whitened":
+                wire.keep_mixed_blocks(changes, sends, unchanged)
             is_sparse = outer == "sparseloco"
             z = y + (
                 wire.among_senders(changes, sends, self._settings.outer_momentum, unchanged)
@@ -221,7 +224,7 @@ class _Outer:
                 each.values -= residual
         else:
             z = y + changes.mean(axis=0) + (wire.flush() if wire else 0.0)
-        if outer != "isoloco":  # IsoLoCo adds the decay after making the rest isotropic.
+        if outer not in ("isoloco", "whitened"):  # These add the decay after changing the singular values.
             z, decay = z + decay, 0.0
         if self._settings.outer == "none":
             y[:] = self.results[number] = z
@@ -236,7 +239,9 @@ class _Outer:
             for first, rows, columns in matrices:
                 matrix = d[first : first + rows * columns].reshape(rows, columns)
                 has_moved = (matrix != 0) | (u[first : first + rows * columns].reshape(rows, columns) != 0)
-                matrix[:] = _isotropic(matrix) * (has_moved if sizes else 1.0)
+                matrix[:] = (_whitened if outer == "whitened" else _isotropic)(matrix) * (
+                    has_moved if sizes else 1.0
+                )
             d -= decay
             u[:] = self._settings.outer_momentum * u + d
             step = u if self._settings.outer == "slowmo" else d + self._settings.outer_momentum * u
@@ -253,6 +258,21 @@ class _Outer:
             y[:] = z
         self._samples_before[a:b] = samples
         self.results[number] = y.copy()
+
+
+def _whitened(matrix: Vector) -> Vector:
+    """Returns `matrix` with the same norm and nearly equal large singular values in each block of its shorter side."""
+    if matrix.shape[0] > matrix.shape[1]:
+        return _whitened(matrix.T).T
+    blocks = []
+    for block in np.array_split(matrix, -(-len(matrix) // 128)):
+        left, values, right = np.linalg.svd(block, full_matrices=False)
+        if norm := np.linalg.norm(values):
+            shifts = norm / np.array([[2], [14]])
+            values = (values * shifts / (values**2 + shifts**2)).sum(axis=0)
+            values *= norm / np.linalg.norm(values)
+        blocks.append(left * values @ right)
+    return np.concatenate(blocks)
 
 
 def _isotropic(matrix: Vector) -> Vector:

@@ -17,10 +17,11 @@ class LocalSGDSettings(WireSettings):
     """H, the number of local steps between two averages of the same weights."""
     averaged_steps: int = 0
     """These steps average gradients instead of weights (post-local SGD)."""
-    outer: Literal["none", "slowmo", "nesterov", "isoloco", "sparseloco"] = "none"
+    outer: Literal["none", "slowmo", "nesterov", "isoloco", "sparseloco", "whitened"] = "none"
     """The outer optimizer. "none" adopts the mean, "slowmo" takes a step with momentum (SlowMo), and "nesterov" takes
     one with Nesterov momentum (DiLoCo). "isoloco" first makes the singular values of each hidden matrix's change equal.
-    "sparseloco" needs --compression topk:FRACTION, and uses each worker's residual in place of momentum.
+    "sparseloco" needs --compression topk:FRACTION, and uses each worker's residual in place of momentum. "whitened",
+    which auto uses, is like isoloco, but keeps the change's norm and needs less memory and arithmetic.
     """
     outer_lr: float = 1.0
     """The learning rate of the outer step. It is SlowMo's alpha, and DiLoCo uses 0.7."""
@@ -34,7 +35,11 @@ class LocalSGDSettings(WireSettings):
     """Split the model into this many fragments, which are averaged at different steps to spread the network load."""
     always_compress: bool = field(default=False, kw_only=True)
     """Compress the first and the last messages too, and keep the residual in the state. Otherwise they are sent in
-    float32, so that no residual remains at an evaluation. It needs --outer, and isoloco and sparseloco always do this.
+    float32, so that no residual remains at an evaluation. It needs --outer, and is optional for slowmo and nesterov.
+    """
+    offload: bool = field(default=False, kw_only=True)
+    """Keep the outer optimizer's state and the messages in host memory, where the CPU compresses them. This leaves a
+    GPU's memory to the model, and makes the steps slower. It needs --outer whitened.
     """
 
     ALIASES = (Alias(STALENESS, "delay_steps"), Alias(ALLREDUCE_WARMUP_STEPS, "averaged_steps"))
@@ -50,8 +55,9 @@ class LocalSGDSettings(WireSettings):
         OnlyWith(
             ("outer_lr", "outer_momentum", "always_compress"),
             "outer",
-            ("slowmo", "nesterov", "isoloco", "sparseloco"),
+            ("slowmo", "nesterov", "isoloco", "sparseloco", "whitened"),
         ),
+        OnlyWith(("offload",), "outer", ("whitened",)),
     )
     COMPANIONS: ClassVar[dict[tuple[str, str], dict[str, str]]] = {
         ("outer", "sparseloco"): {"compression": "topk:0.03"},
@@ -59,14 +65,24 @@ class LocalSGDSettings(WireSettings):
 
     @property
     def keeps_residual(self) -> bool:
-        """Whether the residual outlives `finish()`. It can amend an outer step only if that step is linear."""
-        return self.always_compress or self.outer in ("isoloco", "sparseloco")
+        """Whether `finish()` compresses too, so that any residual outlives it. Only a linear step can be amended."""
+        return self.always_compress or self.outer in ("isoloco", "sparseloco", "whitened")
+
+    @property
+    def max_in_flight(self) -> int:
+        """The largest number of fragments that are in flight at once."""
+        return max(1, -(-self.delay_steps * self.num_fragments // self.local_steps))
 
     def check(self) -> None:
         super().check()
         if self.outer == "sparseloco" and not self.chosen_compression.is_sparse:
             raise SettingsError(
                 "--outer sparseloco sends only the largest changes: add --compression topk:0.03"
+            )
+        if self.outer == "whitened" and self.chosen_compression.name.startswith(("1bit", "topk", "lowrank")):
+            raise SettingsError(
+                "--outer whitened has no error feedback, so it needs at least 2 bits for every value: give "
+                "--compression 2bit:hadamard, and raise --local-steps to send less"
             )
         if self.always_compress and not self.is_compressed:
             raise SettingsError("--always-compress has no effect without --compression: remove it")

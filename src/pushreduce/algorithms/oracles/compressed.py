@@ -106,6 +106,15 @@ class CompressedMean:
         self._residuals = errors + ~is_sent * self._residuals
         return mean
 
+    def keep_mixed_blocks(self, values: Vector, sends: Vector, unchanged: Sequence[Sequence[int]]) -> None:
+        """Discards the residuals, except those of changed `values` [n, d] in blocks that hold several parameters."""
+        owners = np.concatenate([np.full(own.stop - own.start, i) for i, (own, _) in self._places.items()])
+        blocks = np.split(owners, range(_BLOCK, len(owners), _BLOCK))
+        is_mixed = np.concatenate([np.full(len(each), each[0] != each[-1]) for each in blocks])
+        self._residuals *= (
+            is_mixed & ("bit" in self._compression) & (values != 0) & self._sent_elements(sends, unchanged)
+        )
+
     def among_senders(
         self, values: Vector, sends: Vector, decay: float, unchanged: Sequence[Sequence[int]] = ()
     ) -> Vector:

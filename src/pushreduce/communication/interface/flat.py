@@ -17,6 +17,8 @@ from torch import nn
 from pushreduce import torch_private
 
 _PIECE_ELEMENTS = 1 << 20
+_STAGED_ELEMENTS = 1 << 22
+_handed_over: list[FlatParameters] = []
 
 
 def in_cpu_pieces(*tensors: torch.Tensor) -> Iterable[Sequence[torch.Tensor]]:
@@ -65,9 +67,28 @@ class FlatParameters:
         if not all(dtype.is_floating_point for dtype in dtypes):
             raise ValueError(f"parameters must be floating point, got {dtypes}: convert the model")
         self.payload_dtype = torch.float64 if torch.float64 in dtypes else torch.float32
-        self._buffers = [_alias([p for p in self.parameters if p.dtype == dtype]) for dtype in dtypes]
+        before = next((each for each in _handed_over if each._holds(self.parameters)), None)
+        self._buffers: list[torch.Tensor] = (
+            before.buffers
+            if before
+            else [_alias([p for p in self.parameters if p.dtype == dtype]) for dtype in dtypes]
+        )
         self.num_elements = sum(buffer.numel() for buffer in self._buffers)
+        self._is_borrowed = False  # Memory from `move_to` may be freed by its owner.
         self._record_addresses()
+
+    @contextmanager
+    def handed_over(self) -> Iterator[None]:
+        """Lets a successor with the same parameters keep these buffers, so that the weights are never held twice."""
+        _handed_over.append(self)
+        try:
+            yield
+        finally:
+            _handed_over.remove(self)
+            self._views = []  # The successor's `reclaim` would take them for a script's backup.
+
+    def _holds(self, parameters: list[nn.Parameter]) -> bool:
+        return not self._is_borrowed and [each.data_ptr() for each in parameters] == self.addresses
 
     def _record_addresses(self) -> None:
         self._views = [p.data for p in self.parameters]
@@ -86,7 +107,7 @@ class FlatParameters:
         if list(map(torch.Tensor.data_ptr, self.parameters)) == self.addresses:
             return False
         has_moved = False
-        for parameter, view in zip(self.parameters, self._views, strict=True):
+        for parameter, view in zip(self.parameters, self._views, strict=False):
             fits = (parameter.shape, parameter.dtype, parameter.device) == (
                 view.shape,
                 view.dtype,
@@ -111,7 +132,7 @@ class FlatParameters:
                 if parameter.dtype == ours.dtype:
                     parameter.data = _view(theirs, offset, parameter)
                     offset += parameter.numel()
-        self._buffers = list(buffers)
+        self._buffers, self._is_borrowed = list(buffers), True
         self._record_addresses()
 
     @contextmanager
@@ -132,10 +153,26 @@ class FlatParameters:
         pinned = self.device.type == "cuda"
         return torch.empty(self.num_elements, dtype=self.payload_dtype, pin_memory=pinned, device="cpu")
 
+    def host_copies(self) -> list[torch.Tensor]:
+        """Returns a copy of each buffer in host memory, because a GPU may have no room for one."""
+        return [each.to("cpu", copy=True) for each in self._buffers]
+
     def fragment_ends(self, num_fragments: int) -> list[int]:
         """Returns the offsets that split the elements into fragments. See the function `fragment_ends`."""
-        in_order = [p for buffer in self._buffers for p in self.parameters if p.dtype == buffer.dtype]
-        return fragment_ends([each.numel() for each in in_order], num_fragments)
+        return fragment_ends([each.numel() for each in self._in_order()], num_fragments)
+
+    def row_ends(self, num_fragments: int) -> list[int]:
+        """Returns the offsets of nearly equal fragments of whole rows. With too few rows, there are fewer fragments."""
+        ends, first = {0, self.num_elements}, 0
+        goals = [self.num_elements * number // num_fragments for number in range(1, num_fragments)]
+        for each in self._in_order():
+            row, end = row_elements(each), first + each.numel()
+            ends.update(first + round((goal - first) / row) * row for goal in goals if first <= goal < end)
+            first = end
+        return sorted(ends)
+
+    def _in_order(self) -> list[nn.Parameter]:
+        return [p for buffer in self._buffers for p in self.parameters if p.dtype == buffer.dtype]
 
     def copy_to(self, payload: torch.Tensor, first: int = 0) -> None:
         """Copies the parameters into `payload`, starting at element `first`, until either of them ends."""
@@ -158,7 +195,7 @@ class FlatParameters:
     def add_(self, payload: torch.Tensor, first: int = 0, *, alpha: float = 1.0) -> None:
         """Adds `alpha * payload` to the parameters, starting at element `first`. It computes in the wider dtype."""
         for buffer, part in self._parts(payload, first):
-            buffer.add_(part, alpha=alpha)
+            buffer.add_(part.to(buffer.device), alpha=alpha)
 
     def add_step_to(self, payload: torch.Tensor, *, divisor: float) -> None:
         """Subtracts from `payload` what `copy_from(payload, divisor=divisor)` wrote, and then adds the parameters.
@@ -222,7 +259,7 @@ class FlatParameters:
         """Returns a short float64 vector on the device whose norm is ||payload - parameters||. It does not wait."""
         # This works in pieces because torch also makes a float64 copy of the values that it sums.
         norms = [
-            torch.linalg.vector_norm(theirs - ours, dtype=torch.float64)
+            torch.linalg.vector_norm(theirs.to(ours.device) - ours, dtype=torch.float64)
             for ours, theirs in self._pieces(payload, first)
         ]
         return torch.stack(norms) if norms else payload.new_zeros(0, dtype=torch.float64)
@@ -240,7 +277,12 @@ class FlatParameters:
             own = slice(max(first - begin, 0), max(min(end - begin, buffer.numel()), 0))
             if own.start < own.stop:
                 pair = buffer[own], payload[begin + own.start - first : begin + own.stop - first]
-                yield from [pair] if buffer.dtype == payload.dtype else in_cpu_pieces(*pair)
+                if (
+                    buffer.device != payload.device
+                ):  # The device may have no room for a copy of the whole part.
+                    yield from zip(*(each.split(_STAGED_ELEMENTS) for each in pair), strict=True)
+                else:
+                    yield from [pair] if buffer.dtype == payload.dtype else in_cpu_pieces(*pair)
             begin += buffer.numel()
 
 
@@ -269,6 +311,13 @@ def _view(buffer: torch.Tensor, offset: int, layout: torch.Tensor) -> torch.Tens
     with torch.cuda.device_of(part):  # DLPack can only export from the current GPU.
         own = torch.from_dlpack(part) if part.numel() > 0 else part.clone()
     return own.as_strided(layout.size(), layout.stride())
+
+
+def row_elements(tensor: torch.Tensor) -> int:
+    """Returns the length of a dense tensor's rows, which are the slices along its outermost dimension in memory."""
+    return max(
+        (stride for size, stride in zip(tensor.size(), tensor.stride(), strict=True) if size > 1), default=1
+    )
 
 
 def fragment_ends(sizes: Sequence[int], num_fragments: int) -> list[int]:

@@ -40,7 +40,9 @@ def carry_over(
     """Gives a new algorithm the state of the one that it replaces. All ranks must call it."""
     # Without these counts, a warm-up would begin again.
     if counts := {key: state[key] for key in ("round", "num_averaged_steps") if key in state}:
-        fresh = copy.deepcopy(algorithm.state_dict())
+        live = algorithm.state_dict()
+        # Loading copies these two onto themselves, and they are large.
+        fresh = {key: each if key.startswith("outer_") else copy.deepcopy(each) for key, each in live.items()}
         _take_rate_ratios(fresh, state)
         algorithm.load_state_dict(fresh | counts)
     _take_residuals(algorithm, state, old)

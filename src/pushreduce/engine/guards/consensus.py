@@ -146,7 +146,7 @@ class _Visit:
         modes, is_touched = modes_of(self._algorithm), _versions(worker) != self._versions
         is_written = is_touched if self._checksum is None else flat.checksum() != self._checksum
         kept = (
-            [(each, each.clone()) for each in flat.buffers]
+            list(zip(flat.buffers, flat.host_copies(), strict=True))
             if is_written and self._checksum is not None
             else []
         )

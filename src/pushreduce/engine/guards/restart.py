@@ -22,6 +22,7 @@ from pushreduce.engine.host_worker import HostWorker
 
 SIZES_KEY = "parameter_sizes"
 """The key under which a rank's own state records `sizes_of` its algorithm."""
+_MESSAGE_ELEMENTS = 1 << 24
 _PLAIN_TYPES = (bool, int, float, str, type(None), torch.Tensor)
 
 
@@ -158,14 +159,17 @@ def _begin_anew(algorithm: Algorithm, reports: Sequence[Report | None]) -> None:
     # The algorithm's own copies of the weights must be equal on all ranks, so they begin at the mean. Each rank's
     # difference from that mean then counts as a local update.
     has_loaded = communicator.rank in loaders
-    own = flat.new_payload()
-    flat.copy_to(own)
-    sent = own if has_loaded else torch.zeros_like(own)
-    mean = communicator.average(sent, f"restart.{algorithm.number}")
-    flat.copy_from(mean, divisor=len(loaders) / len(reports))
+    own = flat.host_copies() if has_loaded else []
+    for first in range(0, flat.num_elements, _MESSAGE_ELEMENTS):
+        size = min(_MESSAGE_ELEMENTS, flat.num_elements - first)
+        part = torch.zeros(size, dtype=flat.payload_dtype, device=flat.device)
+        if has_loaded:
+            flat.copy_to(part, first)
+        communicator.average(part, f"restart.{algorithm.number}.{first}", out=part)
+        flat.copy_from(part, first, divisor=len(loaders) / len(reports))
     algorithm.begin_at(samples)
-    if has_loaded:
-        flat.copy_from(own)
+    for buffer, values in zip(flat.buffers, own, strict=False):
+        buffer.copy_(values)
 
 
 @dataclass(frozen=True)

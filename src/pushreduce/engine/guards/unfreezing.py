@@ -123,6 +123,6 @@ def move_to_consensus(algorithm: Algorithm) -> None:
     if algorithm.replicas_are_identical:
         return
     with algorithm.consensus_after_finish():
-        mean = [each.clone() for each in algorithm.parameters.buffers]
+        mean = algorithm.parameters.host_copies()
     for buffer, values in zip(algorithm.parameters.buffers, mean, strict=True):
         buffer.copy_(values)

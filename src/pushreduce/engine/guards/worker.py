@@ -262,8 +262,9 @@ class GuardedWorker(Worker):
         elif self.loaded is not None:  # The run that saved it went through the next drain with it.
             self.coordinator.meet(RESTART, drains=[self.algorithm.number])
         self.known.agree_on(wanted, self.coordinator)
-        own_weights = [(each, each.clone()) for each in wanted if waiting is not None]
+        own_weights = [(each, each.to("cpu", copy=True)) for each in wanted if waiting is not None]
         state, common, places = previous.state_dict(), previous.common_state(), places_in(previous)
+        state.pop("outer_weights", None)  # They begin anew, and need not outlive their algorithm.
         master_weights, has_grown = self.updates.master_weights, not set(wanted) <= set(self.parameters)
         move_to_consensus(previous)
         self.rebuild(wanted)
@@ -432,7 +433,7 @@ class GuardedWorker(Worker):
                 and replaced is not None
                 and not replaced.are_changed()
             )
-            self._written = [] if is_stuck else [buffer.clone() for buffer in flat.buffers]
+            self._written = [] if is_stuck else flat.host_copies()
             if replaced is not None and not self._report.is_deliberate:
                 replaced.note_write()  # a write that comes in every step must not cause a drain in every step
         self.held.before_drain()

@@ -8,6 +8,8 @@ import torch
 
 from pushreduce.communication.interface.flat import FlatParameters
 
+_PIECE_ELEMENTS = 1 << 22
+
 
 def sharing_memory(
     model_state: dict[str, Any], parameters: FlatParameters, algorithm_state: dict[str, Any]
@@ -34,5 +36,9 @@ def sharing_memory(
 
 
 def _are_equal(vector: torch.Tensor, buffer: torch.Tensor) -> bool:
-    is_alike = (vector.shape, vector.dtype, vector.device) == (buffer.shape, buffer.dtype, buffer.device)
-    return is_alike and vector.is_contiguous() and torch.equal(vector, buffer)
+    if (vector.shape, vector.dtype) != (buffer.shape, buffer.dtype) or not vector.is_contiguous():
+        return False
+    pieces = zip(vector.split(_PIECE_ELEMENTS), buffer.split(_PIECE_ELEMENTS), strict=True)
+    return all(
+        torch.equal(own.to(weights.device), weights) for own, weights in pieces
+    )  # It may be offloaded.

@@ -78,9 +78,7 @@ def test_auto_warns_if_one_host_alone_is_predicted_to_be_faster(step_seconds, av
         model = torch.nn.Linear(4, 4)
         passes = iter([lambda: communicator.clock.sleep(step_seconds[communicator.rank])] * 3)
         optimizer = torch.optim.RMSprop(model.parameters())
-        return choose_by_trial(
-            communicator, model, optimizer, passes, passes_per_step=1, is_full_fine_tuning=False
-        ).warning
+        return choose_by_trial(communicator, model, optimizer, passes, passes_per_step=1).warning
 
     cluster = SimulatedCluster(2, ranks_per_host=1, average_seconds=lambda *_: average_seconds)
     (found,) = set(cluster.run(body))

@@ -50,6 +50,20 @@ class Work:
     """The steps of that iteration for every parameter. Shapes are unknown, so each is taken to be four times as long as
     it is wide, as in a Transformer, and no wider than a parameter of the median size among the large ones.
     """
+    flops_per_element: float = 0.0
+    """Further arithmetic in large matrix products, for each weight."""
+
+    def own_seconds(self, model: ClusterModel, parameter_bytes: Sequence[int]) -> float:
+        """Returns the time of the arithmetic for one exchange, without encoding and decoding."""
+        machine, num_bytes = model.machine, sum(parameter_bytes)
+        num_products = sum(max(1.0, rank / PRODUCT_RANK) for rank in self.product_ranks)
+        return (
+            num_bytes * self.passes * machine.memory_seconds_per_byte
+            + num_bytes * num_products * machine.product_seconds_per_byte
+            + len(parameter_bytes) * self.operations_per_parameter * machine.operation_seconds
+            + num_bytes / 4 * self.flops_per_element * machine.flop_seconds
+            + self.newton_schulz_seconds(model, parameter_bytes)
+        )
 
     def charge(
         self,
@@ -61,13 +75,7 @@ class Work:
     ) -> Charge:
         """Returns the time that this work adds to a step whose computation takes `step_seconds`."""
         machine, num_bytes = model.machine, sum(parameter_bytes)
-        num_products = sum(max(1.0, rank / PRODUCT_RANK) for rank in self.product_ranks)
-        own_seconds = (
-            num_bytes * self.passes * machine.memory_seconds_per_byte
-            + num_bytes * num_products * machine.product_seconds_per_byte
-            + len(parameter_bytes) * self.operations_per_parameter * machine.operation_seconds
-            + self.newton_schulz_seconds(model, parameter_bytes)
-        )
+        own_seconds = self.own_seconds(model, parameter_bytes)
         if self.num_peers:  # The sender rounds such a message itself, which `passes` includes.
             sent_bytes = min(self.num_peers, num_workers - 1) * encoding.share * num_bytes
             transfer_seconds, coding_seconds = model.put_seconds(round(sent_bytes)), 0.0

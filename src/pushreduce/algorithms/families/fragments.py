@@ -1,0 +1,103 @@
+"""The parts in which a weight-averaging algorithm sends the weights, and the memory of their messages."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+import torch
+
+from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage
+from pushreduce.communication.interface.flat import FlatParameters, row_elements
+from pushreduce.compression.differences import CompressedWeights
+
+
+class Fragment:
+    """A part of the weights that has its own all-reduce. It covers `num_elements` elements, starting at `first`."""
+
+    def __init__(self, first: int, message: torch.Tensor, result: torch.Tensor) -> None:
+        self.first, self.num_elements = first, message.numel() - ControlCounters.LENGTH
+        self.compressed: CompressedWeights | None = None
+        """Sends the fragment if it is compressed."""
+        self.sent_at_step = 0
+        self.use_memory(message, result)
+
+    def use_memory(self, message: torch.Tensor, result: torch.Tensor) -> None:
+        self.message, self.result = message, result
+        """The message and its mean, which may share memory. Each holds the weights followed by the control counters."""
+        self.counted = CountedMessage(message, ControlCounters.LENGTH, result)
+        """The part of the message that is sent, and the place of its counters."""
+
+    @property
+    def sent(self) -> torch.Tensor:
+        """The weights that were sent [num_elements]. If they share memory with the mean, the mean overwrites them."""
+        return self.message[: self.num_elements]
+
+    @property
+    def mean(self) -> torch.Tensor:
+        """The mean of all workers' weights [num_elements]."""
+        return self.result[: self.num_elements]
+
+
+class MessageMemory:
+    """Slots for the messages in flight, which the rounds use in turn.
+
+    Args:
+        ends: the offsets of the fragments, from 0 to the number of elements.
+        num_copies: 1 for a message that its mean overwrites, and 2 if the mean has its own memory.
+        has_workspace: whether a slot also holds the values that a compressor without a residual encodes.
+        is_offloaded: whether the slots are in host memory even if the parameters are not.
+    """
+
+    def __init__(
+        self,
+        parameters: FlatParameters,
+        ends: Sequence[int],
+        max_in_flight: int,
+        num_copies: int,
+        *,
+        has_workspace: bool,
+        is_offloaded: bool,
+    ) -> None:
+        self._lengths = [end - first + ControlCounters.LENGTH for first, end in pairwise(ends)]
+        self.is_shared = max_in_flight * max(self._lengths) < sum(self._lengths)
+        """Whether fragments share slots. Otherwise each has its own."""
+        sizes = [max(self._lengths)] * max_in_flight if self.is_shared else self._lengths
+        device = torch.device("cpu") if is_offloaded else parameters.device
+
+        def allocate(*, is_copied: bool) -> Sequence[torch.Tensor]:
+            pinned = is_copied and is_offloaded and parameters.device.type == "cuda"
+            return torch.empty(
+                sum(sizes), dtype=parameters.payload_dtype, device=device, pin_memory=pinned
+            ).split(sizes)
+
+        self._copies = [allocate(is_copied=True) for _ in range(num_copies)]
+        self._workspaces = allocate(is_copied=False) if has_workspace else None
+
+    def of_round(self, number: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """Returns the memory for a round's message and its mean."""
+        views = [self._slot(each, number) for each in self._copies]
+        return views[0], views[-1]
+
+    def workspace_of(self, number: int) -> torch.Tensor | None:
+        return self._slot(self._workspaces, number)[: -ControlCounters.LENGTH] if self._workspaces else None
+
+    def _slot(self, slots: Sequence[torch.Tensor], number: int) -> torch.Tensor:
+        return slots[number % len(slots)][: self._lengths[number % len(self._lengths)]]
+
+
+def layout_of(parameters: FlatParameters, fragment: Fragment, *, by_rows: bool) -> dict[int, torch.Tensor]:
+    """Returns views of a fragment's mean like the parameters in it, by index.
+
+    A part of a parameter is a matrix if the fragments are split `by_rows`, and otherwise a vector.
+    """
+    dtypes = [buffer.dtype for buffer in parameters.buffers]
+    layout, begin = {}, -fragment.first
+    for index, each in sorted(enumerate(parameters.parameters), key=lambda item: dtypes.index(item[1].dtype)):
+        part = fragment.mean[max(begin, 0) : max(begin + each.numel(), 0)]
+        if len(part) == each.numel() > 0:
+            layout[index] = part.as_strided(each.size(), each.stride())
+        elif len(part) > 0:
+            layout[index] = part.view(-1, row_elements(each)) if by_rows else part
+        begin += each.numel()
+    return layout
