@@ -20,16 +20,18 @@ _TITLES = {ALONE: "One machine", DDP: "DDP"} | {name: rule.title for name, rule 
 GROUPS: dict[str, Callable[[Task], bool]] = {
     "Tasks used for tuning": lambda task: task.is_for_tuning,
     "Other tasks": lambda task: not task.is_for_tuning and not task.variant_of,
+    "All tasks": lambda task: not task.variant_of,
     "Variants": lambda task: bool(task.variant_of),
-    "All": lambda task: True,
+    "Tasks and variants": lambda task: True,
 }
 
 
 @dataclass(frozen=True)
 class Outcome:
     rows: list[Row]
-    speed_up: float
-    over_ddp: float
+    speed_up: float | None = None
+    """It is None until one machine has made the runs that it needs."""
+    over_ddp: float | None = None
     """The speed-up over that of DDP with the same seeds."""
 
 
@@ -44,6 +46,7 @@ def read_outcomes() -> Outcomes:
             comparison = Comparison(task, SEEDS[:count], results.__getitem__)
             try:
                 rows = comparison.rows_alone(1) if rule == ALONE else comparison.rows(rule)
+                outcomes.setdefault((task, rule), Outcome(rows))
                 speed_up = 1.0 if rule == ALONE else comparison.speed_up(mean_of(rows, "loss"))
                 of_ddp = comparison.speed_up(mean_of(comparison.rows(DDP), "loss"))
             except KeyError:  # A run has not been made.
@@ -52,8 +55,12 @@ def read_outcomes() -> Outcomes:
     return outcomes
 
 
-def ratios_of(outcomes: Outcomes, rule: str, group: str = "All") -> list[float]:
-    return [o.over_ddp for (task, its), o in outcomes.items() if its == rule and GROUPS[group](TASKS[task])]
+def ratios_of(outcomes: Outcomes, rule: str, group: str = "Tasks and variants") -> list[float]:
+    return [
+        o.over_ddp
+        for (task, its), o in outcomes.items()
+        if its == rule and o.over_ddp and GROUPS[group](TASKS[task])
+    ]
 
 
 def write_report() -> None:
@@ -74,6 +81,8 @@ def _summary(ratios: Sequence[float]) -> str:
 
 
 def _speed_up(task: Task, outcome: Outcome) -> str:
+    if outcome.speed_up is None:
+        return "not measured"
     bound = {MIN_SPEED_UP: "≤ ", 2 * task.num_workers: "≥ "}.get(outcome.speed_up, "")
     facts = [f"n = {len(outcome.rows)}"]
     if outcome.rows[0]["bits"]:
@@ -102,6 +111,7 @@ def _table(outcomes: Outcomes, rules: list[str], cell: Callable[[Task, Outcome],
 
 
 def _draw(outcomes: Outcomes, png: Path) -> None:
+    outcomes = {key: each for key, each in outcomes.items() if each.speed_up}
     tasks = [name for name in TASKS if (name, DDP) in outcomes]
     with matplotlib.rc_context(STYLE):
         figure = Figure(figsize=(8, 1.2 + 0.27 * len(tasks)))

@@ -11,10 +11,11 @@ from resumed_runs import ISOLOCO, LASGD, PIPESGD, Run, adam, every_candidate
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, CANDIDATES, Candidate
+from pushreduce.algorithms.auto.choice import Choice
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.automatic_choice import AutomaticChoice, Chosen
+from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.resuming import distributed_checkpoint, plain_optimizer
 
@@ -107,9 +108,9 @@ def test_each_ranks_own_state_resumes_exactly(candidate, tmp_path):
 
 @pytest.mark.parametrize(("chosen", "later"), [(ISOLOCO, ALL_REDUCE), (ALL_REDUCE, PIPESGD)])
 def test_auto_returns_to_its_choice(chosen, later, tmp_path, monkeypatch):
-    monkeypatch.setattr(AutomaticChoice, "_choose", lambda _: Chosen(chosen.algorithm, chosen.settings, ""))
+    monkeypatch.setattr(AutomaticChoice, "_choose", lambda _: Choice(chosen, ""))
     saved = write(AUTO, tmp_path, {})
-    monkeypatch.setattr(AutomaticChoice, "_choose", lambda _: Chosen(later.algorithm, later.settings, ""))
+    monkeypatch.setattr(AutomaticChoice, "_choose", lambda _: Choice(later, ""))
 
     def body(communicator):
         expected = Run(communicator, chosen).wrap().load(saved).train().end()

@@ -281,11 +281,11 @@ def auto_resumes_with_its_choice_on_a_faster_link(side):
     with link_for_auto(is_slow=True):
         trainer = make_trainer(side, settings={"algorithm": "auto"}, max_epochs=2, gradient_clip_val=1.0)
         trainer.fit(module := Classifier(), *loaders())
-    assert trainer.optimizers[0].name == "pipesgd"
+    assert trainer.optimizers[0].name == "localsgd"
     assert_same_on_all_ranks(module)
     path = trainer.checkpoint_callback.best_model_path
     torch.testing.assert_close(torch.load(path, weights_only=False)["state_dict"], weights(module))
-    for start, expected in ((path, "pipesgd"), (None, "allreduce")):
+    for start, expected in ((path, "localsgd"), (None, "allreduce")):
         with link_for_auto(is_slow=False):
             trainer = make_trainer(side, settings={"algorithm": "auto"}, enable_checkpointing=False)
             trainer.fit(module := Classifier(), *loaders(), ckpt_path=start)

@@ -131,7 +131,7 @@ def test_the_choice_really_hides_the_communication(bits, latency_seconds):
 @pytest.mark.parametrize(("num_hosts", "latency_seconds"), [(2, 1e-4), slow(2, 0.025), slow(6, 1e-4)])
 def test_the_plan_recommends_what_auto_chooses_on_the_same_cluster(num_hosts, latency_seconds):
     hosts, chosen = {"num_hosts": num_hosts, "latency_seconds": latency_seconds}, set()
-    for bits in (1000, 120, 90, 10, 2.5, 1.5, 0.5, 0.03):
+    for bits in (1000, 120, 90, 10, 2.5, 1.5, 0.45, 0.03):
         planned = choice_of_auto(cluster_model(bits, **hosts), [4 * WIDTH**2] * NUM_LAYERS, num_hosts)
         assert planned is choice_of(OPTIMIZERS["adam"], bits, **hosts).candidate, bits
         chosen.add(planned)

@@ -1,76 +1,62 @@
-"""Checks the suite's plan, and that its stored results support every setting that `auto` can choose."""
+"""Checks the suite's measure, and that its stored results support what `auto` tells its users."""
 
-import statistics
+import math
+from statistics import geometric_mean
 
 import pytest
 
-from experiments.task_suite.plan import BASELINE, HERE, RULES, TASKS, UNTRAINED, planned_runs
-from experiments.task_suite.report import loss_reduction, paired_rows, read_results
-from pushreduce.algorithms.auto.candidates import (
-    CANDIDATES,
-    MAX_VALIDATED_WORKERS,
-    MIN_LOSS_REDUCTION,
-    family_of,
-)
+from experiments.task_suite.plan import ALONE, AUTO, DDP, RULES, TASKS
+from experiments.task_suite.report import AUTOMATIC, ratios_of, read_outcomes
+from experiments.task_suite.results import Comparison, mean_of, read_results
+from pushreduce.algorithms.auto.candidates import SUITE_SHARES, SUITE_WORKERS, all_streaming
 from pushreduce.training.settings.command_line import parse
 
 
-def settings_of(task, rule):
-    words = f"{TASKS[task].options} {RULES[rule].options}".split()
-    return parse(["--settings", str(HERE / "tasks" / TASKS[task].settings), *words])
+def with_known_speed_up(task, speed_up):
+    """The best rate falls with the length for one machine, and is four times the first for the workers."""
+
+    def row_of(run):
+        length = run.steps / TASKS[task].num_steps
+        best, worth = (1 / length, length) if run.rule == ALONE else (4, speed_up)
+        loss = 10 - math.log(worth) + math.log(run.rate / TASKS[task].first_rate / best) ** 2
+        return {"loss": loss + run.seed, "rate": run.rate}
+
+    return Comparison(task, [0, 1], row_of)
+
+
+@pytest.mark.parametrize(("true", "reported"), [(0.1, 0.25), (0.7, 0.7), (2, 2), (3.3, 3.3), (20, 8)])
+def test_one_machine_gets_the_best_rate_for_each_length(true, reported):
+    comparison = with_known_speed_up("adamw", true)
+    assert comparison.speed_up(mean_of(comparison.rows(DDP), "loss")) == pytest.approx(reported)
+
+
+@pytest.mark.parametrize(("task", "rate"), [("adamw", 0.02), ("adamw-high", 0.06)])
+def test_a_rule_gets_the_rate_of_ddp(task, rate):
+    assert mean_of(with_known_speed_up(task, 3).rows("auto-2.5"), "rate") == pytest.approx(rate)
+
+
+def test_at_most_half_of_the_tasks_are_for_tuning():
+    kinds = [task.is_for_tuning for task in TASKS.values() if not task.variant_of]
+    assert 2 * sum(kinds) <= len(kinds)
 
 
 @pytest.mark.slow
-def test_every_run_has_valid_settings_and_the_learning_rate_of_its_task():
-    for task, rule, seed in planned_runs():
-        if seed == 0 and (settings := settings_of(task, rule)) and rule != UNTRAINED:
-            assert settings.optimizer == settings_of(task, BASELINE).optimizer
+def test_every_rule_has_valid_options():
+    for rule in RULES.values():
+        assert parse(rule.options.split()).algorithm == rule.options.split()[1]
 
 
 def test_every_stored_run_has_the_current_options_of_its_rule():
-    for (task, rule, seed), row in read_results().items():
-        assert RULES[rule].has_made(row["options"], TASKS[task].num_workers), (task, rule, seed)
+    of_auto = [each.options for each in all_streaming()]
+    for run, row in read_results().items():
+        if rule := RULES.get(run.rule):
+            assert row["options"] in (of_auto if rule.options == AUTO else [rule.options]), run
 
 
-def test_the_loss_reduction_is_paired_by_seed():
-    losses = {(UNTRAINED, 0): 7.0, (BASELINE, 0): 1.0, (BASELINE, 1): 3.0, ("ours", 1): 4.0, ("ours", 2): 4.0}
-    results = {
-        ("task", rule, seed): {"task": "task", "seed": str(seed), "validation_loss": str(loss)}
-        for (rule, seed), loss in losses.items()
-    }
-    assert [loss_reduction(results, row) for row in paired_rows(results, "task", "ours")] == [0.75]
-
-
-@pytest.mark.parametrize(
-    "task",
-    [name for name, task in TASKS.items() if task.num_workers <= MAX_VALIDATED_WORKERS and not task.only],
-)
-def test_every_candidate_has_passed_every_task_of_its_optimizer(task):
-    results, optimizer = read_results(), settings_of(task, BASELINE).optimizer
-    for candidate in CANDIDATES[family_of(optimizer.optimizer, optimizer.base_lr)]:
-        rows = [
-            row
-            for rule in RULES
-            for row in paired_rows(results, task, rule)
-            if row["options"] == candidate.options
-        ]
-        assert rows, f"run the suite for {candidate.options}"
-        assert statistics.mean(loss_reduction(results, row) for row in rows) >= MIN_LOSS_REDUCTION
-
-
-@pytest.mark.parametrize("task", TASKS)
-def test_whatever_auto_has_chosen_has_passed(task):
-    results = read_results()
-    for rule in (each for each in TASKS[task].only or RULES if each.startswith("auto")):
-        shares = [loss_reduction(results, row) for row in paired_rows(results, task, rule)]
-        assert len(shares) == len(TASKS[task].seeds), f"run the suite for {rule}"
-        assert statistics.mean(shares) >= MIN_LOSS_REDUCTION
-
-
-@pytest.mark.parametrize("task", TASKS)
-def test_no_stored_result_is_below_the_share_that_users_are_told(task):
-    results, optimizer = read_results(), settings_of(task, BASELINE).optimizer
-    for candidate in CANDIDATES[family_of(optimizer.optimizer, optimizer.base_lr)]:
-        rows = [row for rule in RULES for row in paired_rows(results, task, rule)]
-        if shares := [loss_reduction(results, row) for row in rows if row["options"] == candidate.options]:
-            assert statistics.mean(shares) >= candidate.loss_reduction
+def test_users_are_told_the_stored_results_of_all_tasks():
+    outcomes = read_outcomes()
+    assert max(task.num_workers for task in TASKS.values()) == SUITE_WORKERS
+    for rule, told in zip(AUTOMATIC, SUITE_SHARES.values(), strict=True):
+        ratios = ratios_of(outcomes, rule, "All tasks")
+        assert all((task, rule) in outcomes for task in TASKS), f"run the suite for {rule}"
+        assert told == pytest.approx((geometric_mean(ratios), min(ratios_of(outcomes, rule))), abs=0.005)

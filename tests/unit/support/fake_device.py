@@ -183,7 +183,10 @@ def _patch_tensors(patch, mode: _FakeGpus) -> None:
         options = {"dtype": dtype or tensor.dtype, "memory_format": memory_format or torch.preserve_format}
         if stays or (not _is_cuda(target) and _is_called_by_torch()):
             return base.to(tensor, copy=copy, **options)
-        moved = _tagged(empty_like(tensor, **options), Memory(is_pinned=True) if non_blocking else None)
+        layout = empty_like(
+            tensor, device="meta", **options
+        )  # The target must not count as the GPU's memory.
+        moved = _tagged(empty_like(layout, device="cpu"), Memory(is_pinned=True) if non_blocking else None)
         return (mode.allocate(moved) if _is_cuda(target) else moved).copy_(tensor, non_blocking)
 
     def read(tensor) -> None:

@@ -76,5 +76,16 @@ def family_of(optimizer: str, learning_rate: float, is_full_fine_tuning: bool = 
     return "slow adam" if family == "adam" and is_slow else family
 
 
-def report_plan(report: Callable[..., None], *arguments: Any, family: str, **keywords: Any) -> None:
-    report(*arguments, **keywords)
+def report_plan(
+    report: Callable[..., None],
+    model: Any,
+    parameter_bytes: Any,
+    counts: Any,
+    accuracies: Any,
+    *,
+    seed: int,
+    output: Any,
+    compressions: Any = (),
+    family: str = "sgd",
+) -> None:
+    report(model, parameter_bytes, counts, accuracies, seed=seed, output=output, compressions=compressions)

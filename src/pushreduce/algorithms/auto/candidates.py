@@ -23,7 +23,7 @@ _OUTER_STEPS = {4: (0.8, 0.5), 2: (0.9, 0.6)}
 SUITE_WORKERS = 8
 """The largest number of workers in the suite."""
 SUITE_SHARES = {4: (1.0, 1.0), 10: (1.0, 1.0)}
-"""For two periods, the geometric mean and the minimum over the suite of our speed-up in steps over that of DDP."""
+"""Our speed-up in steps over DDP's, by period: its geometric mean on the tasks, and its minimum with the variants."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -110,8 +110,8 @@ def evidence_for(candidate: Candidate, num_workers: int) -> str:
     period = next((each for each in SUITE_SHARES if each >= candidate.period), max(SUITE_SHARES))
     mean, worst = SUITE_SHARES[period]
     clause = (
-        f"with {period} local steps, our tasks got {mean:.2f} times DDP's speed-up in steps over one machine, and "
-        f"{worst:.2f} times at worst"
+        f"with about {period} local steps, our tasks averaged {mean:.2f} times DDP's speed-up in steps over one "
+        f"machine, and the worst case got {worst:.2f}"
     )
     if num_workers > SUITE_WORKERS:
         return f"{clause}, but they had at most {SUITE_WORKERS} workers, so check your loss"

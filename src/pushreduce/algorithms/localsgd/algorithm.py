@@ -245,7 +245,7 @@ class LocalSGD(WeightAveraging):
             self._mean_rates = self._group_rates[fragment].receive() or self._mean_rates
         if self._have_moved(fragment):  # Otherwise momentum alone would move the mean at every finish().
             if self._keeps_sent:
-                distances = torch.stack([torch.dist(*each) for each in in_cpu_pieces(mean, fragment.sent)])
+                distances = torch.stack([torch.dist(z, s) for z, s in in_cpu_pieces(mean, fragment.sent)])
             else:
                 distances = self.parameters.partial_distances(mean, first)
             self._late_reads.add(distances, self._report_drift)

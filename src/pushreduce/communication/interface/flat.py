@@ -85,7 +85,9 @@ class FlatParameters:
             yield
         finally:
             _handed_over.remove(self)
-            self._views = []  # The successor's `reclaim` would take them for a script's backup.
+            self._views: list[
+                torch.Tensor
+            ] = []  # The successor's `reclaim` would take them for a script's backup.
 
     def _holds(self, parameters: list[nn.Parameter]) -> bool:
         return not self._is_borrowed and [each.data_ptr() for each in parameters] == self.addresses

@@ -235,8 +235,8 @@ def test_only_frozen_weights_may_be_bfloat16(folder, tmp_path):
         initial_model(full, workload_for(full), cpu)
 
 
-@pytest.mark.parametrize(("recipe", "outer"), [("fine-tune", "nesterov"), ("lora", "isoloco")])
-def test_auto_gives_full_fine_tuning_diloco_even_at_a_high_rate(folder, tmp_path, recipe, outer):
+@pytest.mark.parametrize("recipe", ["fine-tune", "lora"])
+def test_auto_gives_both_recipes_the_same_rule(folder, tmp_path, recipe):
     options = "--algorithm auto --base-lr 0.01 --emulated-step-seconds 1".split()
     settings = settings_for(folder, save_chats(tmp_path / "a.jsonl"), *options, recipe=recipe)
 
@@ -245,7 +245,7 @@ def test_auto_gives_full_fine_tuning_diloco_even_at_a_high_rate(folder, tmp_path
         return choose_algorithm(settings, communicator, workload, workload.build_model()).candidate
 
     chosen, _ = simulated_cluster(ClusterModel(2, 1e4, latency_seconds=1e-3, step_seconds=1.0)).run(body)
-    assert chosen.settings["outer"] == outer
+    assert chosen.settings["outer"] == "whitened"
 
 
 def test_hosts_with_different_weights_are_refused(folder, tmp_path):
