@@ -65,7 +65,7 @@ def ratios_of(outcomes: Outcomes, rule: str, group: str = "Tasks and variants") 
 
 def write_report() -> None:
     outcomes = read_outcomes()
-    peers = [name for name in RULES if name not in AUTOMATIC]
+    peers = [name for name in RULES if name not in AUTOMATIC and any(rule == name for _, rule in outcomes)]
     summary = [
         [group, *(_summary(ratios_of(outcomes, rule, group)) for rule in AUTOMATIC)] for group in GROUPS
     ]
@@ -86,7 +86,7 @@ def _speed_up(task: Task, outcome: Outcome) -> str:
     bound = {MIN_SPEED_UP: "≤ ", 2 * task.num_workers: "≥ "}.get(outcome.speed_up, "")
     facts = [f"n = {len(outcome.rows)}"]
     if outcome.rows[0]["bits"]:
-        facts.append(f"{mean_of(outcome.rows, 'bits'):.2g} bits")
+        facts.append(f"{mean_of(outcome.rows, 'bits'):#.2g} bits")
         if percent := round(100 * mean_of(outcome.rows, "blocked_share")):
             facts.append(f"waits {percent} %")
     return f"**{bound}{outcome.speed_up:.2f}** ({', '.join(facts)})"

@@ -22,7 +22,7 @@ _OUTER_STEPS = {4: (0.8, 0.5), 2: (0.9, 0.6)}
 """The outer learning rate and momentum for each number of bits. Rounding to 2 bits shortens an update."""
 SUITE_WORKERS = 8
 """The largest number of workers in the suite."""
-SUITE_SHARES = {4: (1.0, 1.0), 10: (1.0, 1.0)}
+SUITE_SHARES = {4: (1.28, 0.57), 9: (0.98, 0.32)}
 """Our speed-up in steps over DDP's, by period: its geometric mean on the tasks, and its minimum with the variants."""
 
 
@@ -110,7 +110,7 @@ def evidence_for(candidate: Candidate, num_workers: int) -> str:
     period = next((each for each in SUITE_SHARES if each >= candidate.period), max(SUITE_SHARES))
     mean, worst = SUITE_SHARES[period]
     clause = (
-        f"with about {period} local steps, our tasks averaged {mean:.2f} times DDP's speed-up in steps over one "
+        f"with {period} local steps, our tasks averaged {mean:.2f} times DDP's speed-up in steps over one "
         f"machine, and the worst case got {worst:.2f}"
     )
     if num_workers > SUITE_WORKERS:
