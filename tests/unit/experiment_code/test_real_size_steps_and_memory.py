@@ -38,7 +38,8 @@ def test_a_rerun_replaces_only_its_own_rows(tmp_path):
 @pytest.mark.parametrize("system", sorted({*steps.SYSTEMS, *memory.SYSTEMS} - PEERS.keys()))
 def test_every_default_system_has_valid_settings(system):
     assert settings_of(*algorithm_of(system)) is not None
-    assert period_of(system) == {"diloco": period_of("torchft"), "localsgd": 8, "easgd": 4}.get(system, 1)
+    periods = {"diloco": period_of("torchft"), "localsgd": 8, "easgd": 4, "whitened-4": 4, "whitened-10": 10}
+    assert period_of(system) == periods.get(system, 1)
 
 
 def test_the_models_have_their_nominal_sizes():

@@ -253,13 +253,14 @@ OTHER_VALUES = {
     "momentum_correction": 0.5,
     "outer": "slowmo",
     "always_compress": True,
+    "offload": True,
     "outer_lr": 0.5,
     "outer_momentum": 0.9,
     "muon_momentum": 0.9,
     "lora_rank": 8,
     "text_column": "body",
 }
-NEEDED = {"biased": {"tau": 1}, "always_compress": {"compression": "topk:0.1"}}
+NEEDED = {"biased": {"tau": 1}, "always_compress": {"compression": "4bit"}}
 """The further settings that a setting needs in order to have an effect, beyond those of the rules."""
 
 
@@ -273,11 +274,11 @@ def test_a_setting_that_would_be_ignored_is_refused(
     subject = option(name) if is_documented else f"the setting {name}"
     conditions = {each: values[0] for setting, each, values in USES if setting == name and each != condition}
     for value in get_args(HINTS[condition]):
-        if value == "sparseloco":
-            conditions["compression"] = "topk:0.03"
+        if value in ("sparseloco", "whitened"):
+            conditions["compression"] = "topk:0.03" if value == "sparseloco" else "4bit"
         if value in allowed:
             check(with_values(**{**conditions, condition: value}))
-            check(with_values(**{**conditions, **NEEDED.get(name, {}), condition: value, name: other}))
+            check(with_values(**{**NEEDED.get(name, {}), **conditions, condition: value, name: other}))
         else:
             independent = {
                 each: needed for each, needed in conditions.items() if (each, condition) not in PAIRS

@@ -71,7 +71,11 @@ def test_the_job_is_compared_with_its_fastest_host(tmp_path, caplog, slowness, e
 
 @pytest.mark.parametrize(
     ("step_seconds", "average_seconds", "warning"),
-    [((1, 1), 0.0, ""), ((4, 1), 0.0, "only 50 % .* slowest host"), ((1, 1), 3.2, "only .. % .* accumulate")],
+    [
+        ((1, 1), 0.0, ""),
+        ((4, 1), 0.0, "only 50 % .* slowest host"),
+        ((1, 1), 32.0, "only .. % .* accumulate"),
+    ],
 )
 def test_auto_warns_if_one_host_alone_is_predicted_to_be_faster(step_seconds, average_seconds, warning):
     def body(communicator):
