@@ -104,9 +104,9 @@ def test_the_reason_gives_the_measured_speed_up_and_its_limit(num_hosts, is_vali
 
 @pytest.mark.parametrize(
     ("latency_seconds", "arithmetic_seconds", "expected"),
-    [(0.0, 0.0, (4, 1)), (1.5, 0.0, (6, 2)), (2.5, 0.0, (9, 3)), (0.0, 1.1, (10, 1))],
+    [(0.0, 0.0, (4, 1)), (1.5, 0.0, (6, 2)), (2.5, 0.0, (9, 3)), (0.0, 1.1, (4, 1))],
 )
-def test_latency_raises_the_staleness_and_arithmetic_the_period(
+def test_latency_raises_the_staleness_but_arithmetic_not_the_period(
     latency_seconds, arithmetic_seconds, expected
 ):
     link = Link(latency_seconds, {"none": 8.0, "4bit:hadamard": 1.0, "2bit:hadamard": 0.5})

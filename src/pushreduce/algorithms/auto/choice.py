@@ -77,8 +77,13 @@ def decide(
         decisions.append(
             Decision(each, _share(blocked, step_seconds), blocked + arithmetic_seconds / each.period)
         )
+    # Only the link may lengthen the period. Doing so to save arithmetic costs a short run more than it saves.
+    by_link = sorted(
+        decisions[1:],
+        key=lambda each: relative_steps(each.candidate, num_workers) / max(1 - each.blocked_share, 1e-12),
+    )
     return min(
-        decisions,
+        [decisions[0], *by_link[:1]],
         key=lambda each: (step_seconds + each.lost_seconds) * relative_steps(each.candidate, num_workers),
     )
 
