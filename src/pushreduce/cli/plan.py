@@ -74,7 +74,7 @@ class _Options(Section):
     optimizer: Literal["sgd", "adam", "adamw", "muon"] = "sgd"
     """It has no effect, because the recommendation is the same for all optimizers."""
     learning_rate: float = 1e-3
-    """It has no effect, because the recommendation is the same for all learning rates."""
+    """It has no effect. The plan leaves out auto's exception for Adam at low rates."""
     shards: Literal["iid", "dirichlet"] = "iid"
     """Whether the workers' data are IID, or non-IID with few classes each."""
     tolerance: float = field(default=TOLERANCE, metadata={"metavar": "POINTS"})

@@ -47,7 +47,7 @@ def choose_by_trial(
     """Measures the link and the step time, and returns the same choice on all ranks. It is collective.
 
     Args:
-        optimizer: An optimizer, which cannot be used afterwards.
+        optimizer: An optimizer at its peak learning rate, which cannot be used afterwards.
         passes: Yields functions that each run one forward and backward pass on a batch that is already loaded.
     """
     chooser, device = Chooser(communicator, model, optimizer), next(model.parameters()).device

@@ -41,7 +41,7 @@ from pushreduce.training.model import (
 )
 from pushreduce.training.reporting.append_only_file import disk_failure_handler
 from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.schedule import build_optimizer
+from pushreduce.training.schedule import LearningRate, build_optimizer
 from pushreduce.training.settings.command_line import with_algorithm
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.batches import Batch
@@ -253,6 +253,15 @@ def choose_algorithm(
         AgreedError: on all ranks, if the optimizer does not fit the model or a batch cannot be read.
     """
     optimizer = build_on_all(communicator, lambda: build_optimizer(settings.optimizer, model))
+    batch_size = workload.batch_size_per_rank * settings.optimizer.accumulation_steps * communicator.size
+    schedule = LearningRate(
+        settings.optimizer,
+        global_batch_size=batch_size,
+        num_train_samples=workload.num_train_samples,
+        epochs=settings.training.epochs,
+    )
+    for group in optimizer.param_groups:
+        group["lr"] = schedule.peak
     return choose_by_trial(
         communicator,
         model,

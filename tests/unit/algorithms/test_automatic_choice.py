@@ -138,6 +138,12 @@ def test_the_plan_recommends_what_auto_chooses_on_the_same_cluster(num_hosts, la
     assert len(chosen) == 4
 
 
+@pytest.mark.parametrize(("bits", "index"), [(2.5, 0), (0.25, 1)])
+def test_adam_at_a_low_rate_keeps_the_released_diloco(bits, index):
+    choice = choice_of(lambda model: torch.optim.AdamW(model.parameters(), 5e-5), bits)
+    assert choice.candidate.options == CANDIDATES["slow adam"][index].options
+
+
 def test_a_convolutional_network_gets_the_same_rule():
     def convolutions():
         return nn.Sequential(*(nn.Conv1d(WIDTH, WIDTH, 1) for _ in range(NUM_LAYERS)))

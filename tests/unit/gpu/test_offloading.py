@@ -67,7 +67,7 @@ def run(algorithm, settings, capacities=(1e3, 1e3)):
 
 @pytest.mark.parametrize(
     ("capacities", "offloads", "max_copies"),
-    [((3, 1e3), True, 0.25), slow((10, 10), False, 4), slow((1e3, 1e3), False, 4)],
+    [((3, 1e3), True, 0.25), slow((12, 12), False, 4), slow((1e3, 1e3), False, 4)],
 )
 def test_auto_offloads_if_one_gpu_has_no_room(capacities, offloads, max_copies):
     for copies, _, settings in run("auto", {}, capacities):

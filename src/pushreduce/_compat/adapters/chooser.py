@@ -1,4 +1,4 @@
-"""What `auto` measured in commit a5a8bcc: the peak learning rate and the time of IsoLoCo's outer step."""
+"""What `auto` offered in commit a5a8bcc: members of `Chooser`, and the time of IsoLoCo's outer step."""
 
 from __future__ import annotations
 
@@ -26,15 +26,8 @@ def init_chooser(
     initialise(self, communicator, model, optimizer)
 
 
-learning_rate = property(
-    lambda self: vars(self).get("_learning_rate", peak_rate(self._optimizer)),
-    lambda self, rate: vars(self).update(_learning_rate=rate),
-)
-
-
 def suits_rate(self: Any, learning_rate: float) -> bool:
-    """The choice no longer depends on the rate."""
-    return True
+    return bool(self._is_low(learning_rate) == self._is_low(self.learning_rate))
 
 
 def fits(self: Any, candidate: Any, parameters: Sequence[torch.nn.Parameter]) -> bool:
@@ -42,33 +35,6 @@ def fits(self: Any, candidate: Any, parameters: Sequence[torch.nn.Parameter]) ->
         return True
     has_matrices = not set(hidden_matrices(self._model)).isdisjoint(parameters)
     return candidate.num_fragments <= len(parameters) and (has_matrices or not candidate.is_isotropic)
-
-
-def peak_rate(optimizer: torch.optim.Optimizer, earlier: float = 0.0) -> float:
-    """Returns the peak learning rate of the largest parameter group, as far as it can be known.
-
-    Args:
-        earlier: an earlier result. It counts unless one of torch's schedulers has recorded its peak in the group.
-    """
-    return max(scheduled_peak(optimizer) or earlier, current_rate(optimizer))
-
-
-def scheduled_peak(optimizer: torch.optim.Optimizer) -> float:
-    """Returns the peak rate that one of torch's schedulers has recorded in the largest parameter group, or 0."""
-    group = _largest_group(optimizer)
-    return max(float(group.get(key, 0.0)) for key in ("initial_lr", "max_lr"))
-
-
-def current_rate(optimizer: torch.optim.Optimizer) -> float:
-    """Returns the learning rate of the largest parameter group."""
-    return float(_largest_group(optimizer).get("lr") or 0.0)
-
-
-def _largest_group(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """A group that a rate of 0 holds still says nothing about training, so it counts only if all groups are such."""
-    groups = optimizer.param_groups
-    training = [group for group in groups if any(group.get(key) for key in ("lr", "initial_lr", "max_lr"))]
-    return max(training or groups, key=lambda group: sum(each.numel() for each in group["params"]))
 
 
 def measure_isotropic_step(communicator: Communicator, matrices: Sequence[torch.Tensor]) -> float:

@@ -1,6 +1,6 @@
 """The settings among which `auto` chooses. It imports no torch.
 
-All but all-reduce SGD are one rule, Local SGD with the whitened outer step, which experiments/task_suite validates.
+Most of them are one rule, Local SGD with the whitened outer step, which experiments/task_suite validates.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def streaming(period: int, staleness: int, bits: int, offload: bool, /) -> Candi
 
 
 def all_streaming(*, offload: bool = False) -> list[Candidate]:
-    """Returns all candidates but `ALL_REDUCE`. The first is the least lossy."""
+    """Returns the whitened candidates. The first is the least lossy."""
     return [
         streaming(period, staleness, bits, offload)
         for period in _PERIODS
@@ -90,6 +90,24 @@ def all_streaming(*, offload: bool = False) -> list[Candidate]:
         if period % staleness == 0
         for bits in _OUTER_STEPS
     ]
+
+
+def _diloco(period: int, staleness: int, bits: int) -> Candidate:
+    settings = {
+        "local_steps": period,
+        "num_fragments": 3,
+        "staleness": staleness,
+        "compression": f"{bits}bit:hadamard",
+    }
+    return Candidate(
+        "localsgd",
+        settings | {"outer": "nesterov", "outer_lr": 1.0, "outer_momentum": 0.5, "always_compress": True},
+    )
+
+
+MAX_LOW_RATE = 1e-4
+FOR_LOW_RATES = (_diloco(5, 2, 4), _diloco(10, 4, 2))
+"""Up to `MAX_LOW_RATE`, Adam does not overshoot, and whitening shrinks the directions with most progress."""
 
 
 def relative_steps(candidate: Candidate, num_workers: int) -> float:
@@ -107,6 +125,8 @@ def relative_steps(candidate: Candidate, num_workers: int) -> float:
 
 def evidence_for(candidate: Candidate, num_workers: int) -> str:
     """Returns a clause that says what the suite has measured for a setting like this one."""
+    if candidate in FOR_LOW_RATES:
+        return "it does not whiten, because the learning rate is low"
     period = next((each for each in SUITE_SHARES if each >= candidate.period), max(SUITE_SHARES))
     mean, worst = SUITE_SHARES[period]
     clause = (

@@ -17,7 +17,9 @@ from torch import nn
 
 from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
+    FOR_LOW_RATES,
     MAX_BLOCKED_SHARE,
+    MAX_LOW_RATE,
     Candidate,
     all_streaming,
     evidence_for,
@@ -32,7 +34,7 @@ _OVERLAPPED_SHARE = 0.2
 """The share of a step for which all-reduce SGD's transfers are taken to run beside the backward pass."""
 _NEGLIGIBLE_SECONDS = 0.02
 """An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
-_MAX_EXTRA_COPIES = 4
+_MAX_EXTRA_COPIES = 6
 """No candidate needs more copies of the float32 weights than this, with its intermediate results."""
 _NEGLIGIBLE_MEMORY_SHARE = 0.05
 _LOCAL_OPTIMIZER = re.compile(
@@ -117,6 +119,8 @@ class Chooser:
         self._ranks_on_host = communicator.allgather(communicator.local_size)
         self._link: Link | None = None
         self._offloads = False
+        self.learning_rate = 0.0
+        """The highest peak learning rate of any rank, as far as it is known."""
         self.measure(has_trained=False)
 
     def measure(self, *, has_trained: bool) -> None:
@@ -125,6 +129,7 @@ class Chooser:
         Args:
             has_trained: whether the peak memory so far includes a step. Otherwise only a small model is sure to fit.
         """
+        self.learning_rate = max(self._communicator.allgather(peak_rate(self._optimizer, self.learning_rate)))
         if self._num_workers == 1 or not self._parameters:
             return
         communicator, device = self._communicator, self._parameters[0].device
@@ -138,6 +143,19 @@ class Chooser:
             communicator, num_elements, device, [each.compression for each in all_streaming()], place
         )
         self._seconds_per_element = measure_arithmetic(communicator, num_elements, device, place)
+
+    def _is_low(self, learning_rate: float) -> bool:
+        is_adam = all("Adam" in type(each).__name__ for each in parts_of(self._optimizer))
+        return is_adam and learning_rate <= MAX_LOW_RATE
+
+    def _candidates(self, num_parameters: int) -> Sequence[Candidate]:
+        """DiLoCo needs a whole parameter for each fragment, and has no offloading."""
+        fits = num_parameters >= FOR_LOW_RATES[0].num_fragments and not self._offloads
+        return (
+            FOR_LOW_RATES
+            if fits and self._is_low(self.learning_rate)
+            else all_streaming(offload=self._offloads)
+        )
 
     def placed(self, settings: dict[str, Any]) -> dict[str, Any]:
         """Returns the settings of an earlier choice, with offloading if the last measurement calls for it."""
@@ -170,7 +188,7 @@ class Chooser:
         repeats = f" (for each of {num_passes} backward passes, unless you use no_sync())" * (num_passes > 1)
         facts = f"an all-reduce takes {_duration(seconds)}{repeats} and a step {_duration(step_seconds)}"
         job = num_elements, self._num_workers, step_seconds, arithmetic_seconds, num_passes
-        decision = decide(self._link, all_streaming(offload=self._offloads), *job)
+        decision = decide(self._link, self._candidates(len(parameters)), *job)
         unknown = [type(each).__name__ for each in parts_of(self._optimizer) if not _is_local(type(each))]
         if unknown and decision.candidate is not ALL_REDUCE:
             because = (
@@ -212,6 +230,33 @@ class Chooser:
         why = waits if share > MAX_BLOCKED_SHARE else "and this setting hides the communication"
         memory = ", with its state in host memory because a GPU has no room for it" * self._offloads
         return f"{why}{memory} ({evidence_for(best, self._num_workers)})"
+
+
+def peak_rate(optimizer: torch.optim.Optimizer, earlier: float = 0.0) -> float:
+    """Returns the peak learning rate of the largest parameter group, as far as it can be known.
+
+    Args:
+        earlier: an earlier result. It counts unless one of torch's schedulers has recorded its peak in the group.
+    """
+    return max(scheduled_peak(optimizer) or earlier, current_rate(optimizer))
+
+
+def scheduled_peak(optimizer: torch.optim.Optimizer) -> float:
+    """Returns the peak rate that one of torch's schedulers has recorded in the largest parameter group, or 0."""
+    group = _largest_group(optimizer)
+    return max(float(group.get(key, 0.0)) for key in ("initial_lr", "max_lr"))
+
+
+def current_rate(optimizer: torch.optim.Optimizer) -> float:
+    """Returns the learning rate of the largest parameter group."""
+    return float(_largest_group(optimizer).get("lr") or 0.0)
+
+
+def _largest_group(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    """A group that a rate of 0 holds still says nothing about training, so it counts only if all groups are such."""
+    groups = optimizer.param_groups
+    training = [group for group in groups if any(group.get(key) for key in ("lr", "initial_lr", "max_lr"))]
+    return max(training or groups, key=lambda group: sum(each.numel() for each in group["params"]))
 
 
 def _is_local(optimizer_class: type) -> bool:
