@@ -72,11 +72,6 @@ def evaluate(
         EvaluationStoppedError: `stop_wanted` returned True on some rank. The workers' models are unchanged.
     """
     model, communicator = algorithm.model, algorithm.communicator
-    algorithm.parameters.swap(own)
-    try:
-        own_sums = agree(communicator, lambda: score(model, workload, stop_wanted)[0])
-    finally:
-        algorithm.parameters.swap(own)
     with algorithm.consensus():
         square = algorithm.parameters.squared_distance(own)
         with nullcontext() if moving_average is None else moving_average.in_place():
@@ -89,14 +84,30 @@ def evaluate(
                 model.eval()
                 samples = workload.samples(model, batch, _NUM_SHOWN_SAMPLES)
                 model.train()
+    is_scored = (
+        communicator.size == 1 and square == 0 and moving_average is None and batch_norm != "reestimate"
+    )
+    own_results = [measured] if is_scored else _own_results(algorithm, workload, own, stop_wanted)
     headline = workload.metrics[0].name
     squares = dict(zip(algorithm.worker_of_rank, communicator.allgather(square), strict=True))
     return Evaluation(
         measured=measured,
-        headline_by_rank=[workload.measure(sums).get(headline) for sums in own_sums],
+        headline_by_rank=[each.get(headline) for each in own_results],
         consensus_distance=(sum(squares.values()) / len(squares)) ** 0.5,
         samples=samples,
     )
+
+
+def _own_results(
+    algorithm: Algorithm, workload: Workload, own: Tensor, stop_wanted: Callable[[], bool]
+) -> list[dict[str, float]]:
+    """Returns the metrics of each rank's `own` parameters on its part of the validation set. It is collective."""
+    algorithm.parameters.swap(own)
+    try:
+        sums = agree(algorithm.communicator, lambda: score(algorithm.model, workload, stop_wanted)[0])
+    finally:
+        algorithm.parameters.swap(own)
+    return [workload.measure(each) for each in sums]
 
 
 def score_together(

@@ -272,6 +272,28 @@ def test_parameters_that_diverged_in_the_last_step_are_not_saved(tmp_path):
     assert not list((Path(settings.run_dir) / "checkpoints").glob("0*"))
 
 
+@pytest.mark.parametrize(
+    ("algorithm", "size", "num_passes"), [("allreduce", 1, 1), ("easgd", 1, 2), ("lasgd", 2, 2)]
+)
+def test_a_single_worker_s_model_is_scored_once_if_it_is_the_consensus(
+    tmp_path, monkeypatch, algorithm, size, num_passes
+):
+    passes = []
+    monkeypatch.setattr(
+        "pushreduce.training.evaluate.score", lambda *each: passes.append(None) or score(*each)
+    )
+    settings = with_run_dir(tmp_path, algorithm=algorithm, training=TrainingSettings(epochs=0.2))
+    train(SimulatedCluster(size), settings)
+    (record,) = (
+        each
+        for each in read_records(tmp_path / "run" / "metrics.rank0.jsonl")
+        if each["kind"] == "evaluation"
+    )
+    assert len(passes) == size * num_passes
+    if num_passes == 1:
+        assert record["top1_percent_by_rank"] == [record["top1_percent"]]
+
+
 def test_a_stopped_evaluation_leaves_the_model_in_training():
     """Ranks that overestimated the sample count take another step before the checkpoint."""
     workload = build_workload(SETTINGS.data, SETTINGS.images, seed=0, rank=0, size=1)
