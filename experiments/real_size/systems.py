@@ -21,9 +21,12 @@ PEERS = {
     "torchft": "torchft's DiLoCo",
 }
 """The titles of PyTorch's own systems, which always run over gloo."""
-_VARIANTS: dict[str, tuple[str, dict[str, Any]]] = {
+OF_AUTO: dict[str, tuple[str, dict[str, Any]]] = {
     "whitened-4": ("localsgd", streaming(4, 1, 4, False).settings),
     "whitened-10": ("localsgd", streaming(10, 1, 2, False).settings),
+    "low-rate-4": ("localsgd", streaming(4, 1, 4, False, whitens=False).settings),
+}
+_VARIANTS = OF_AUTO | {
     "osgp": ("sgp", {"staleness": 1}),
     "damped-pipesgd": ("pipesgd", {"damped_rank": 4}),
     "diloco": (

@@ -91,6 +91,8 @@ _add_variant("convolutional", "skewed", "non-IID", problem=_SKEWED)
 for _name in ("adamw", "convolutional"):
     _add_variant(_name, "low", "a third of the rate", rate_factor=1 / 3)
     _add_variant(_name, "high", "three times the rate", rate_factor=3.0)
+for _name in ("classifier", "fine-tuning"):  # At these rates, `auto` does not whiten.
+    _add_variant(_name, "low", "an eighth of the rate", rate_factor=1 / 8)
 
 
 class Rule(NamedTuple):

@@ -56,6 +56,8 @@ def _train_on_cluster(run: Run, problem: Problem, initial: nn.Module) -> dict[st
         model, options = copy.deepcopy(initial), rule.options
         optimizer = task.optimizer(model)
         if options == AUTO:
+            for group in optimizer.param_groups:
+                group["lr"] = run.rate
             options = Chooser(communicator, model, optimizer).choose(STEP_SECONDS).candidate.options
         settings, start = parse(options.split()), communicator.clock.now()
         algorithm = build_algorithm(

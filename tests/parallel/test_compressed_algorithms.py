@@ -47,6 +47,7 @@ CASES = [
         "localsgd",
         {"compression": "2bit", "local_steps": 5, "outer": "whitened", "staleness": 2, "num_fragments": 5},
     ),
+    ("localsgd", {"compression": "4bit", **DILOCO, "low_memory": True, "staleness": 1, "num_fragments": 2}),
     ("pipesgd", {"compression": "2bit", "staleness": 2}),
     ("pipesgd", {"compression": "2bit:hadamard", "look_ahead": 1.0, "damped_rank": 0}),
     ("pipesgd", {"staleness": 2, "look_ahead": 1.5}),

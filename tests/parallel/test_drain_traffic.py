@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import numpy as np
 import pytest
 import torch
+from choices_of_auto import NOT_WHITENED, WHITENED
 from test_compressed_algorithms import DILOCO, build, new_model, train, vector
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
@@ -60,6 +61,21 @@ def test_a_drain_without_steps_sends_no_weights_but_agrees_on_a_stop(ranks, name
         algorithm.close()
 
     ranks.run(body)
+
+
+@pytest.mark.parametrize("candidate", [WHITENED, NOT_WHITENED], ids=["whitened", "not whitened"])
+@pytest.mark.parametrize(("steps_by_rank", "num_rounds"), [((6, 6), 9), ((6, 8), 11), ((8, 0), 11)])
+def test_a_drain_of_auto_s_rule_sends_the_last_step_of_each_fragment_once(
+    candidate, steps_by_rank, num_rounds
+):
+    def body(communicator):
+        algorithm = build(communicator, "localsgd", candidate.settings)
+        train(algorithm, range(steps_by_rank[communicator.rank]))
+        return algorithm.stats.messages, vector(algorithm.model).tolist()
+
+    first, second = SimulatedCluster(2).run(body)
+    assert first == second
+    assert first[0] == num_rounds
 
 
 def test_a_drain_without_steps_still_averages_weights_that_differ():

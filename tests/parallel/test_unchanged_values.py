@@ -94,9 +94,8 @@ def test_rows_that_only_decay_shrink_by_one_factor(settings):
         return consensus_of(model, optimizer)["0.weight"]
 
     factors = (SimulatedCluster(3).run(body)[0] / new_model()[0].weight)[1::2]
-    if (
-        settings.get("outer") == "whitened"
-    ):  # Its momentum has 16 bits, and rows differ in their last outer step.
+    if settings.get("outer") == "whitened" or settings.get("low_memory"):
+        # The momentum has 16 bits, and rows differ in their last outer step.
         assert (factors.amax(1) - factors.amin(1)).max() < 2**-7 * (1 - factors.mean())
         assert factors.max() - factors.min() < 0.1 * (1 - factors.mean())
     else:

@@ -30,6 +30,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar, Literal
 
+from pushreduce.algorithms.auto.candidates import whitening_helps
 from pushreduce.cli.entry import clean_exit
 from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
 from pushreduce.communication.simulated.cluster.model import (
@@ -72,9 +73,9 @@ class _Options(Section):
     max_workers: int = MAX_RANKS
     """The largest number of ranks to predict."""
     optimizer: Literal["sgd", "adam", "adamw", "muon"] = "sgd"
-    """It has no effect, because the recommendation is the same for all optimizers."""
+    """The optimizer that you will train with."""
     learning_rate: float = 1e-3
-    """It has no effect. The plan leaves out auto's exception for Adam at low rates."""
+    """The peak learning rate. With Adam up to 1e-4, auto does not whiten its outer step."""
     shards: Literal["iid", "dirichlet"] = "iid"
     """Whether the workers' data are IID, or non-IID with few classes each."""
     tolerance: float = field(default=TOLERANCE, metadata={"metavar": "POINTS"})
@@ -153,6 +154,7 @@ def plan(arguments: argparse.Namespace) -> None:
         seed=arguments.seed,
         output=arguments.output,
         compressions=[each.name for each in formats if not each.is_none],
+        whitens=whitening_helps(arguments.optimizer.startswith("adam"), arguments.learning_rate),
     )
 
 

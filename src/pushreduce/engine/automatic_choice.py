@@ -62,14 +62,21 @@ def choose_by_trial(
         optimizer.zero_grad(set_to_none=False)  # Even a learning rate of 0 would pass on an overflow.
         return seconds_of(optimizer.step)
 
-    def time_step() -> float:
-        seconds_of(next(passes))  # The first pass and the first update only warm up.
+    def time_pass() -> float:
         model.zero_grad()
-        seconds = seconds_of(next(passes))
-        # A long pass dominates the step, and a CPU needs no update to show its peak memory.
-        if device.type == "cpu" and seconds > _LONG_PASS_SECONDS:
+        return seconds_of(next(passes))
+
+    def is_long(pass_seconds: float) -> bool:
+        """A long pass dominates the step, and a CPU needs no update to show its peak memory."""
+        return device.type == "cpu" and pass_seconds > _LONG_PASS_SECONDS
+
+    def time_first_step() -> float:
+        return passes_per_step * seconds if is_long(seconds := time_pass()) else 0.0
+
+    def time_step() -> float:
+        if is_long(seconds := time_pass()):
             return passes_per_step * seconds
-        time_update()
+        time_update()  # The first update only warms up.
         return passes_per_step * fmean([seconds, seconds_of(next(passes))]) + time_update()
 
     if communicator.size == 1:
@@ -78,7 +85,11 @@ def choose_by_trial(
         group["lr"] = 0.0
     model.train()
     with _keeping_buffers(model):
-        seconds_by_rank = agree(communicator, time_step)
+        seconds_by_rank = agree(communicator, time_first_step)
+        # The first pass includes a warm-up, so it is enough only if half its time would lead to the same choice.
+        choices = {chooser.choose(share * max(seconds_by_rank)).candidate for share in (0.5, 1.0)}
+        if len(choices) > 1 or not all(seconds_by_rank):
+            seconds_by_rank = agree(communicator, time_step)
     model.zero_grad()
     optimizer.state.clear()
     chooser.measure(has_trained=True)
@@ -129,7 +140,8 @@ class AutomaticChoice:
         self, communicator: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer
     ) -> None:
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
-        self._chooser = self._measure()
+        with account_of(communicator).during("measurement"):
+            self._chooser = Chooser(communicator, model, optimizer)
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = _ASSUMED_STEP_SECONDS, 1
         self._passes: _PassCounter | None = None
@@ -145,7 +157,8 @@ class AutomaticChoice:
         """Returns the choice for the parameters. A later optimizer may have taken some, or the script added more."""
         if self._parameters is not None and not set(parameters) <= set(self._parameters):
             # What was measured for a small head says little about a whole model.
-            self._chooser = self._measure()
+            with account_of(self._communicator).during("measurement"):
+                self._chooser.measure_new_model()
             self.chosen = self.chosen._replace(settings=self._chooser.placed(self.chosen.settings))
         self._parameters = parameters
         if not self._has_begun:
@@ -249,10 +262,6 @@ class AutomaticChoice:
         """Times further steps, because unfreezing has changed both the size of messages and the step time."""
         if self.is_final:
             self.is_final, self._step_seconds, self._last_end, self._passes = False, [], None, None
-
-    def _measure(self) -> Chooser:
-        with account_of(self._communicator).during("measurement"):
-            return Chooser(self._communicator, self._model, self._optimizer)
 
     def _choose(self) -> Choice:
         return self._chooser.choose(self._chosen_for_seconds, self._parameters, self._num_passes)

@@ -38,6 +38,7 @@ def report_plan(
     seed: int,
     output: Path,
     compressions: Sequence[str] = (),
+    whitens: bool = True,
 ) -> None:
     """Prints the tables and the recommendation, draws the plot `output`, and writes .md and .csv files next to it.
 
@@ -45,12 +46,12 @@ def report_plan(
         parameter_bytes: the size of each parameter tensor, in the order of the forward pass.
         counts: the numbers of ranks to predict.
         compressions: see `predict`.
+        whitens: the result of `whitening_helps` for the optimizer.
     """
     predictions = []
-    choices = {each: choice_of_auto(model, parameter_bytes, each) for each in counts}
-    shown = [each for each in dict.fromkeys(choices.values()) if each is not ALL_REDUCE] or all_streaming()[
-        :1
-    ]
+    choices = {each: choice_of_auto(model, parameter_bytes, each, whitens=whitens) for each in counts}
+    chosen = [each for each in dict.fromkeys(choices.values()) if each is not ALL_REDUCE]
+    shown = chosen or all_streaming(whitens=whitens)[:1]
     work = sum(num_ranks * num_draws_of(num_ranks) for num_ranks in counts)
     with tqdm(total=work, unit="rank", disable=None, leave=False) as bar:
         for num_ranks in counts:
@@ -111,7 +112,7 @@ def describe_choices(choices: Mapping[int, Candidate], predictions: Sequence[Pre
 
 def _gain_beyond_the_rule(of_variant: Mapping[Variant, Prediction]) -> str:
     """Names a validated setting that is clearly faster although the rule, which ignores slow ranks, sees no need."""
-    for candidate in all_streaming():
+    for candidate in (*all_streaming(), *all_streaming(whitens=False)):
         if (other := of_variant.get(variant_of(candidate))) and other.speed_up.value >= _CLEAR_SPEED_UP:
             return (
                 f" That ignores uneven step times, with which {candidate.options} is predicted to be "

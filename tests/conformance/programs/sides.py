@@ -29,9 +29,10 @@ from pushreduce.communication.runtime import backend
 from pushreduce.communication.runtime.launch import this_launch
 
 RANK, SIZE = this_launch().rank, this_launch().num_ranks
+_CHOICES = {"whitened": [streaming(4, 1, 4, False)], "low-rate": [streaming(4, 1, 4, False, whitens=False)]}
 SETTINGS_OF_AUTO = {
     f"{family}-{index}": {"algorithm": each.algorithm, **each.settings}
-    for family, candidates in {**CANDIDATES, "whitened": [streaming(4, 1, 4, False)]}.items()
+    for family, candidates in (CANDIDATES | _CHOICES).items()
     for index, each in enumerate(candidates)
 }
 _compared, _only_pushreduce = [], []

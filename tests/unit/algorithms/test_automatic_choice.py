@@ -16,7 +16,7 @@ from pushreduce.algorithms.components.combined_optimizer import CombinedOptimize
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.automatic_choice import NUM_TIMED_STEPS
+from pushreduce.engine.automatic_choice import NUM_TIMED_STEPS, choose_by_trial
 from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.settings.section import SettingsError
@@ -138,10 +138,48 @@ def test_the_plan_recommends_what_auto_chooses_on_the_same_cluster(num_hosts, la
     assert len(chosen) == 4
 
 
-@pytest.mark.parametrize(("bits", "index"), [(2.5, 0), (0.25, 1)])
-def test_adam_at_a_low_rate_keeps_the_released_diloco(bits, index):
-    choice = choice_of(lambda model: torch.optim.AdamW(model.parameters(), 5e-5), bits)
-    assert choice.candidate.options == CANDIDATES["slow adam"][index].options
+class Mine(torch.optim.AdamW):
+    pass
+
+
+@pytest.mark.parametrize(("bits", "optimizer_class"), [(2.5, torch.optim.Adam), (0.25, Mine)])
+def test_adam_at_a_low_rate_gets_the_same_schedule_without_whitening(bits, optimizer_class):
+    low, high = (
+        choice_of(lambda model, rate=rate: optimizer_class(model.parameters(), rate), bits).candidate
+        for rate in (1e-4, 2e-4)
+    )
+    assert (low.period, low.staleness, low.num_fragments) == (high.period, high.staleness, high.num_fragments)
+    assert (low.settings["outer"], low.settings["low_memory"]) == ("nesterov", True)
+    assert high.settings["outer"] == "whitened"
+    assert low is choice_of_auto(cluster_model(bits), [4 * WIDTH**2] * NUM_LAYERS, 2, whitens=False)
+
+
+def test_unfreezing_does_not_make_a_decayed_rate_the_peak():
+    def body(communicator):
+        model = network()
+        model[0].requires_grad_(False)
+        inner = torch.optim.AdamW(model.parameters(), 1e-3)
+        optimizer = DistributedOptimizer(inner, model, "auto", communicator=communicator)
+        train(communicator, model, optimizer, range(NUM_TIMED_STEPS + 1), 1.0)
+        inner.param_groups[0]["lr"] = 1e-5
+        model[0].requires_grad_(True)
+        train(communicator, model, optimizer, range(NUM_TIMED_STEPS + 2), 1.0)
+        optimizer.finish()
+        return optimizer.algorithm.settings.outer, optimizer.algorithm.parameters.num_elements
+
+    assert cluster(2.5).run(body) == [("whitened", NUM_PARAMETERS)] * 2
+
+
+@pytest.mark.parametrize(("bits", "seconds", "num_passes"), [(2.5, 2.0, 1), (0.25, 2.0, 2), (2.5, 0.5, 3)])
+def test_a_trial_ends_after_one_long_pass_if_its_warm_up_cannot_change_the_choice(bits, seconds, num_passes):
+    def body(communicator):
+        model = network()
+        passes = iter([lambda each=each: communicator.clock.sleep(each * seconds) for each in (1.9, 1, 1)])
+        choice = choose_by_trial(communicator, model, OPTIMIZERS["adam"](model), passes, passes_per_step=1)
+        return choice.candidate, 3 - len(list(passes))
+
+    expected = choice_of(OPTIMIZERS["adam"], bits * seconds).candidate
+    assert cluster(bits).run(body) == [(expected, num_passes)] * 2
 
 
 def test_a_convolutional_network_gets_the_same_rule():
@@ -181,7 +219,7 @@ def test_a_muon_that_may_share_its_matrices_among_the_ranks_gets_all_reduce(name
     assert (f"{name} may need averaged gradients" in choice.reason) == (algorithm == "allreduce")
 
 
-@pytest.mark.parametrize("candidate", [FIRST, all_streaming(offload=True)[-1]])
+@pytest.mark.parametrize("candidate", [FIRST, all_streaming(offload=True, whitens=False)[-1]])
 def test_the_options_and_the_keywords_of_a_candidate_are_the_same_settings(candidate):
     assert parse(candidate.options.split()).of_algorithm == settings_of(
         candidate.algorithm, candidate.settings

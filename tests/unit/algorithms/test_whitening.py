@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from choices_of_auto import WHITENED
+from choices_of_auto import NOT_WHITENED, WHITENED
 from torch import nn
 
 from pushreduce.algorithms.localsgd import oracle, whitening
@@ -97,6 +97,12 @@ def test_rounding_errors_do_not_add_up_in_a_slow_parameter_beside_a_fast_one():
 
 
 @pytest.mark.parametrize("compression", ["1bit", "topk:0.1", "lowrank:2"])
-def test_formats_that_need_error_feedback_are_refused(compression):
+@pytest.mark.parametrize("candidate", [WHITENED, NOT_WHITENED])
+def test_formats_that_need_error_feedback_are_refused(candidate, compression):
     with pytest.raises(ValueError, match="has no error feedback"):
-        settings_of("localsgd", WHITENED.settings | {"compression": compression})
+        settings_of("localsgd", candidate.settings | {"compression": compression})
+
+
+def test_offloading_does_not_silently_change_diloco():
+    with pytest.raises(ValueError, match="offload also needs low_memory"):
+        settings_of("localsgd", {"outer": "nesterov", "offload": True})

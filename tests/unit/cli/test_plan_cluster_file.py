@@ -8,10 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.cli import plan
 from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.settings.section import SettingsError
+from pushreduce.simulation.planning import baseline
 
 EXAMPLE = re.findall(r"^    (\w+: .*)$", plan.build_parser().format_help(), flags=re.MULTILINE)
 MODEL = ClusterModel(
@@ -103,3 +105,25 @@ def test_errors_name_all_missing_keys_and_point_to_the_example(tmp_path: Path) -
     missing = "link_bits_per_second, latency_seconds and step_seconds are missing"
     with pytest.raises(SettingsError, match=f"{missing}: .*`pushreduce plan --help`"):
         model_of(file)
+
+
+@pytest.mark.parametrize(
+    ("options", "whitens"),
+    [
+        ("--optimizer adamw --learning-rate 5e-5", False),
+        ("--optimizer adamw", True),
+        ("--learning-rate 5e-5", True),
+    ],
+)
+def test_the_recommendation_is_that_of_auto_for_the_optimizer(
+    tmp_path, monkeypatch, capsys, options, whitens
+):
+    monkeypatch.setattr("pushreduce.simulation.planning.variants_of", lambda *_: [baseline()])
+    monkeypatch.setattr("pushreduce.simulation.plan_view.draw", lambda *_: None)
+    monkeypatch.chdir(tmp_path)
+    Path("cluster.yaml").write_text("\n".join(EXAMPLE))
+    monkeypatch.setattr(
+        "sys.argv", f"plan --cluster cluster.yaml --model-bytes 1e8 --ranks 2 {options}".split()
+    )
+    plan.main()
+    assert f"or {streaming(4, 1, 4, False, whitens=whitens).options}." in capsys.readouterr().out

@@ -47,7 +47,7 @@ def test_every_rule_has_valid_options():
 
 
 def test_every_stored_run_has_the_current_options_of_its_rule():
-    of_auto = [each.options for each in all_streaming()]
+    of_auto = [each.options for whitens in (True, False) for each in all_streaming(whitens=whitens)]
     for run, row in read_results().items():
         if rule := RULES.get(run.rule):
             assert row["options"] in (of_auto if rule.options == AUTO else [rule.options]), run

@@ -1,18 +1,22 @@
 """Counts the peak memory of `auto` on a fake GPU, in copies of the weights beyond those of one machine alone."""
 
 import gc
+from dataclasses import replace
 from pkgutil import resolve_name
 
 import pytest
 import torch
 from fake_device import CUDA, run_on_fake_gpus
 from slow_cases import slow
+from small_loop import SETTINGS, build
 from torch import nn
 
 from pushreduce import DistributedOptimizer
 from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.training.settings.command_line import with_algorithm
 
 WIDTH, NUM_LAYERS = 256, 8
 MODEL_BYTES = 4 * 2 * NUM_LAYERS * WIDTH**2
@@ -23,6 +27,8 @@ PIECES = (
     "algorithms.localsgd.whitening._BATCH_ELEMENTS",
     "communication.interface.flat._PIECE_ELEMENTS",
     "communication.interface.flat._STAGED_ELEMENTS",
+    "training.checkpointing.stored_once._PIECE_ELEMENTS",
+    "training.reporting.update_size._MAX_SENT_ELEMENTS",
 )
 
 
@@ -34,7 +40,11 @@ def pieces_in_proportion(monkeypatch):
     monkeypatch.setattr("pushreduce.algorithms.localsgd.whitening._MAX_BLOCK_ROWS", 16)
 
 
-def run(algorithm, settings, capacities=(1e3, 1e3)):
+class AdamWithoutState(torch.optim.SGD):
+    """`auto` takes it for Adam, but it adds nothing to the peak."""
+
+
+def run(algorithm, settings, capacities=(1e3, 1e3), rate=0.1):
     """Returns each rank's extra copies, weights and settings. Half of the model is one embedding."""
 
     def body(communicator, gpu):
@@ -42,7 +52,7 @@ def run(algorithm, settings, capacities=(1e3, 1e3)):
         layers = (nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(NUM_LAYERS))
         model = nn.Sequential(nn.Embedding(NUM_LAYERS * WIDTH, WIDTH), *layers).to(CUDA)
         gpu.capacity = capacities[communicator.rank] * MODEL_BYTES
-        inner = torch.optim.SGD(model.parameters(), 0.1)
+        inner = AdamWithoutState(model.parameters(), rate)
         optimizer = DistributedOptimizer(inner, model, algorithm, communicator=communicator, **settings)
         generator = torch.Generator().manual_seed(communicator.rank)
         for step in range(7):
@@ -65,18 +75,47 @@ def run(algorithm, settings, capacities=(1e3, 1e3)):
         gc.enable()
 
 
+@pytest.mark.parametrize(("rate", "outer"), [(0.1, "whitened"), slow(1e-5, "nesterov")])
 @pytest.mark.parametrize(
     ("capacities", "offloads", "max_copies"),
-    [((3, 1e3), True, 0.25), slow((12, 12), False, 4), slow((1e3, 1e3), False, 4)],
+    [((3, 1e3), True, 0.25), slow((7.5, 7.5), False, 4), slow((1e3, 1e3), False, 4)],
 )
-def test_auto_offloads_if_one_gpu_has_no_room(capacities, offloads, max_copies):
-    for copies, _, settings in run("auto", {}, capacities):
+def test_auto_offloads_if_one_gpu_has_no_room(capacities, offloads, max_copies, rate, outer):
+    for copies, _, settings in run("auto", {}, capacities, rate):
         print(f"{copies:.2f} extra copies with {settings}")
-        assert settings.offload == offloads
+        assert (settings.offload, settings.outer) == (offloads, outer)
         assert copies <= max_copies
 
 
+@pytest.mark.parametrize(("offloads", "max_copies"), [(True, 0.25), slow(False, 4)])
+def test_the_peak_of_train_includes_evaluations_and_checkpoints(tmp_path, monkeypatch, offloads, max_copies):
+    def build_mlp(image_shape, num_classes):
+        hidden = (nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(2 * NUM_LAYERS - 1))
+        return nn.Sequential(
+            nn.Flatten(), nn.Linear(3 * 8 * 8, WIDTH), *hidden, nn.Linear(WIDTH, num_classes)
+        )
+
+    monkeypatch.setattr("pushreduce.workloads.images.models._build_mlp", build_mlp)
+    training = replace(SETTINGS.training, epochs=0.24, evaluate_every_epochs=0.12, checkpoint_every_steps=3)
+    settings = with_algorithm(replace(SETTINGS, training=training), streaming(4, 1, 4, offloads).options)
+
+    def body(communicator, gpu):
+        loop = build(settings, communicator, tmp_path, CUDA)
+        assert loop.run()
+        # One machine has the weights, the gradients and SGD's momentum.
+        return gpu.peak_bytes / (4 * loop.algorithm.parameters.num_elements) - 3
+
+    copies = max(run_on_fake_gpus(SimulatedCluster(2), body))
+    print(f"{copies:.2f} extra copies in train")
+    assert copies <= max_copies
+    assert len(list((tmp_path / "run" / "checkpoints").iterdir())) == 2
+
+
 @pytest.mark.slow
-def test_offloading_does_not_change_the_result():
-    on_gpu, offloaded = (run("localsgd", streaming(6, 2, 4, each).settings)[0][1] for each in (False, True))
-    torch.testing.assert_close(offloaded, on_gpu, rtol=0, atol=0)
+@pytest.mark.parametrize(("whitens", "tolerance"), [(False, 0), (True, 1e-5)])
+def test_offloading_does_not_change_the_result(whitens, tolerance):
+    """The copy of a block on the GPU has other strides, so whitening sums its elements in another order."""
+    on_gpu, offloaded = (
+        run("localsgd", streaming(6, 2, 4, each, whitens=whitens).settings)[0][1] for each in (False, True)
+    )
+    assert torch.dist(offloaded, on_gpu) <= tolerance * on_gpu.norm()

@@ -260,7 +260,7 @@ OTHER_VALUES = {
     "lora_rank": 8,
     "text_column": "body",
 }
-NEEDED = {"biased": {"tau": 1}, "always_compress": {"compression": "4bit"}}
+NEEDED = {"biased": {"tau": 1}, "always_compress": {"compression": "4bit"}, "offload": {"low_memory": True}}
 """The further settings that a setting needs in order to have an effect, beyond those of the rules."""
 
 

@@ -87,5 +87,7 @@ def report_plan(
     output: Any,
     compressions: Any = (),
     family: str = "sgd",
+    whitens: bool = True,
 ) -> None:
-    report(model, parameter_bytes, counts, accuracies, seed=seed, output=output, compressions=compressions)
+    options = {"seed": seed, "output": output, "compressions": compressions}
+    report(model, parameter_bytes, counts, accuracies, whitens=whitens and family != "slow adam", **options)

@@ -27,11 +27,11 @@ def init_chooser(
 
 
 def suits_rate(self: Any, learning_rate: float) -> bool:
-    return bool(self._is_low(learning_rate) == self._is_low(self.learning_rate))
+    return bool(self._whitens_at(learning_rate) == self._whitens_at(self.learning_rate))
 
 
 def fits(self: Any, candidate: Any, parameters: Sequence[torch.nn.Parameter]) -> bool:
-    if candidate.settings.get("outer") == "whitened":
+    if candidate.settings.get("outer") == "whitened" or candidate.settings.get("low_memory"):
         return True
     has_matrices = not set(hidden_matrices(self._model)).isdisjoint(parameters)
     return candidate.num_fragments <= len(parameters) and (has_matrices or not candidate.is_isotropic)

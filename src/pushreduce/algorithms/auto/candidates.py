@@ -1,6 +1,6 @@
 """The settings among which `auto` chooses. It imports no torch.
 
-Most of them are one rule, Local SGD with the whitened outer step, which experiments/task_suite validates.
+On a slow link they are one rule, streaming Local SGD with an outer optimizer, which experiments/task_suite validates.
 """
 
 from __future__ import annotations
@@ -18,8 +18,11 @@ MAX_BLOCKED_SHARE = 0.1
 _PERIODS = (4, 5, 6, 8, 9, 10, 12, 15, 18, 20, 24)
 _MIN_FRAGMENTS = 3
 """The fragment in flight takes three times its size in memory."""
-_OUTER_STEPS = {4: (0.8, 0.5), 2: (0.9, 0.6)}
-"""The outer learning rate and momentum for each number of bits. Rounding to 2 bits shortens an update."""
+_WHITENED = {4: ("4bit:hadamard", 0.8, 0.5), 2: ("2bit:hadamard", 0.9, 0.6)}
+"""The format, the outer rate and the outer momentum for each number of bits. Rounding to 2 bits shortens an update."""
+_NOT_WHITENED = {4: ("4bit", 1.0, 0.5), 2: ("2bit:hadamard", 1.1, 0.6)}
+"""These are only for Adam, whose steps are bounded. Four bits then need no rotation, which halves the arithmetic."""
+_MAX_LOW_RATE = 1e-4
 SUITE_WORKERS = 8
 """The largest number of workers in the suite."""
 SUITE_SHARES = {4: (1.28, 0.57), 9: (0.98, 0.32)}
@@ -63,51 +66,41 @@ class Candidate:
 ALL_REDUCE = Candidate("allreduce", {})
 
 
-@cache
-def streaming(period: int, staleness: int, bits: int, offload: bool, /) -> Candidate:
+def streaming(period: int, staleness: int, bits: int, offload: bool, /, *, whitens: bool = True) -> Candidate:
     """Returns Local SGD that always has one fragment in flight, for `staleness` steps."""
-    rate, momentum = _OUTER_STEPS[bits]
+    return _streaming(period, staleness, bits, offload, whitens)
+
+
+@cache  # Candidates are compared by identity.
+def _streaming(period: int, staleness: int, bits: int, offload: bool, whitens: bool, /) -> Candidate:
+    compression, rate, momentum = (_WHITENED if whitens else _NOT_WHITENED)[bits]
     settings: dict[str, Any] = {
         "local_steps": period,
         "num_fragments": period // staleness,
         "staleness": staleness,
-    }
-    settings |= {
-        "compression": f"{bits}bit:hadamard",
-        "outer": "whitened",
+        "compression": compression,
+        "outer": "whitened" if whitens else "nesterov",
         "outer_lr": rate,
         "outer_momentum": momentum,
     }
-    return Candidate("localsgd", settings | ({"offload": True} if offload else {}))
+    flags = {"low_memory": not whitens, "offload": offload}
+    return Candidate("localsgd", settings | {name: True for name, is_set in flags.items() if is_set})
 
 
-def all_streaming(*, offload: bool = False) -> list[Candidate]:
-    """Returns the whitened candidates. The first is the least lossy."""
+def all_streaming(*, offload: bool = False, whitens: bool = True) -> list[Candidate]:
+    """Returns the candidates for slow links. The first is the least lossy."""
     return [
-        streaming(period, staleness, bits, offload)
+        streaming(period, staleness, bits, offload, whitens=whitens)
         for period in _PERIODS
         for staleness in range(1, period // _MIN_FRAGMENTS + 1)
         if period % staleness == 0
-        for bits in _OUTER_STEPS
+        for bits in _WHITENED
     ]
 
 
-def _diloco(period: int, staleness: int, bits: int) -> Candidate:
-    settings = {
-        "local_steps": period,
-        "num_fragments": 3,
-        "staleness": staleness,
-        "compression": f"{bits}bit:hadamard",
-    }
-    return Candidate(
-        "localsgd",
-        settings | {"outer": "nesterov", "outer_lr": 1.0, "outer_momentum": 0.5, "always_compress": True},
-    )
-
-
-MAX_LOW_RATE = 1e-4
-FOR_LOW_RATES = (_diloco(5, 2, 4), _diloco(10, 4, 2))
-"""Up to `MAX_LOW_RATE`, Adam does not overshoot, and whitening shrinks the directions with most progress."""
+def whitening_helps(is_adam: bool, peak_rate: float) -> bool:
+    """At a low rate, Adam does not overshoot, so whitening would only shrink the directions with the most progress."""
+    return not is_adam or peak_rate > _MAX_LOW_RATE
 
 
 def relative_steps(candidate: Candidate, num_workers: int) -> float:
@@ -125,7 +118,7 @@ def relative_steps(candidate: Candidate, num_workers: int) -> float:
 
 def evidence_for(candidate: Candidate, num_workers: int) -> str:
     """Returns a clause that says what the suite has measured for a setting like this one."""
-    if candidate in FOR_LOW_RATES:
+    if candidate.settings.get("low_memory"):
         return "it does not whiten, because the learning rate is low"
     period = next((each for each in SUITE_SHARES if each >= candidate.period), max(SUITE_SHARES))
     mean, worst = SUITE_SHARES[period]

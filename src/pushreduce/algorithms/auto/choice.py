@@ -17,14 +17,13 @@ from torch import nn
 
 from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
-    FOR_LOW_RATES,
     MAX_BLOCKED_SHARE,
-    MAX_LOW_RATE,
     Candidate,
     all_streaming,
     evidence_for,
     relative_steps,
     too_many_workers,
+    whitening_helps,
 )
 from pushreduce.algorithms.auto.measurement import Link, measure_arithmetic, measure_link, spare_bytes
 from pushreduce.algorithms.components.combined_optimizer import parts_of
@@ -34,7 +33,7 @@ _OVERLAPPED_SHARE = 0.2
 """The share of a step for which all-reduce SGD's transfers are taken to run beside the backward pass."""
 _NEGLIGIBLE_SECONDS = 0.02
 """An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
-_MAX_EXTRA_COPIES = 6
+_MAX_EXTRA_COPIES = 4
 """No candidate needs more copies of the float32 weights than this, with its intermediate results."""
 _NEGLIGIBLE_MEMORY_SHARE = 0.05
 _LOCAL_OPTIMIZER = re.compile(
@@ -115,12 +114,18 @@ class Chooser:
     ) -> None:
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
         self._num_workers = communicator.size
-        self._parameters = [each for each in model.parameters() if each.requires_grad]
         self._ranks_on_host = communicator.allgather(communicator.local_size)
         self._link: Link | None = None
+        self._candidates: list[Candidate] = []
         self._offloads = False
         self.learning_rate = 0.0
         """The highest peak learning rate of any rank, as far as it is known."""
+        self.measure_new_model()
+
+    def measure_new_model(self) -> None:
+        """Starts afresh with the parameters that are trainable now, but remembers the peak rate. It is collective."""
+        self._parameters = [each for each in self._model.parameters() if each.requires_grad]
+        self._link = None
         self.measure(has_trained=False)
 
     def measure(self, *, has_trained: bool) -> None:
@@ -136,34 +141,28 @@ class Chooser:
         num_elements = sum(each.numel() for each in self._parameters)
         room = spare_bytes(device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
         offloads = any(communicator.allgather(room < _MAX_EXTRA_COPIES * 4 * num_elements))
-        if self._link is not None and offloads == self._offloads:
+        candidates = all_streaming(offload=offloads, whitens=self._whitens_at(self.learning_rate))
+        if self._link is not None and candidates == self._candidates:
             return
-        self._offloads, place = offloads, torch.device("cpu") if offloads else device
+        self._candidates, self._offloads = candidates, offloads
+        place = torch.device("cpu") if offloads else device
         self._link = measure_link(
-            communicator, num_elements, device, [each.compression for each in all_streaming()], place
+            communicator, num_elements, device, [each.compression for each in candidates], place
         )
-        self._seconds_per_element = measure_arithmetic(communicator, num_elements, device, place)
-
-    def _is_low(self, learning_rate: float) -> bool:
-        is_adam = all("Adam" in type(each).__name__ for each in parts_of(self._optimizer))
-        return is_adam and learning_rate <= MAX_LOW_RATE
-
-    def _candidates(self, num_parameters: int) -> Sequence[Candidate]:
-        """DiLoCo needs a whole parameter for each fragment, and has no offloading."""
-        fits = num_parameters >= FOR_LOW_RATES[0].num_fragments and not self._offloads
-        return (
-            FOR_LOW_RATES
-            if fits and self._is_low(self.learning_rate)
-            else all_streaming(offload=self._offloads)
+        self._seconds_per_element = measure_arithmetic(
+            communicator, num_elements, candidates[0], device, place
         )
+
+    def _whitens_at(self, learning_rate: float) -> bool:
+        is_adam = all(
+            any("Adam" in base.__name__ for base in type(each).__mro__) for each in parts_of(self._optimizer)
+        )
+        return whitening_helps(is_adam, learning_rate)
 
     def placed(self, settings: dict[str, Any]) -> dict[str, Any]:
         """Returns the settings of an earlier choice, with offloading if the last measurement calls for it."""
-        return (
-            settings | {"offload": True}
-            if self._offloads and settings.get("outer") == "whitened"
-            else settings
-        )
+        can_offload = settings.get("outer") == "whitened" or settings.get("low_memory")
+        return settings | {"offload": True} if self._offloads and can_offload else settings
 
     def warning_about(self, algorithm: str, settings: dict[str, Any]) -> str:
         """Returns a warning if an earlier choice was made for fewer workers and does not suit these, or else ""."""
@@ -188,7 +187,7 @@ class Chooser:
         repeats = f" (for each of {num_passes} backward passes, unless you use no_sync())" * (num_passes > 1)
         facts = f"an all-reduce takes {_duration(seconds)}{repeats} and a step {_duration(step_seconds)}"
         job = num_elements, self._num_workers, step_seconds, arithmetic_seconds, num_passes
-        decision = decide(self._link, self._candidates(len(parameters)), *job)
+        decision = decide(self._link, self._candidates, *job)
         unknown = [type(each).__name__ for each in parts_of(self._optimizer) if not _is_local(type(each))]
         if unknown and decision.candidate is not ALL_REDUCE:
             because = (

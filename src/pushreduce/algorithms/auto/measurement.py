@@ -10,6 +10,7 @@ from statistics import fmean
 
 import torch
 
+from pushreduce.algorithms.auto.candidates import Candidate
 from pushreduce.algorithms.localsgd.whitening import whiten
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.compression.formats import format_named
@@ -93,7 +94,11 @@ def _average_seconds(
 
 
 def measure_arithmetic(
-    communicator: Communicator, num_elements: int, device: torch.device, state_device: torch.device
+    communicator: Communicator,
+    num_elements: int,
+    candidate: Candidate,
+    device: torch.device,
+    state_device: torch.device,
 ) -> float:
     """Returns the slowest rank's time per element to compress a fragment and take its outer step. It is collective.
 
@@ -101,7 +106,7 @@ def measure_arithmetic(
         state_device: where the messages are. Only the whitening runs on `device`.
     """
     size = min(num_elements, _MAX_ELEMENTS_ON_CPU if state_device.type == "cpu" else _MAX_ELEMENTS)
-    shape, wire_format = (-(-size // _SAMPLE_COLUMNS), _SAMPLE_COLUMNS), format_named("4bit:hadamard")
+    shape, wire_format = (-(-size // _SAMPLE_COLUMNS), _SAMPLE_COLUMNS), format_named(candidate.compression)
     values = _random_values(math.prod(shape), state_device)
     mean, payload = (
         torch.empty_like(values),
@@ -115,7 +120,8 @@ def measure_arithmetic(
             wire_format.decode(payload, mean, alpha=alpha)
         for _ in range(_ELEMENTWISE_OPERATIONS):
             mean.add_(values)
-        whiten(mean.view(shape), device)
+        if candidate.settings["outer"] == "whitened":
+            whiten(mean.view(shape), device)
         mean[-1].item()  # This waits for a GPU.
         return (communicator.clock.now() - start) / len(values)
 

@@ -332,7 +332,7 @@ class WeightAveraging(Algorithm):
             self._learning_rate_check.look(learning_rate, self._mean_learning_rate, round_number)
 
     def _finish(self) -> Waits[None]:
-        """Takes rounds until every fragment has been averaged with all ranks finishing.
+        """Takes rounds until every fragment has been averaged with all ranks finishing, or `_has_sent_all_steps`.
 
         Ranks that are still training need this rank's messages in their rounds.
         """
@@ -344,7 +344,13 @@ class WeightAveraging(Algorithm):
             with self._timed("blocked_seconds"):
                 yield Wait(self._in_flight[0].handle.done)
             num_all_finishing = num_all_finishing + 1 if self._synchronise() else 0
+            if num_all_finishing and self._has_sent_all_steps():
+                break
         self._is_drained = self.communicator.size > 1
+
+    def _has_sent_all_steps(self) -> bool:
+        """Returns whether further rounds would change nothing, now that all ranks are finishing. All ranks agree."""
+        return False
 
     def _is_still_drained(self) -> Waits[bool]:
         """Returns whether no rank has anything to send since the last drain. The result is the same on all ranks."""

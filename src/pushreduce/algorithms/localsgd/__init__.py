@@ -13,8 +13,9 @@ def _memory_model_sizes(settings: LocalSGDSettings) -> float:
     The fragments are taken to be equal.
     """
     in_flight, num_copies = settings.max_in_flight / settings.num_fragments, 1 + (settings.delay_steps > 0)
-    if settings.outer == "whitened":  # Its momentum has 16 bits, and a workspace takes the residual's place.
-        masks = 0.5 / settings.num_fragments  # A fragment that is one matrix needs two bytes per weight.
+    if settings.is_lean:  # Its momentum has 16 bits, and a workspace takes the residual's place.
+        # Whitening a fragment that is one matrix needs two bytes per weight.
+        masks = 0.5 / settings.num_fragments * (settings.outer == "whitened")
         return 1.5 + in_flight * (num_copies + settings.is_compressed) + masks
     outer = {"none": 0.0, "sparseloco": 1.0}.get(settings.outer, 2.0)
     return in_flight * num_copies + settings.is_compressed * (1.0 if outer else 2.0) + outer

@@ -107,7 +107,7 @@ class LocalSGD(WeightAveraging):
             keeps_residual=settings.keeps_residual,
             counts_senders=settings.outer == "sparseloco",
             max_in_flight=settings.max_in_flight,
-            streams=settings.outer == "whitened",
+            streams=settings.is_lean,
             offload=settings.offload,
             **shared,
         )
@@ -381,6 +381,10 @@ class LocalSGD(WeightAveraging):
         else:
             self._end_at_common()
             self._reset_common()
+
+    def _has_sent_all_steps(self) -> bool:
+        # Skipping a round changes which fragment is next, so the settings of earlier releases still take it.
+        return self._streams and set(self._samples_before.values()) == {self.progress.agreed_samples}
 
     def _workers_are_equal(self) -> bool:
         """Every worker computes y for itself, and different hardware rounds differently, above all in IsoLoCo.

@@ -58,8 +58,8 @@ def replay(
     If only residuals arrive, they amend the previous outer step. A trace without "parameters" is from commit 0a30a58,
     which subtracted each residual from its s_i.
 
-    With IsoLoCo, SparseLoCo and whitening, all rounds are compressed. A worker sends nothing if it has taken no step
-    since it last sent these elements. Whitening discards most residuals.
+    With IsoLoCo, SparseLoCo, whitening and `low_memory`, all rounds are compressed. A worker sends nothing if it has
+    taken no step since it last sent these elements. The last two discard most residuals.
 
     Args:
         x0, events, gradient, rule: see `oracles/global_view.py`. Every worker gets a copy of the rule.
@@ -205,9 +205,10 @@ class _Outer:
         sizes = self._sizes.setdefault(a, post.get("sizes", []))
         changes, unchanged = np.stack([each.values - y for each in sent]), [each.unchanged for each in sent]
         decay = wire.take_decay(changes, y) if wire and post["rounded"] else 0.0
-        if wire and (self._settings.always_compress or outer in ("isoloco", "sparseloco", "whitened")):
+        is_lean = self._settings.low_memory or outer == "whitened"
+        if wire and (self._settings.always_compress or is_lean or outer in ("isoloco", "sparseloco")):
             sends = np.array([each.has_progress for each in sent], dtype=float)
-            if outer == "whitened":
+            if is_lean:
                 wire.keep_mixed_blocks(changes, sends, unchanged)
             is_sparse = outer == "sparseloco"
             z = y + (

@@ -37,9 +37,13 @@ class LocalSGDSettings(WireSettings):
     """Compress the first and the last messages too, and keep the residual in the state. Otherwise they are sent in
     float32, so that no residual remains at an evaluation. It needs --outer, and is optional for slowmo and nesterov.
     """
+    low_memory: bool = field(default=False, kw_only=True)
+    """Halve the memory of --outer nesterov. Its momentum gets 16 bits, the fragments become equal, and all messages are
+    compressed without error feedback. --outer whitened always works in this way.
+    """
     offload: bool = field(default=False, kw_only=True)
     """Keep the outer optimizer's state and the messages in host memory, where the CPU compresses them. This leaves a
-    GPU's memory to the model, and makes the steps slower. It needs --outer whitened.
+    GPU's memory to the model, and makes the steps slower. It needs --outer whitened or --low-memory.
     """
 
     ALIASES = (Alias(STALENESS, "delay_steps"), Alias(ALLREDUCE_WARMUP_STEPS, "averaged_steps"))
@@ -57,16 +61,21 @@ class LocalSGDSettings(WireSettings):
             "outer",
             ("slowmo", "nesterov", "isoloco", "sparseloco", "whitened"),
         ),
-        OnlyWith(("offload",), "outer", ("whitened",)),
+        OnlyWith(("low_memory", "offload"), "outer", ("nesterov", "whitened")),
     )
     COMPANIONS: ClassVar[dict[tuple[str, str], dict[str, str]]] = {
         ("outer", "sparseloco"): {"compression": "topk:0.03"},
     }
 
     @property
+    def is_lean(self) -> bool:
+        """Whether it saves memory as `low_memory` describes."""
+        return self.low_memory or self.outer == "whitened"
+
+    @property
     def keeps_residual(self) -> bool:
         """Whether `finish()` compresses too, so that any residual outlives it. Only a linear step can be amended."""
-        return self.always_compress or self.outer in ("isoloco", "sparseloco", "whitened")
+        return self.always_compress or self.is_lean or self.outer in ("isoloco", "sparseloco")
 
     @property
     def max_in_flight(self) -> int:
@@ -79,10 +88,15 @@ class LocalSGDSettings(WireSettings):
             raise SettingsError(
                 "--outer sparseloco sends only the largest changes: add --compression topk:0.03"
             )
-        if self.outer == "whitened" and self.chosen_compression.name.startswith(("1bit", "topk", "lowrank")):
+        if self.is_lean and self.chosen_compression.name.startswith(("1bit", "topk", "lowrank")):
+            cause = "--outer whitened" if self.outer == "whitened" else "--low-memory"
             raise SettingsError(
-                "--outer whitened has no error feedback, so it needs at least 2 bits for every value: give "
+                f"{cause} has no error feedback, so it needs at least 2 bits for every value: give "
                 "--compression 2bit:hadamard, and raise --local-steps to send less"
+            )
+        if self.offload and not self.is_lean:
+            raise SettingsError(
+                "with --outer nesterov, --offload also needs --low-memory, which changes the results slightly"
             )
         if self.always_compress and not self.is_compressed:
             raise SettingsError("--always-compress has no effect without --compression: remove it")
