@@ -133,6 +133,19 @@ def test_a_resumed_run_is_bitwise_equal(name, options):
     SimulatedCluster(2).run(body)
 
 
+def test_low_memory_refuses_to_drop_a_saved_residual():
+    def body(communicator):
+        options = {"compression": "4bit", **DILOCO, "always_compress": True}
+        first, second = (
+            build(communicator, "localsgd", options | {"low_memory": each}) for each in (False, True)
+        )
+        train(first, range(3))
+        with pytest.raises(ValueError, match="residuals that --low-memory would lose"):
+            second.load_state_dict(first.state_dict())
+
+    SimulatedCluster(2).run(body)
+
+
 def test_pipesgd_carries_its_residual_to_other_settings_or_refuses():
     def total(algorithm):
         state = algorithm.state_dict()

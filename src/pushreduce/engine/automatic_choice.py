@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import Choice, Chooser
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
@@ -86,9 +87,10 @@ def choose_by_trial(
     model.train()
     with _keeping_buffers(model):
         seconds_by_rank = agree(communicator, time_first_step)
-        # The first pass includes a warm-up, so it is enough only if half its time would lead to the same choice.
+        # The first pass includes a warm-up, so it is enough only if half its time would lead to the same choice. A
+        # wrong choice of all-reduce SGD would cost too much to take that risk.
         choices = {chooser.choose(share * max(seconds_by_rank)).candidate for share in (0.5, 1.0)}
-        if len(choices) > 1 or not all(seconds_by_rank):
+        if len(choices) > 1 or ALL_REDUCE in choices or not all(seconds_by_rank):
             seconds_by_rank = agree(communicator, time_step)
     model.zero_grad()
     optimizer.state.clear()

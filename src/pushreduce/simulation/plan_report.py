@@ -27,6 +27,7 @@ from pushreduce.simulation.planning import (
 )
 
 _CLEAR_SPEED_UP = 1.25
+_SLOW_LINK_CANDIDATES = (*all_streaming(), *all_streaming(whitens=False))
 
 
 def report_plan(
@@ -112,7 +113,7 @@ def describe_choices(choices: Mapping[int, Candidate], predictions: Sequence[Pre
 
 def _gain_beyond_the_rule(of_variant: Mapping[Variant, Prediction]) -> str:
     """Names a validated setting that is clearly faster although the rule, which ignores slow ranks, sees no need."""
-    for candidate in (*all_streaming(), *all_streaming(whitens=False)):
+    for candidate in _SLOW_LINK_CANDIDATES:
         if (other := of_variant.get(variant_of(candidate))) and other.speed_up.value >= _CLEAR_SPEED_UP:
             return (
                 f" That ignores uneven step times, with which {candidate.options} is predicted to be "
@@ -131,7 +132,7 @@ def paragraph_about(candidate: Candidate, first: int, chosen: Prediction, refere
             f"time on this link. With {last} ranks, {name} waits {waiting(reference)} per iteration."
         )
     clause = evidence_for(candidate, last)
-    evidence = f" {clause[0].upper()}{clause[1:]}." * (candidate in all_streaming())
+    evidence = f" {clause[0].upper()}{clause[1:]}." * (candidate in _SLOW_LINK_CANDIDATES)
     return (
         f"{ranks}: use --algorithm {algorithms.AUTO}, or {chosen.variant.options}. With {last} ranks, that setting is "
         f"predicted to be {chosen.speed_up:.2f} times as fast, because it waits {waiting(chosen)} per iteration where "

@@ -154,6 +154,20 @@ def test_adam_at_a_low_rate_gets_the_same_schedule_without_whitening(bits, optim
     assert low is choice_of_auto(cluster_model(bits), [4 * WIDTH**2] * NUM_LAYERS, 2, whitens=False)
 
 
+def test_ranks_with_different_optimizers_make_the_same_choice():
+    def body(communicator):
+        model = network()
+        optimizer = (torch.optim.SGD, torch.optim.AdamW)[communicator.rank](model.parameters(), 1e-5)
+        return Chooser(communicator, model, optimizer).choose(1.0).candidate
+
+    assert cluster(2.5).run(body) == [FIRST] * 2
+
+
+def test_a_low_rate_on_many_workers_comes_with_a_warning():
+    reason = choice_of(lambda model: torch.optim.Adam(model.parameters(), 1e-5), 2.5, num_hosts=9).reason
+    assert re.search("does not whiten.*at most 8 workers, so check your loss", reason)
+
+
 def test_unfreezing_does_not_make_a_decayed_rate_the_peak():
     def body(communicator):
         model = network()
@@ -170,7 +184,9 @@ def test_unfreezing_does_not_make_a_decayed_rate_the_peak():
     assert cluster(2.5).run(body) == [("whitened", NUM_PARAMETERS)] * 2
 
 
-@pytest.mark.parametrize(("bits", "seconds", "num_passes"), [(2.5, 2.0, 1), (0.25, 2.0, 2), (2.5, 0.5, 3)])
+@pytest.mark.parametrize(
+    ("bits", "seconds", "num_passes"), [(2.5, 2.0, 1), (0.25, 2.0, 2), (1000, 2.0, 2), (2.5, 0.5, 3)]
+)
 def test_a_trial_ends_after_one_long_pass_if_its_warm_up_cannot_change_the_choice(bits, seconds, num_passes):
     def body(communicator):
         model = network()

@@ -123,7 +123,7 @@ def test_the_recommendation_is_that_of_auto_for_the_optimizer(
     monkeypatch.chdir(tmp_path)
     Path("cluster.yaml").write_text("\n".join(EXAMPLE))
     monkeypatch.setattr(
-        "sys.argv", f"plan --cluster cluster.yaml --model-bytes 1e8 --ranks 2 {options}".split()
+        "sys.argv", f"plan --cluster cluster.yaml --model-bytes 1e8 --max-workers 2 {options}".split()
     )
     plan.main()
     assert f"or {streaming(4, 1, 4, False, whitens=whitens).options}." in capsys.readouterr().out

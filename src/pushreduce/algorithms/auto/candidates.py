@@ -118,17 +118,19 @@ def relative_steps(candidate: Candidate, num_workers: int) -> float:
 
 def evidence_for(candidate: Candidate, num_workers: int) -> str:
     """Returns a clause that says what the suite has measured for a setting like this one."""
-    if candidate.settings.get("low_memory"):
-        return "it does not whiten, because the learning rate is low"
     period = next((each for each in SUITE_SHARES if each >= candidate.period), max(SUITE_SHARES))
     mean, worst = SUITE_SHARES[period]
     clause = (
         f"with {period} local steps, our tasks averaged {mean:.2f} times DDP's speed-up in steps over one "
         f"machine, and the worst case got {worst:.2f}"
     )
+    if candidate.settings.get("low_memory"):
+        clause = "it does not whiten, because our tasks did better without that at such low learning rates"
+    elif candidate.period > period and num_workers <= SUITE_WORKERS:
+        clause += ", and more local steps get less"
     if num_workers > SUITE_WORKERS:
-        return f"{clause}, but they had at most {SUITE_WORKERS} workers, so check your loss"
-    return f"{clause}, and more local steps get less" if candidate.period > period else clause
+        clause += f", but they had at most {SUITE_WORKERS} workers, so check your loss"
+    return clause
 
 
 _MUON_ON_FEW, _FEW = Candidate("lasgd", {"staleness": 1, "compression": "2bit:hadamard"}), 4

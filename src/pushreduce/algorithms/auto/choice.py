@@ -141,7 +141,8 @@ class Chooser:
         num_elements = sum(each.numel() for each in self._parameters)
         room = spare_bytes(device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
         offloads = any(communicator.allgather(room < _MAX_EXTRA_COPIES * 4 * num_elements))
-        candidates = all_streaming(offload=offloads, whitens=self._whitens_at(self.learning_rate))
+        whitens = any(communicator.allgather(self._whitens_at(self.learning_rate)))
+        candidates = all_streaming(offload=offloads, whitens=whitens)
         if self._link is not None and candidates == self._candidates:
             return
         self._candidates, self._offloads = candidates, offloads

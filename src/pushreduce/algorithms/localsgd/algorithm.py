@@ -447,6 +447,10 @@ class LocalSGD(WeightAveraging):
                 f"the state holds residuals that only --outer {state['outer']} can use: resume with that, or "
                 "start a new run"
             )
+        if state.get("rests") and self._streams:
+            raise ValueError(
+                "the state holds residuals that --low-memory would lose: resume without that option, or start a new run"
+            )
         super()._restore(state)
         self._first_round, self._num_averaged_steps = self._round, state["num_averaged_steps"]
         self._begin_blocks(state["agreed_samples"])

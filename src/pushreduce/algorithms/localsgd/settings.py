@@ -38,8 +38,8 @@ class LocalSGDSettings(WireSettings):
     float32, so that no residual remains at an evaluation. It needs --outer, and is optional for slowmo and nesterov.
     """
     low_memory: bool = field(default=False, kw_only=True)
-    """Halve the memory of --outer nesterov. Its momentum gets 16 bits, the fragments become equal, and all messages are
-    compressed without error feedback. --outer whitened always works in this way.
+    """Use less memory with --outer nesterov. Its momentum gets 16 bits and the fragments become equal. --compression
+    then applies to all messages, and has no error feedback. --outer whitened always works in this way.
     """
     offload: bool = field(default=False, kw_only=True)
     """Keep the outer optimizer's state and the messages in host memory, where the CPU compresses them. This leaves a
