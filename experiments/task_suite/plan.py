@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from experiments.task_suite import problems
+from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.optimizer import OptimizerSettings
 
@@ -102,11 +103,12 @@ class Rule(NamedTuple):
     """The bits per parameter that the simulated link can average during one step."""
 
 
-ALONE, DDP, AUTO = "alone", "ddp", "--algorithm auto"
+ALONE, DDP, AUTO, ALWAYS_WHITENED = "alone", "ddp", "--algorithm auto", "whitened"
 _LOCAL = "--algorithm localsgd --local-steps"
 RULES = {
     "auto-2.5": Rule("`auto`, 2.5 bits", AUTO, 2.5),
     "auto-0.25": Rule("`auto`, 0.25 bits", AUTO, 0.25),
+    ALWAYS_WHITENED: Rule("Whitened at any rate, 2.5 bits", streaming(4, 1, 4, False).options, 2.5),
     "isoloco": Rule(
         "IsoLoCo",
         f"{_LOCAL} 5 --num-fragments 3 --staleness 2 --compression 4bit:hadamard --outer isoloco --outer-lr 0.8 "

@@ -11,7 +11,7 @@ import matplotlib
 from matplotlib.figure import Figure
 
 from experiments.harness.table_files import markdown_table, write_table
-from experiments.task_suite.plan import ALONE, AUTO, DDP, HERE, RULES, SEEDS, TASKS, Task
+from experiments.task_suite.plan import ALONE, ALWAYS_WHITENED, AUTO, DDP, HERE, RULES, SEEDS, TASKS, Task
 from experiments.task_suite.results import MIN_SPEED_UP, Comparison, Row, mean_of, read_results
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 
@@ -65,7 +65,9 @@ def ratios_of(outcomes: Outcomes, rule: str, group: str = "Tasks and variants") 
 
 def write_report() -> None:
     outcomes = read_outcomes()
-    peers = [name for name in RULES if name not in AUTOMATIC and any(rule == name for _, rule in outcomes)]
+    ours = [*AUTOMATIC, ALWAYS_WHITENED]
+    peers = [name for name in RULES if name not in ours and any(rule == name for _, rule in outcomes)]
+    compared = {key: each for key, each in outcomes.items() if (key[0], ALWAYS_WHITENED) in outcomes}
     summary = [
         [group, *(_summary(ratios_of(outcomes, rule, group)) for rule in AUTOMATIC)] for group in GROUPS
     ]
@@ -73,6 +75,7 @@ def write_report() -> None:
     write_table(HERE / "speed_ups.md", _table(outcomes, [DDP, *AUTOMATIC], _speed_up))
     write_table(HERE / "losses.md", _table(outcomes, [ALONE, DDP, *AUTOMATIC], _loss))
     write_table(HERE / "peers.md", _table(outcomes, peers, _speed_up))
+    write_table(HERE / "low_rates.md", _table(compared, [DDP, *ours], _loss))
     _draw(outcomes, HERE / "figure.png")
 
 

@@ -25,7 +25,7 @@ _NOT_WHITENED = {4: ("4bit", 1.0, 0.5), 2: ("2bit:hadamard", 1.1, 0.6)}
 _MAX_LOW_RATE = 1e-4
 SUITE_WORKERS = 8
 """The largest number of workers in the suite."""
-SUITE_SHARES = {4: (1.28, 0.57), 9: (0.98, 0.32)}
+SUITE_SHARES = {4: (1.26, 0.57), 9: (0.95, 0.32)}
 """Our speed-up in steps over DDP's, by period: its geometric mean on the tasks, and its minimum with the variants."""
 
 

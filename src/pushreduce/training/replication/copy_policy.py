@@ -69,7 +69,7 @@ class CopyPolicy:
             self._has_explained = True
             logger.info(
                 "each disk keeps the model and its own ranks' states, because copying the states would take about "
-                "%.0f s: the run survives a lost disk, but loses nothing only with --copy-rank-states always",
+                "%.0f s: the run survives a lost disk, but add --copy-rank-states always to keep those states too",
                 seconds,
             )
         return is_cheap
