@@ -1,82 +1,106 @@
-"""Writes the table and the figure of the comparison from curves.csv."""
+"""Writes the tables and the figure of the comparison from the stored runs and trials."""
 
 from __future__ import annotations
 
+import math
 import statistics
-from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 import matplotlib
 from matplotlib.figure import Figure
 
+from experiments.harness import timing
 from experiments.harness.table_files import markdown_table, read_rows, write_table
-from experiments.time_to_loss.plan import BASELINE, HERE, ROUND_TRIP_MS, TITLES
+from experiments.time_to_loss import plan
+from experiments.time_to_loss.tune import TRIALS, pace_of, setting_of
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 
-CURVES = "curves.csv"
-Curve = list[dict[str, Any]]
+RUNS, CURVES = plan.HERE / "runs.csv", plan.HERE / "curves.csv"
+Row = dict[str, Any]
 
 
-def read_curves(folder: Path) -> dict[str, Curve]:
-    """Returns the evaluations of each system that has run."""
-    rows = read_rows(folder / CURVES) if (folder / CURVES).exists() else []
-    return {name: curve for name in TITLES if (curve := [row for row in rows if row["system"] == name])}
+def title_of(setting: plan.Setting) -> str:
+    variant = f", {plan.VARIANT_TITLES[setting.variant]}" if setting.variant else ""
+    accumulation = f", {setting.accumulation} batches per step" * (setting.accumulation > 1)
+    return plan.TITLES[setting.system] + variant + accumulation
 
 
-def at_loss(curve: Curve, target: float, column: str) -> float | None:
-    """Returns a column's value where the loss first reaches `target`, between two evaluations, or else None."""
-    if float(curve[0]["loss"]) <= target:
-        return float(curve[0][column])
-    for before, after in pairwise(curve):
-        high, low = float(before["loss"]), float(after["loss"])
-        if low <= target:
-            share = (high - target) / (high - low)
-            return (1 - share) * float(before[column]) + share * float(after[column])
-    return None
+def _column(rows: list[Row], name: str, unit: float = 1.0) -> list[float]:
+    return [float(row[name]) / unit for row in rows]
 
 
-def table_of(curves: dict[str, Curve]) -> str:
-    end = curves[BASELINE][-1]
-    target, alone = float(end["loss"]), float(end["alone_seconds"])
-    reference, lines = at_loss(curves[BASELINE], target, "seconds"), []
-    assert reference is not None
-    for name, curve in curves.items():
-        first, last = curve[0], curve[-1]
-        seconds, steps = (at_loss(curve, target, column) for column in ("seconds", "step"))
-        if seconds is None:
-            reached = [f"not reached: {float(last['loss']):.2f} after {float(last['seconds']):.0f}", "", ""]
-        else:
-            reached = [f"{seconds:.0f}", f"{reference / seconds:.1f}", f"{steps:.0f}"]
-        # The first evaluation is left out of the rates, because it includes the set-up.
-        spent = {key: float(last[key]) - float(first[key]) for key in ("step", "seconds", "link_bytes")}
-        rates = ["", ""]
-        if num_steps := spent["step"]:
-            bits = 8 * spent["link_bytes"] / num_steps / int(end["parameters"])
-            rates = [f"{spent['seconds'] / num_steps:.2f}", f"{bits:.2g}"]
-        rates.append(f"{statistics.median(float(row['evaluation_seconds']) for row in curve):.2f}")
-        lines.append([TITLES[name], *reached, *rates])
-    headings = ["System", "Time, s", "Speed-up", "Steps", "s per step", "Bits per parameter and step"]
+def _cells(runs: list[Row], alone: dict[str, float]) -> list[str]:
+    """Returns a system's time and speed-up. `alone` holds the time of one machine for each seed."""
+    if num_missed := sum(not loss <= plan.TARGET_LOSS for loss in _column(runs, "loss")):
+        return [f"missed in {num_missed} of {len(runs)} runs", ""]
+    ratios = [alone[row["seed"]] / float(row["seconds"]) for row in runs if row["seed"] in alone]
+    seconds = timing.median_and_range(_column(runs, "seconds"), 0)
+    return [seconds, timing.median_and_range(ratios, 2) if ratios else ""]
+
+
+def tables_of(runs: list[Row]) -> tuple[str, str]:
+    """Returns the table of times, and that of the further measurements."""
+    by_system = [own for name in plan.TITLES if (own := [row for row in runs if row["system"] == name])]
+    reached = (row for row in runs if float(row["loss"]) <= plan.TARGET_LOSS)
+    alone = {row["seed"]: float(row["seconds"]) for row in reached if row["system"] == plan.ALONE}
+    times = [[title_of(setting_of(own[0])), *_cells(own, alone)] for own in by_system]
+    details = [
+        [
+            plan.TITLES[own[0]["system"]],
+            len(own),
+            f"{float(own[0]['rate']):g}",
+            timing.median_and_range(_column(own, "batches"), 0),
+            timing.median_and_range(_column(own, "saved_loss"), 3),
+            f"{statistics.median(_column(own, 'link_bytes', 1e6)):.0f}",
+            timing.median_and_range(_column(own, "evaluation_seconds", 1e-3), 0),
+        ]
+        for own in by_system
+    ]
+    headings = ["System", "Runs", "Learning rate", "Batches per host", "Loss of the saved model"]
     return (
-        f"Time to a validation loss of {target:.2f}, with one run per system, at {end['rate_mbit']} Mbit/s and a round "
-        f"trip of {ROUND_TRIP_MS} ms. When the link was chosen, a step took {alone:.2f} s.\n\n"
-        + markdown_table([*headings, "s per evaluation"], lines)
+        markdown_table(["System", "From start to exit, s", "Speed-up over one machine"], times),
+        markdown_table([*headings, "Sent by a host, MB", "Evaluating a batch, ms"], details),
     )
 
 
-def write_report(folder: Path = HERE) -> str:
-    """Writes times.md and figure.png, and returns the table."""
-    curves = read_curves(folder)
-    table = table_of(curves)
-    write_table(folder / "times.md", table)
+def table_of_trials(trials: list[Row]) -> str:
+    lines = []
+    for row in sorted(trials, key=lambda row: (list(plan.TITLES).index(row["system"]), setting_of(row))):
+        setting, needed = setting_of(row), float(row["to_target"])
+        pace = pace_of(setting)
+        result = [f"{needed:.0f}", f"{needed * pace:.0f}"]
+        if math.isinf(needed):
+            result = [f"stopped at {row['batches']}, with a loss of {float(row['loss']):.2f}", ""]
+        lines.append([title_of(setting), f"{setting.rate:g}", f"{pace:.2f}", *result])
+    headings = ["Setting", "Learning rate", "s per batch", "Batches to the target", "Predicted time, s"]
+    return markdown_table(headings, lines)
+
+
+def _draw(runs: list[Row], points: list[Row]) -> None:
+    colours = dict(zip(plan.TITLES, ["black", *COLOURS], strict=False))
     with matplotlib.rc_context(STYLE):
         figure = Figure(figsize=(7.5, 4))
-        axis = figure.subplots()
-        for (name, curve), colour in zip(curves.items(), ["black", *COLOURS], strict=False):
-            points = ([float(row[column]) for row in curve] for column in ("seconds", "loss"))
-            axis.plot(*points, color=colour, label=TITLES[name].replace("`", ""))
-        axis.axhline(float(curves[BASELINE][-1]["loss"]), color="black", linewidth=0.8, linestyle=":")
-        axis.set(xlabel="wall-clock time, s", ylabel="validation loss", xlim=(0, None))
-        axis.legend()
-        figure.savefig(folder / "figure.png")
-    return table
+        axis, lines = figure.subplots(), {}
+        for run in sorted(runs, key=lambda run: list(plan.TITLES).index(run["system"])):
+            own = [each for each in points if (each["system"], each["seed"]) == (run["system"], run["seed"])]
+            colour, title = colours[run["system"]], title_of(setting_of(run)).replace("`", "")
+            (lines[title],) = axis.plot(
+                _column(own, "seconds"), _column(own, "loss"), color=colour, linewidth=1
+            )
+            axis.plot(float(run["seconds"]), float(run["loss"]), "o", color=colour, markersize=4)
+        axis.axhline(plan.TARGET_LOSS, color="black", linewidth=0.8, linestyle=":")
+        axis.set(xlabel="seconds since the command (a dot marks the exit)", ylabel="validation loss")
+        axis.set(xlim=(0, None), ylim=(plan.TARGET_LOSS - 0.15, plan.TARGET_LOSS + 1.6))
+        axis.legend(lines.values(), lines)
+        figure.savefig(plan.HERE / "figure.png")
+
+
+def write_report() -> str:
+    """Writes times.md, details.md, trials.md and figure.png, and returns the first two."""
+    runs = read_rows(RUNS)
+    times, details = tables_of(runs)
+    write_table(plan.HERE / "times.md", times)
+    write_table(plan.HERE / "details.md", details)
+    write_table(plan.HERE / "trials.md", table_of_trials(read_rows(TRIALS)))
+    _draw(runs, read_rows(CURVES))
+    return f"{times}\n{details}"

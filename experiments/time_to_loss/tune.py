@@ -1,0 +1,130 @@
+"""Chooses the link, and each system's fastest setting and learning rate. It needs root.
+
+    python -m experiments.time_to_loss.tune
+
+A setting's predicted time is its pace on the slow link times the batches that it needs for the target loss. The paces
+are measured first, and need an idle machine. Measurements that are in paces.csv and trials.csv are not repeated, so
+delete both files to tune for another machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+from collections.abc import Callable, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from experiments.harness import peers
+from experiments.harness.rank_jobs import replace_rows
+from experiments.harness.table_files import read_rows
+from experiments.real_size.systems import PAYLOAD_SHARE
+from experiments.task_suite import data
+from experiments.time_to_loss import job, plan
+from experiments.time_to_loss.plan import Setting
+from pushreduce.workloads.language.model import GPT, SIZES
+
+PACES, TRIALS = plan.HERE / "paces.csv", plan.HERE / "trials.csv"
+
+
+def setting_of(row: dict[str, Any]) -> Setting:
+    return Setting(row["system"], row["variant"], int(row["accumulation"]), float(row["rate"]))
+
+
+def _stored(path: Path) -> dict[Setting, dict[str, Any]]:
+    return {setting_of(row): row for row in read_rows(path)} if path.exists() else {}
+
+
+def pace_of(setting: Setting) -> float:
+    """Returns the seconds per batch between the first two evaluations."""
+    setting = setting._replace(rate=plan.FIRST_RATE)
+    if setting not in _stored(PACES):
+        link = None if setting.system in plan.ON_ONE_MACHINE else link_mbit()
+        first, second = job.run(setting, plan.TUNING_SEED, link, 2 * plan.EVALUATION_BATCHES).curve
+        pace = (second["seconds"] - first["seconds"]) / plan.EVALUATION_BATCHES
+        replace_rows(PACES, [setting._asdict() | {"seconds_per_batch": pace}], Setting._fields)
+    return float(_stored(PACES)[setting]["seconds_per_batch"])
+
+
+def link_mbit() -> float:
+    """Returns the rate at which a float32 all-reduce lasts `TRANSFER_STEPS` steps of one machine."""
+    model = GPT(SIZES[plan.MODEL], plan.VOCABULARY_SIZE, plan.CONTEXT_LENGTH)
+    num_bits = 2 * (plan.NUM_HOSTS - 1) / plan.NUM_HOSTS * 8 * sum(each.nbytes for each in model.parameters())
+    return round(num_bits / PAYLOAD_SHARE / (plan.TRANSFER_STEPS * pace_of(Setting(plan.ALONE))) / 1e6, 1)
+
+
+def batches_to_target(curve: Sequence[dict[str, Any]]) -> float:
+    """Returns where the loss first reaches the target, between two evaluations, or else infinity."""
+    for before, after in pairwise(curve):
+        if after["loss"] <= plan.TARGET_LOSS:
+            share = (before["loss"] - plan.TARGET_LOSS) / (before["loss"] - after["loss"])
+            return before["batches"] + share * (after["batches"] - before["batches"])
+    return math.inf
+
+
+def predicted_seconds(setting: Setting, seconds_to_beat: float) -> float:
+    """Returns the setting's time to the target, or infinity if its trial was stopped because it could not win."""
+    if setting not in _stored(TRIALS):
+        max_batches = min(seconds_to_beat / pace_of(setting), plan.MAX_BATCHES)
+        # Only `auto` takes other steps on another link.
+        link = link_mbit() if setting.system == plan.OURS else None
+        num_hosts = 1 if setting.system in plan.ON_ONE_MACHINE else plan.NUM_HOSTS
+        curve = job.run(setting, plan.TUNING_SEED, link, math.ceil(max_batches), num_hosts).curve
+        result = {
+            "to_target": batches_to_target(curve),
+            "batches": curve[-1]["batches"],
+            "loss": curve[-1]["loss"],
+        }
+        replace_rows(TRIALS, [setting._asdict() | result], Setting._fields)
+    return float(_stored(TRIALS)[setting]["to_target"]) * pace_of(setting)
+
+
+def best_of(candidates: Sequence[Setting], seconds_of: Callable[[Setting, float], float]) -> Setting:
+    """Returns a setting that beats half and twice its rate, and all other candidates at its rate."""
+    best, seconds = candidates[0], seconds_of(candidates[0], math.inf)
+    while True:
+        neighbours = [best._replace(rate=best.rate * factor) for factor in (2.0, 0.5)]
+        for other in (*neighbours, *(each._replace(rate=best.rate) for each in candidates)):
+            if (its_seconds := seconds_of(other, seconds)) < seconds:
+                best, seconds = other, its_seconds
+                break
+        else:
+            return best
+
+
+def tuned(system: str) -> Setting:
+    """Returns a system's best setting. It makes the measurements that are not stored."""
+    return best_of(plan.CANDIDATES[system], predicted_seconds)
+
+
+def add_systems_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--systems", nargs="+", choices=list(plan.TITLES), default=list(plan.TITLES))
+
+
+def prepare(systems: Sequence[str]) -> None:
+    """Fetches the data and measures the missing paces. It raises ValueError if a system cannot run."""
+    if plan.TORCHFT in systems:
+        peers.require_torchft()
+    data.prepare_language_model()
+    for system in systems:
+        for setting in plan.CANDIDATES[system]:
+            pace_of(setting)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add_systems_option(parser)
+    systems = parser.parse_args().systems
+    try:
+        prepare(systems)
+        for system in systems:
+            print(f"The best is {tuned(system)}", flush=True)
+    except ValueError as error:
+        parser.exit(2, f"error: {error}\n")
+
+
+if __name__ == "__main__":
+    main()
