@@ -21,7 +21,7 @@ _MIN_FRAGMENTS = 3
 _WHITENED = {4: ("4bit:hadamard", 0.8, 0.5), 2: ("2bit:hadamard", 0.9, 0.6)}
 """The format, the outer rate and the outer momentum for each number of bits. Rounding to 2 bits shortens an update."""
 _NOT_WHITENED = {4: ("4bit", 1.0, 0.5), 2: ("2bit:hadamard", 1.1, 0.6)}
-"""These are only for Adam, whose steps are bounded. Four bits then need no rotation, which halves the arithmetic."""
+"""These are only for Adam, whose steps are bounded. Four bits then need no rotation, which saves arithmetic."""
 _MAX_LOW_RATE = 1e-4
 SUITE_WORKERS = 8
 """The largest number of workers in the suite."""
