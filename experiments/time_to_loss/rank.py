@@ -81,9 +81,8 @@ class Training:
                 ):
                     break
         torch.save(self._model.state_dict(), rank.directory / f"model{rank.number}.pt")
-        rows[-1]["saved_loss"] = self._evaluate()[
-            "loss"
-        ]  # Completing the messages in flight changes the model.
+        # Completing the messages in flight changes the model.
+        rows[-1]["saved_loss"] = self._evaluate()["loss"]
         rank.report(rows)
 
     @torch.no_grad()
