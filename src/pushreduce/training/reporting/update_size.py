@@ -17,6 +17,8 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 
 _MAX_SENT_ELEMENTS = 1 << 16
 """A larger update is estimated from this many random elements, because all of it could take minutes on a slow link."""
+_MIN_SENT_ELEMENTS, _MAX_SENT_SHARE = 1 << 14, 1 / 32
+"""A small model sends fewer, because that many would cost it as much as several compressed steps."""
 
 
 class UpdateSize:
@@ -31,9 +33,10 @@ class UpdateSize:
         self._algorithm = algorithm
         self._update: torch.Tensor | None = None
         num_elements, device = algorithm.parameters.num_elements, algorithm.parameters.device
-        if num_elements > _MAX_SENT_ELEMENTS:
+        num_sent = min(max(round(_MAX_SENT_SHARE * num_elements), _MIN_SENT_ELEMENTS), _MAX_SENT_ELEMENTS)
+        if num_elements > num_sent:
             generator = torch.Generator().manual_seed(0)
-            chosen = torch.randint(num_elements, (_MAX_SENT_ELEMENTS,), generator=generator, device="cpu")
+            chosen = torch.randint(num_elements, (num_sent,), generator=generator, device="cpu")
         else:
             chosen = torch.arange(num_elements, device="cpu")
         self._num_chosen, self._scale = len(chosen), math.sqrt(num_elements / len(chosen))
