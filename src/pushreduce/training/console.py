@@ -5,6 +5,7 @@ On rank 0, every log message of the package goes to both. Other ranks log to the
 
 from __future__ import annotations
 
+import io
 import json
 import logging
 import shlex
@@ -25,7 +26,7 @@ from pushreduce.training.replication.saved_run import DEFAULT_PARENT
 from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
 from pushreduce.training.reporting.curves import draw_curves
 from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.reporting.summary import print_summary, summarise, write_summary
+from pushreduce.training.reporting.summary import Summary, print_summary, summarise, write_summary
 from pushreduce.training.reporting.view import RunView
 from pushreduce.training.run import Run, describe_workers
 from pushreduce.training.run_directory import RunDirectory
@@ -268,10 +269,23 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     write_summary(directory.summary_json, summary)
     draw_curves([directory.path], directory.curves_png)
     print_summary(summary)
+    _write_to_log_file(summary)
     logger.info("final model: %s", directory.exported_model if run.workload.exports else directory.model_pt)
     logger.info("plots:       %s", directory.curves_png)
     logger.info("TensorBoard: tensorboard --logdir %s", shlex.quote(str(directory.path)))
     logger.info("to train for longer, up to N epochs in total:\n  %s --epochs N", resume)
+
+
+def _write_to_log_file(summary: Summary) -> None:
+    """Keeps the table, because a resumed run replaces `summary.json`. The terminal has shown it on standard output."""
+    table = io.StringIO()
+    print_summary(summary, table)
+    record = logger.makeRecord(
+        logger.name, logging.INFO, "", 0, "summary:%s", (table.getvalue().rstrip(),), None
+    )
+    for handler in logging.getLogger("pushreduce").handlers:
+        if isinstance(handler, _LogFileHandler):
+            handler.handle(record)
 
 
 def launcher_command(communicator: Communicator) -> str:

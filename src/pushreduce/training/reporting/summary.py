@@ -234,6 +234,8 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
     lines = ["", *(f"  {label:<{width}}  {value}" for label, value in rows)]
     if "whole_job" in summary:
         lines += ["", *(f"  {line}" for line in Costs.from_json(summary["whole_job"]).lines(width))]
+        if "speed_up_in_training" in summary:
+            lines.append("  These are the time and the traffic of rank 0's host.")
     lines += ["", f"  {'time per iteration, ms':<{width}}  {'median':>9} {'mean':>9}"]
     for name in ("iteration", *PHASES):
         label = "total" if name == "iteration" else "  " + name.replace("_", " ")
@@ -244,8 +246,8 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
     lines += [
         f"  These times exclude evaluations{warm_up}.",
         '  "blocked" is the time spent waiting for other workers.',
-        "  The consensus distance is how far the workers' models are from their mean,",
-        "  as a multiple of one step's change to that mean.",
+        "  The consensus distance is how far the workers' models were from the consensus model, as a multiple",
+        "  of the last step. An outer step adds to it, and so does a learning rate that ends near 0.",
         "",
         "",
     ]

@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 CONSENSUS_DISTANCE_LIMIT = 4.0
 """The consensus distance, in updates, above which a run warns. See experiments/fashion_mnist for the evidence."""
-_NUM_RECENT_STEPS = 10
+_NUM_RECENT_STEPS, _MIN_DECAY = 10, 0.25
 
 _PARTS = tuple(f"{phase}_seconds" for phase in PHASES)
 _LINE_FORMAT = "{percentage:3.0f}% {n_fmt}/{total_fmt}{unit} [{elapsed}<{remaining}, {rate_fmt}{postfix}]"
@@ -54,7 +54,8 @@ class RunView:
     ) -> None:
         self._settings, self._run_metadata = settings, run_metadata
         self._recent_rates: deque[float] = deque(maxlen=_NUM_RECENT_STEPS)
-        self._may_warn = not algorithms.spec(settings.algorithm).has_outer_step(settings.of_algorithm)
+        self._has_outer_step = algorithms.spec(settings.algorithm).has_outer_step(settings.of_algorithm)
+        self._may_warn = not self._has_outer_step
         self._bar = ProgressBar(num_samples, run_metadata, initial_samples=resumed_from_samples)
         self._tensorboard = TensorBoardView(
             run_directory.tensorboard,
@@ -74,16 +75,18 @@ class RunView:
         self._bar.evaluation(record)
         metrics, loss = self._run_metadata.metrics, record["validation_loss"]
         distance = record["consensus_distance_updates"] or 0.0  # None if it was not measured.
+        # Where a schedule falls to 0, the distance stems from earlier steps that were much larger than the last one.
+        highest = max(self._recent_rates, default=0.0)
+        decay = self._recent_rates[-1] / highest if highest else 1.0
+        # An outer step moves the consensus model away from the workers, even if they agree.
+        is_telling = distance and decay >= _MIN_DECAY and not self._has_outer_step
         logger.info(
             "epoch %.2f: %s, validation loss %.4f%s",
             record["epoch"],
             ", ".join(f"{metric.title} {metric.show(record[metric.name])}" for metric in metrics),
             math.nan if loss is None else loss,
-            f", consensus distance {distance:.3g} updates" if distance else "",
+            f", consensus distance {distance:.3g} updates" if is_telling else "",
         )
-        # Where a schedule falls to 0, the distance stems from earlier steps that were much larger than the last one.
-        highest = max(self._recent_rates, default=0.0)
-        decay = self._recent_rates[-1] / highest if highest else 1.0
         if decay * distance > CONSENSUS_DISTANCE_LIMIT and self._may_warn:
             self._may_warn = False
             logger.warning(

@@ -84,6 +84,7 @@ def test_a_run_warns_once_where_accuracy_will_suffer(
 @pytest.mark.parametrize(("schedule", "warns"), [("cosine", False), ("constant", True)])
 def test_the_tiny_last_step_of_a_schedule_causes_no_warning(schedule, warns, tmp_path, caplog):
     """Both runs exceed the limit, but only one of them does so because its workers are far apart."""
+    caplog.set_level("INFO")
     options = "--algorithm localsgd --local-steps 100" if warns else "--algorithm lasgd --compression 2bit"
     settings = replace(
         parse(options.split()),
@@ -102,6 +103,7 @@ def test_the_tiny_last_step_of_a_schedule_causes_no_warning(schedule, warns, tmp
     view.close({})
     assert last["consensus_distance_updates"] > CONSENSUS_DISTANCE_LIMIT
     assert ("updates away from their mean" in caplog.text) == warns
+    assert ("consensus distance" in caplog.text) == warns
 
 
 def test_a_large_update_is_estimated_without_sending_all_of_it():
