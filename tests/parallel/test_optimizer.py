@@ -224,7 +224,10 @@ def test_a_non_finite_gradient_ends_the_run_or_is_skipped(ranks, name, settings,
     if skip_non_finite:
         assert np.isfinite(ranks.run(body)).all()
     else:
-        with pytest.raises(FloatingPointError, match="the gradient at step 4 is not finite on rank 0"):
+        with pytest.raises(
+            FloatingPointError,
+            match=r"the gradient at step 4 is not finite on rank 0.*: lower the learning rate",
+        ):
             ranks.run(body)
         if name != "allreduce":  # Under all-reduce SGD, every rank finds it in the mean.
             others = [model for rank, model in kept.items() if rank > 0]

@@ -293,7 +293,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        self._step(num_samples)
+        try:
+            self._step(num_samples)
+        except FloatingPointError as error:
+            if ": " not in str(error):  # Otherwise it has a remedy already.
+                error.args = (f"{error}: lower the learning rate, warm it up, or pass max_grad_norm",)
+            raise
         return loss
 
     @uncompiled

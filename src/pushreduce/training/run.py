@@ -376,12 +376,12 @@ class Run:
         if rank == 0:
             logger.warning(
                 "no disk has the state of rank %s in %s, so a surviving rank's optimizer state takes its place. All "
-                "workers restart from the consensus model%s, and reset the rest of the algorithm's state, such as the "
-                "residuals of compression",
+                "workers restart from the consensus model%s, and reset the rest of the algorithm's state%s",
                 listed(map(str, loaded.lost_ranks), "and"),
                 loaded.path,
                 " and the outer momentum"
                 * any(each.any() for each in self.algorithm.common_state().values()),
+                ", such as the residuals of compression" * bool(state["algorithm"].get("rests")),
             )
 
     def _restore_optimizer(self, state: dict[str, Any]) -> None:

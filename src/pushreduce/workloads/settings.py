@@ -21,12 +21,12 @@ class DataSettings(Section):
     download: bool = False
     """Download fashion-mnist or cifar10 if it is not in the data directory."""
     model: str | None = None
-    """Model to train. For images, choose mlp (51 thousand parameters), lenet (62 thousand), cnn (260 thousand, the
-    default), resnet18-cifar or any torchvision classifier. For text, choose gpt-nano (150 thousand parameters plus 64
-    per vocabulary entry), gpt-tiny (1 million plus 128 per entry, the default), gpt-10m or gpt2 (124 million with
-    GPT-2's vocabulary). For translation, choose transformer-tiny (the default), transformer-micro (a third as many
-    weights in its layers), transformer-base or transformer-big. For fine-tuning, give the name or the folder of a
-    Hugging Face causal language model.
+    """Model to train. For images, choose mlp, lenet, cnn (the default), resnet18-cifar or any torchvision classifier.
+    On Fashion-MNIST, the first three have 51, 62 and 260 thousand parameters. For text, choose gpt-nano (150 thousand
+    parameters plus 64 per vocabulary entry), gpt-tiny (1 million plus 128 per entry, the default), gpt-10m or gpt2
+    (124 million with GPT-2's vocabulary). For translation, choose transformer-tiny (the default), transformer-micro (a
+    third as many weights in its layers), transformer-base or transformer-big. For fine-tuning, give the name or the
+    folder of a Hugging Face causal language model.
     """
     batch_size_per_rank: int | None = None
     """Number of samples in one backward pass on one rank. The default is the smaller of 32 and the smallest shard. For

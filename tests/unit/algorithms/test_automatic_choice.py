@@ -487,7 +487,7 @@ def test_a_choice_for_few_workers_warns_when_its_state_is_loaded_on_many():
 
 
 def test_settings_of_an_algorithm_are_refused():
-    with pytest.raises(SettingsError, match="--compression has an effect only with"):
+    with pytest.raises(SettingsError, match="auto chooses its own settings: remove --compression"):
         parse(["--algorithm", "auto", "--compression", "2bit"])
 
     def body(communicator):
@@ -543,6 +543,7 @@ def test_a_run_equals_one_with_the_chosen_options_and_resumes_with_them(tmp_path
     expected = streaming(24, 1, 2, False)
     loss = run("auto", "--algorithm auto", 1e3)
     assert f"auto chose `{expected.options}`, because" in (tmp_path / "auto" / "log.txt").read_text()
+    assert "the whole job" in (tmp_path / "auto" / "log.txt").read_text()
     assert loss == run("named", expected.options, 1e3)
     (tmp_path / "mine.yaml").write_text("algorithm: auto\n")
     for options in ("--algorithm auto", f"--settings {tmp_path / 'mine.yaml'}"):

@@ -49,3 +49,14 @@ def test_a_resumed_run_uses_the_backend_on_which_its_ranks_have_connected(tmp_pa
 def test_mistakes_are_named(words, message):
     with pytest.raises(SettingsError, match=message):
         parse(words.split())
+
+
+def test_a_run_with_options_that_auto_chose_names_its_algorithm_when_resumed_with_another(tmp_path):
+    (tmp_path / "settings.yaml").write_text("algorithm: localsgd\nlocalsgd:\n  local_steps: 4\n")
+    with pytest.raises(SettingsError, match="was trained with --algorithm localsgd: resume with that option"):
+        parse(f"--resume --run-dir {tmp_path} --algorithm allreduce".split())
+
+
+def test_auto_says_how_to_change_one_of_its_settings():
+    with pytest.raises(SettingsError, match="remove --offload, or copy the options that auto prints"):
+        parse(["--algorithm", "auto", "--offload"])

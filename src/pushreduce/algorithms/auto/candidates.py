@@ -122,7 +122,7 @@ def evidence_for(candidate: Candidate, num_workers: int) -> str:
     mean, worst = SUITE_SHARES[period]
     clause = (
         f"with {period} local steps, our tasks averaged {mean:.2f} times DDP's speed-up in steps over one "
-        f"machine, and the worst case got {worst:.2f}"
+        f"machine, and their worst variant got {worst:.2f}"
     )
     if candidate.settings.get("low_memory"):
         clause = "it does not whiten, because our tasks did better without that at such low learning rates"

@@ -225,8 +225,10 @@ class Chooser:
         best, share = decision.candidate, decision.blocked_share
         waits = f"and no setting is expected to finish sooner, although this one waits {100 * share:.0f} % of the time"
         if best is ALL_REDUCE:
-            is_fast = share <= MAX_BLOCKED_SHARE or all_reduce_seconds < _NEGLIGIBLE_SECONDS
-            return "so the link is fast enough" if is_fast else waits
+            if share <= MAX_BLOCKED_SHARE:
+                return "so the link is fast enough"
+            is_short = all_reduce_seconds < _NEGLIGIBLE_SECONDS
+            return "and hiding such a short wait would cost about as much as it saves" if is_short else waits
         why = waits if share > MAX_BLOCKED_SHARE else "and this setting hides the communication"
         memory = ", with its state in host memory because a GPU has no room for it" * self._offloads
         return f"{why}{memory} ({evidence_for(best, self._num_workers)})"

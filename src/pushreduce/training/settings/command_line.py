@@ -156,7 +156,16 @@ class Request:
         if not self.must_resume:
             # A trace cannot be resumed, and this command line must serve for every start.
             given["trace"] = False
-        return _override(base, given, saved.source)
+        try:
+            return _override(base, given, saved.source)
+        except SettingsError as error:
+            if given.get("algorithm", base.algorithm) == base.algorithm:
+                raise
+            # The error would be about the saved algorithm's settings, which the user may never have typed.
+            raise SettingsError(
+                f"{saved.run_dir} was trained with --algorithm {base.algorithm}: resume with that option, or start a "
+                "new run in another --run-dir"
+            ) from error
 
 
 def parse(argv: list[str]) -> Settings:
@@ -212,8 +221,23 @@ def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None)
             raise SettingsError(
                 f"{option(name)} {value}: the shell has not expanded the ~: write the full path"
             )
+    if settings.algorithm == algorithms.AUTO:
+        _refuse_options_of_algorithms(settings, given)
     check(settings)
     return settings
+
+
+def _refuse_options_of_algorithms(settings: Settings, given: Mapping[str, Any]) -> None:
+    changed = {
+        name
+        for (name, value), (_, default) in zip(leaves(settings), leaves(run_settings()), strict=True)
+        if value != default
+    }
+    if names := sorted(changed & given.keys() & names_of_algorithm_settings()):
+        raise SettingsError(
+            f"--algorithm auto chooses its own settings: remove {documented_option(settings, names[0])}, or copy the "
+            "options that auto prints and change those"
+        )
 
 
 def with_algorithm(settings: Settings, options: str) -> Settings:
