@@ -23,7 +23,7 @@ from statistics import median_low
 from typing import Any
 
 from pushreduce.communication.runtime import host_facts
-from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.health import outage, shutdown
 from pushreduce.communication.runtime.launch import StartupError, num_cores
 
 Facts = Mapping[str, Mapping[str, str]]
@@ -71,11 +71,12 @@ def own_facts(settings: Mapping[str, str], *, with_mpi: bool = True) -> Facts:
     # Without MPI's launcher, the script may have a different path on each host.
     name = str(script) if with_mpi else script.name
     scripts = {name: host_facts.digest(script.read_bytes())} if script.is_file() else {}
+    variables = _VARIABLES if with_mpi else (outage.VARIABLE,)
     return {
         "versions": host_facts.versions() if with_mpi else host_facts.versions_without_mpi(),
         "code": {**host_facts.code(), **scripts},
         "settings": settings,
-        "variables": {name: os.environ.get(name, "not set") for name in _VARIABLES if with_mpi},
+        "variables": {name: os.environ.get(name, "not set") for name in variables},
     }
 
 

@@ -25,6 +25,7 @@ import torch.distributed as dist
 
 from pushreduce import torch_private
 from pushreduce.communication.runtime import launch
+from pushreduce.communication.runtime.health import outage
 from pushreduce.communication.runtime.launch import BRIDGE, Launch, StartupError, one_line
 from pushreduce.communication.torch_distributed.codec import decode, encode
 from pushreduce.communication.torch_distributed.communicator import TIME_LIMIT_VARIABLE, time_limit_seconds
@@ -70,7 +71,8 @@ def meet(job: Launch) -> tuple[Topics, list[Greeting], list[str]]:
         own = own_greeting(store_host)
         store, greetings = exchange_greetings(store, job, own, seconds)
         addresses = choose_addresses(greetings)
-        topics = Topics(Groups(store, job.rank, addresses[job.rank]), job.rank, job.num_ranks)
+        address = addresses[job.rank]
+        topics = Topics(Groups(store, job.rank, address, set(addresses) - {address}), job.rank, job.num_ranks)
     except (RuntimeError, OSError) as error:
         raise StartupError(
             f"rank {job.rank} cannot connect to the other ranks ({one_line(error)}): check that all hosts are up, and "
@@ -262,14 +264,23 @@ def check_elastic_store() -> None:
     """
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True" or os.environ.get(_OWN_STORE) == "1":
         return
-    words = [f"--nnodes={os.environ.get('PET_NNODES', '')}"]
-    with suppress(psutil.Error):  # Some systems hide other processes.
-        words += psutil.Process(os.getppid()).cmdline()
-    if is_elastic(words):
+    if _has_elastic_launcher():
         raise StartupError(
             f"torchrun has a range of --nnodes, but its shared store does not survive a change of hosts: start "
             f"torchrun with {_OWN_STORE}=1 on every host"
         )
+
+
+def outage_seconds() -> int | None:
+    """Returns the longest outage that the job waits for, or None if torchrun can continue without the silent host."""
+    return outage.given_seconds() or (None if _has_elastic_launcher() else outage.DEFAULT_SECONDS)
+
+
+def _has_elastic_launcher() -> bool:
+    words = [f"--nnodes={os.environ.get('PET_NNODES', '')}"]
+    with suppress(psutil.Error):  # Some systems hide other processes.
+        words += psutil.Process(os.getppid()).cmdline()
+    return is_elastic(words)
 
 
 def is_elastic(torchrun_arguments: Sequence[str]) -> bool:

@@ -19,6 +19,7 @@ from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.runtime import waiting
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
+from pushreduce.communication.runtime.health import outage
 from pushreduce.communication.runtime.status_channel import StatusChannel
 from pushreduce.communication.runtime.waiting import RealCommunicator, SingleRankHandle
 from pushreduce.communication.torch_distributed import codec, links
@@ -34,9 +35,11 @@ _DEFAULT_TIME_LIMIT_SECONDS = 600
 
 
 def time_limit_seconds() -> int:
-    """Returns the time limit, where 0 means none."""
+    """Returns the time limit, where 0 means none. By default, it outlasts an outage and TCP's recovery from it."""
     value = os.environ.get(TIME_LIMIT_VARIABLE, "")
-    return int(value) if value.isdecimal() else _DEFAULT_TIME_LIMIT_SECONDS
+    if value.isdecimal():
+        return int(value)
+    return _DEFAULT_TIME_LIMIT_SECONDS + max((outage.given_seconds() or 0) - outage.DEFAULT_SECONDS, 0)
 
 
 class TorchDistributed(RealCommunicator):

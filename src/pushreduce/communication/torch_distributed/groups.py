@@ -5,7 +5,7 @@ They are torch's raw backend objects, which are typed as Any because torch's typ
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -29,10 +29,11 @@ class Groups:
         store: the job's store.
         rank: this process's rank in the job.
         address: the local address on which the groups listen.
+        peers: the addresses of the other hosts.
     """
 
-    def __init__(self, store: dist.Store, rank: int, address: str) -> None:
-        self._store, self._rank, self._address = store, rank, address
+    def __init__(self, store: dist.Store, rank: int, address: str, peers: Collection[str] = ()) -> None:
+        self._store, self._rank, self._address, self._peers = store, rank, address, peers
         while isinstance(store, dist.PrefixStore):
             store = store.underlying_store
         self._is_tcp = isinstance(store, dist.TCPStore)
@@ -42,7 +43,7 @@ class Groups:
     def gloo(self, name: str, members: Sequence[int]) -> Any:
         """Returns a new gloo group of `members`. Its name must not have been used before."""
         store = dist.PrefixStore(name, self._store)
-        with keepalive.for_new_sockets(opens_listener=True):
+        with keepalive.for_new_sockets(opens_listener=True, peers=self._peers, outlasts_outages=True):
             options = torch_private.gloo_options(self._address, timedelta(seconds=_SECONDS_TO_CONNECT))
             group = dist.ProcessGroupGloo(store, members.index(self._rank), len(members), options)
         torch_private.set_timeout(group, FOREVER)
@@ -62,5 +63,5 @@ class Groups:
         probe = nccl_probe.Probe(dist.PrefixStore(name, self._store), rank, size, device)
         own = keepalive.own_addresses()
         of_all = " ".join(probe.allgather("addresses", " ".join(own))).split()
-        with keepalive.for_new_sockets(peers=set(of_all) - own):
+        with keepalive.for_new_sockets(peers=set(of_all) - own, outlasts_outages=True):
             return probe.open(create)

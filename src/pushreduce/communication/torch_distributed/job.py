@@ -17,7 +17,7 @@ from pushreduce.communication.runtime.consistency import (
     raise_first_problem,
     warn_if_crowded,
 )
-from pushreduce.communication.runtime.health import heartbeat, shutdown
+from pushreduce.communication.runtime.health import heartbeat, outage, shutdown
 from pushreduce.communication.runtime.launch import (
     SIZE_OF_TORCHRUN,
     Launch,
@@ -50,7 +50,7 @@ def connect(problem: str, worker: str, settings: Mapping[str, str]) -> Communica
         world = _world or _start(this_launch())
     except StartupError as error:
         raise StartupError(problem or str(error)) from error
-    raise_first_problem(world, problem)
+    raise_first_problem(world, problem or outage.find_problem())
     check_consistency(world, settings, with_mpi=False)
     local = _place_on_host(world.rank)
     warn_if_crowded(world, local[1])
@@ -87,7 +87,7 @@ def _start(job: Launch) -> Ranks:
     _world = world
     _settings_made.update(nccl.stay_in_vpn(world.allgather, _settings_made))
     shutdown.install_exit_barrier(world)
-    if (warning := heartbeat.start(world, addresses[0])) and world.rank == 0:
+    if (warning := heartbeat.start(world, addresses[0], bootstrap.outage_seconds())) and world.rank == 0:
         shutdown.say(f"warning: {warning}")
     return world
 

@@ -26,13 +26,15 @@ from pathlib import Path
 from typing import Any
 
 from pushreduce.communication.runtime import emulated_host
-from pushreduce.communication.runtime.health import watchdog
+from pushreduce.communication.runtime.health import outage, watchdog
 from pushreduce.communication.runtime.health.watchdog import Watched
 from pushreduce.communication.runtime.launch import BRIDGE, is_torchrun
 
 SILENCE_SECONDS = 20.0
-"""A host counts as lost if it has not answered for this long. Shorter outages are tolerated."""
+"""The silence after which a host counts as lost, in a job that a supervisor or its launcher can restart without it."""
 _PROBE_SECONDS = 2
+_MARGIN_SECONDS = 2 * _PROBE_SECONDS + 1
+"""A silence is longer than its outage, by the time since the last probe and until the next one."""
 _SECONDS_TO_CONNECT = 10.0
 _RANK_DIGITS = 8
 _LOOPBACK = "127.0.0.1"
@@ -53,12 +55,13 @@ class Place:
     """The network interfaces that MPI may use, in the system's order."""
 
 
-def start(world: Any, address: str | None = None) -> str:
+def start(world: Any, address: str | None = None, outage_seconds: float | None = None) -> str:
     """Starts monitoring the ranks of `world` and their hosts. It is collective and idempotent.
 
     Args:
         world: mpi4py's communicator of all ranks, or an object with the same `rank`, `size` and `allgather`.
         address: the address at which the other hosts reach the first one. By default it is one that MPI may use.
+        outage_seconds: the longest outage that the job outlasts. By default, `SILENCE_SECONDS` end it.
 
     Returns:
         "" on success. Otherwise, all ranks get the same description of why a lost host will not be detected.
@@ -83,16 +86,17 @@ def start(world: Any, address: str | None = None) -> str:
         address = address or common_address([places[rank].interfaces for rank in leaders])
         between, problem = _join(world, own, leaders, address)
     if world.rank == own_ranks[0]:
+        silence_seconds = (outage_seconds or SILENCE_SECONDS) * emulated_host.this_host().time_stretch
         in_host[world.rank], to_watchdog = socket.socketpair()
         watched = {in_host[rank]: Watched(own.host, [rank], places[rank].pid) for rank in in_host}
         for first, connection in between.items():
-            _enable_keepalive(connection)
+            _enable_keepalive(connection, silence_seconds + (_MARGIN_SECONDS if outage_seconds else 0))
             # All hosts notice the loss of the first one, but only the second reports it.
             is_announced = first != 0 or world.rank == leaders[1]
             watched[connection] = Watched(
                 places[first].host, ranks_of_host[leaders.index(first)], None, is_announced
             )
-        _start_watchdog(watched)
+        _start_watchdog(watched, silence_seconds, outage.VARIABLE if outage_seconds else "")
     else:
         (to_watchdog,) = in_host.values()
     _own_watchdog = to_watchdog
@@ -187,19 +191,15 @@ def _accept(listener: socket.socket, token: str, number: int) -> dict[int, socke
     return by_rank
 
 
-def _enable_keepalive(connection: socket.socket) -> None:
+def _enable_keepalive(connection: socket.socket, silence_seconds: float) -> None:
     """Enables keepalive probes, so that reading from `connection` fails once the peer has been silent for too long."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
         connection.setsockopt(socket.IPPROTO_TCP, option, _PROBE_SECONDS)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * _silence_seconds()))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * silence_seconds))
 
 
-def _silence_seconds() -> float:
-    return SILENCE_SECONDS * emulated_host.this_host().time_stretch
-
-
-def _start_watchdog(watched: Mapping[socket.socket, Watched]) -> None:
+def _start_watchdog(watched: Mapping[socket.socket, Watched], silence_seconds: float, setting: str) -> None:
     """Starts the watchdog process and hands the connections over to it."""
     process = subprocess.Popen(
         [sys.executable, "-I", "-S", str(Path(watchdog.__file__))],
@@ -214,7 +214,8 @@ def _start_watchdog(watched: Mapping[socket.socket, Watched]) -> None:
         "watched": [
             {"connection": connection.fileno(), **asdict(each)} for connection, each in watched.items()
         ],
-        "silence_seconds": _silence_seconds(),
+        "silence_seconds": silence_seconds,
+        "setting": setting,
         "launchers": _launchers(),
         "has_own_output": is_torchrun(os.environ),
     }

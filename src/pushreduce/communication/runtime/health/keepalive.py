@@ -1,7 +1,11 @@
-"""Keeps the job's idle TCP connections open, which firewalls and NAT gateways would forget after a few minutes.
+"""Keeps the job's TCP connections open while they are idle and during an outage.
+
+Firewalls and NAT gateways forget an idle connection after a few minutes. During an outage, Linux doubles the pause
+between retransmissions up to two minutes, and gives up after about 15.
 
 gloo, NCCL, torch's store and MPI do not hand out their sockets, so these are found among the process's open files. A
-listening socket passes its options on to the connections that it accepts later, and probes from one end are enough.
+listening socket passes its options on to the connections that it accepts later. Probes from one end are enough, but
+each end retransmits by its own options.
 """
 
 from __future__ import annotations
@@ -17,10 +21,14 @@ from pushreduce.communication.runtime.sockets import Borrowed, borrowed, open_so
 _IDLE_SECONDS = 30
 _NUM_PROBES = 127
 """This is Linux's maximum. The probes must not end a connection, because the heartbeat decides when a host is lost."""
+_LONGEST_TIMEOUT_MILLISECONDS = 2**31 - 1
+_TCP_RTO_MAX_MS, _LONGEST_PAUSE_MILLISECONDS = 44, 4000
 
 
 @contextmanager
-def for_new_sockets(*, opens_listener: bool = False, peers: Collection[str] = ()) -> Iterator[None]:
+def for_new_sockets(
+    *, opens_listener: bool = False, peers: Collection[str] = (), outlasts_outages: bool = False
+) -> Iterator[None]:
     """Enables keepalive on the listeners that a library opens during the block, and on what they have accepted.
 
     The script's threads may open sockets meanwhile, so other connections and Python's own sockets are left alone.
@@ -28,6 +36,7 @@ def for_new_sockets(*, opens_listener: bool = False, peers: Collection[str] = ()
     Args:
         opens_listener: whether the library always does. If only one is found, that saves the search for its owner.
         peers: addresses to which new connections count as well, for a library that closes its listeners.
+        outlasts_outages: whether the connections also keep retransmitting, and at short intervals.
     """
     before = open_sockets()
     yield
@@ -36,7 +45,8 @@ def for_new_sockets(*, opens_listener: bool = False, peers: Collection[str] = ()
         for descriptor in _held_by_python():
             new.pop(descriptor, None)
     ports = {port for port, peer in new.values() if peer is None}
-    _enable(each for each, (port, peer) in new.items() if port in ports or (peer and peer[0] in peers))
+    chosen = [each for each, (port, peer) in new.items() if port in ports or (peer and peer[0] in peers)]
+    _enable(chosen, outlasts_outages=outlasts_outages)
 
 
 def for_server(host: str, port: int) -> None:
@@ -85,7 +95,7 @@ def _ends(descriptors: Iterable[int]) -> dict[int, tuple[int, tuple[str, int] | 
     return found
 
 
-def _enable(descriptors: Iterable[int]) -> None:
+def _enable(descriptors: Iterable[int], *, outlasts_outages: bool = False) -> None:
     for descriptor in descriptors:
         with suppress(OSError), borrowed(descriptor) as each:  # It may have been closed.
             is_frequent = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) <= _IDLE_SECONDS
@@ -94,3 +104,7 @@ def _enable(descriptors: Iterable[int]) -> None:
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _IDLE_SECONDS)
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _NUM_PROBES)
                 each.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            if outlasts_outages:
+                each.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _LONGEST_TIMEOUT_MILLISECONDS)
+                # This comes last, because Linux refuses it before version 6.15.
+                each.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, _LONGEST_PAUSE_MILLISECONDS)

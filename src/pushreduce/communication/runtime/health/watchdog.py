@@ -1,4 +1,4 @@
-"""A process on each host that detects a lost rank or host, reports it, and ends the job.
+"""A process on each host that reports outages, and that reports a lost rank or host and ends the job.
 
 MPI may wait forever for a host that has vanished, and a launcher that kills the remaining ranks does not say which one
 was lost. A process that dies closes its connection to the watchdog. `heartbeat.py` makes the connections, starts this
@@ -16,6 +16,7 @@ import os
 import selectors
 import signal
 import socket
+import struct
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -39,6 +40,10 @@ _POLL_SECONDS = 0.02
 A killed rank releases its memory before it closes its connection. A rank that reads that memory fails at once, and on a
 busy machine its connection may close first.
 """
+_NOTICE_SECONDS, _OUTAGE_POLL_SECONDS = 10.0, 1.0
+"""The silence after which an outage is reported, and the interval at which silences are read."""
+_LAST_ACK = struct.Struct("=56xI")
+"""The place of tcpi_last_ack_recv, in milliseconds, in Linux's struct tcp_info."""
 _KILLED = "killed or crashed; dmesg on that host shows whether it ran out of memory"
 
 
@@ -62,6 +67,7 @@ class Watchdog:
         silence_seconds: the time without an answer after which a connection to another host fails.
         launchers: the local processes that wait for the ranks, and may wait forever for those of a lost host.
         has_own_output: whether each host has its own launcher, so that users see only one host's output at a time.
+        setting: the name of the setting for `silence_seconds`, if there is one.
     """
 
     def __init__(
@@ -70,8 +76,10 @@ class Watchdog:
         silence_seconds: float,
         launchers: Sequence[int],
         has_own_output: bool = False,
+        setting: str = "",
     ) -> None:
-        self._has_own_output = has_own_output
+        self._has_own_output, self._setting = has_own_output, setting
+        self._silent_since: dict[socket.socket, float] = {}  # It holds the outages that have been reported.
         self._watched, self._silence_seconds = watched, silence_seconds
         self._ranks = {each.pid: _started(each.pid) for each in watched.values() if each.pid is not None}
         self._launchers = {pid: _started(pid) for pid in launchers}
@@ -101,10 +109,18 @@ class Watchdog:
     def wait(self) -> tuple[bytes, Watched, str]:
         """Waits for the first event, and returns its message (empty for a loss), the peer, and the cause of a loss."""
         local = {connection: each.pid for connection, each in self._watched.items() if each.pid is not None}
+        remote = [
+            connection
+            for connection, each in self._watched.items()
+            if connection.family != socket.AF_UNIX
+            and each.pid is None
+            and (each.is_announced or self._has_own_output)
+        ]
+        poll_seconds = _POLL_SECONDS if len(local) > 1 else _OUTAGE_POLL_SECONDS if remote else None
         while True:
             # On a busy machine several peers may be gone by now, because they failed without the lost rank or the
             # launcher killed them. epoll reports the events in the order in which they happened.
-            events = self._selector.select(_POLL_SECONDS if len(local) > 1 else None)
+            events = self._selector.select(poll_seconds)
             first = cast(socket.socket, events[0][0].fileobj) if events else None
             killed = _killed_alone(local) if first is None or first in local else None
             if killed is not None and killed is not first:
@@ -112,6 +128,23 @@ class Watchdog:
             if first is not None:
                 message, why = self._read_message(first)
                 return message, self._watched.pop(first), why
+            for connection in remote:
+                self._report_outage(connection)
+
+    def _report_outage(self, connection: socket.socket) -> None:
+        """Says once that another host is silent, and once that it answers again."""
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_ACK.size)
+        seconds, host = _LAST_ACK.unpack(info)[0] / 1000, self._watched[connection].host
+        if seconds >= _NOTICE_SECONDS and connection not in self._silent_since:
+            self._silent_since[connection] = time.monotonic() - seconds
+            setting = f" ({self._setting})" if self._setting else ""
+            _report(
+                f"warning: {socket.gethostname()} has had no answer from {host} for {seconds:.0f} s, and is waiting "
+                f"for up to {self._silence_seconds:g} s{setting}\n".encode()
+            )
+        elif seconds < _NOTICE_SECONDS and connection in self._silent_since:
+            silence = time.monotonic() - seconds - self._silent_since.pop(connection)
+            _report(f"{host} answers again after {silence:.0f} s, so the job continues\n".encode())
 
     def _read_message(self, connection: socket.socket) -> tuple[bytes, str]:
         """Reads one message, which is empty if the peer is lost. It also returns the cause of such a loss."""
@@ -121,7 +154,8 @@ class Watchdog:
             return b"", _KILLED
         except OSError:  # The connection timed out, or there is no route to the host.
             silence = f"{socket.gethostname()} has had no answer for {self._silence_seconds:g} s"
-            return b"", f"{silence}; check that both hosts and the network between them are up"
+            remedy = f", or raise {self._setting}" if self._setting else ""
+            return b"", f"{silence}; check that both hosts and the network between them are up{remedy}"
 
     def _end(self, message: bytes) -> NoReturn:
         for connection in self._watched:
@@ -188,8 +222,8 @@ def _signal(processes: Mapping[int, str], number: int) -> bool:
 def main() -> NoReturn:
     """Reads the task that `heartbeat.py` writes to standard input, and runs the watchdog."""
     task: dict[str, Any] = json.load(sys.stdin)
-    watched = {socket.socket(fileno=each.pop("connection")): Watched(**each) for each in task["watched"]}
-    Watchdog(watched, task["silence_seconds"], task["launchers"], task["has_own_output"]).run()
+    watched = {socket.socket(fileno=each.pop("connection")): Watched(**each) for each in task.pop("watched")}
+    Watchdog(watched, **task).run()
 
 
 if __name__ == "__main__":
