@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 import pytest
 from emulated import python, wait_until
 
@@ -34,7 +36,7 @@ def start_job(cluster, folder, **variables):
 def test_by_default_a_job_says_that_it_waits_and_continues(own, tmp_path):
     ranks = start_job(own, tmp_path)
     assert own.call("change", "--outage-seconds", "30", "--host", "1").returncode == 0
-    waiting, continuing = ranks[0].stderr.readline(), ranks[0].stderr.readline()
+    waiting, continuing = islice((line for line in ranks[0].stderr if "answer" in line), 2)
     (tmp_path / "over").touch()
     for done in map(own.finish, ranks):
         assert done.returncode == 0, done.stderr
