@@ -21,6 +21,7 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+from pushreduce.algorithms.base.batch_queue import Claimant
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.local_update import LocalUpdater
 from pushreduce.algorithms.base.progress import Progress
@@ -28,11 +29,51 @@ from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import GradientPayload
 from pushreduce.algorithms.components.control_counters import ControlCounters
 from pushreduce.communication.interface.agreement import agree
-from pushreduce.communication.interface.communicator import Communicator, HostSplit
+from pushreduce.communication.interface.communicator import Communicator, HostGroup, HostSplit
 from pushreduce.engine.host_exchange import HostExchange, exchange_for
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
+
+
+class _HostClaims:
+    """The `Claimant` of a host, which gives each of its ranks equally many batches. The constructor is collective.
+
+    A worker asks for batches only once it has received the previous ones, so at most one deal awaits `take_share`.
+    """
+
+    def __init__(self, host: HostGroup, own: Claimant) -> None:
+        self._host, self._own = host, own
+        self._needs = host.shared(host.size, torch.int64)
+        self._deal = host.shared(3, torch.int64)  # Its first number, its end, and the end of all deals.
+        self._taken_up_to = 0
+        if host.rank == 0:
+            self._deal[:2], self._deal[2] = 0, own.end
+
+    @property
+    def end(self) -> int:
+        return int(self._deal[2])
+
+    def publish_need(self) -> None:
+        """Tells the leader if this rank has run out. Otherwise the leader's own queue stands for all."""
+        self._needs[self._host.rank] = self._own.num_wanted(0)
+
+    def num_wanted(self, num_steps: float) -> int:
+        # A deal that has arrived in this step meets the needs that the ranks published before it.
+        need = 0 if self._deal[1] > self._taken_up_to else int(self._needs.max())
+        self.take_share()
+        return self._host.size * max(self._own.num_wanted(num_steps), need)
+
+    def receive(self, numbers: range, end: int) -> None:
+        if numbers:
+            self._deal[0], self._deal[1] = numbers.start, numbers.stop
+        self._deal[2] = end
+
+    def take_share(self) -> None:
+        """Moves this rank's part of the leader's latest deal into its queue."""
+        first, stop, end = self._deal.tolist()
+        is_new, self._taken_up_to = stop > self._taken_up_to, stop
+        self._own.receive(range(first + self._host.rank, stop if is_new else 0, self._host.size), end)
 
 
 class HostWorker(Algorithm):
@@ -69,9 +110,10 @@ class HostWorker(Algorithm):
         self._host, self.worker_of_rank = split.host, split.host_of_rank
         self._inner: Algorithm | None = None  # Only the leader has one.
         self._exchange: HostExchange | None = None  # Only a host with several ranks has one.
+        self._claims: _HostClaims | None = None
         agree(communicator, self._make_exchange)  # This may fail on a single rank.
         agree(communicator, self._connect)
-        agree(communicator, lambda: self._build_inner(build, split))
+        self.has_own_pace = agree(communicator, lambda: self._build_inner(build, split))[0]
         own = self.worker_of_rank[communicator.rank]
         ranks = [rank for rank, worker in enumerate(self.worker_of_rank) if worker == own]
         self._record("worker", ranks=ranks)
@@ -98,21 +140,23 @@ class HostWorker(Algorithm):
     def _connect(self) -> None:
         if self._exchange is not None:
             self._exchange.connect()
-            self._leaders_progress = self._host.shared(3, torch.int64)
+            self._leaders_progress = self._host.shared(4, torch.float64)
             # Each rank's entry is twice the number of rounds that it has started, plus 1 while it waits in `finish()`
             # for the next round.
             self._rounds_begun = self._host.shared(self._host.size, torch.int64)
             self._rounds_begun[self._host.rank] = 0
 
-    def _build_inner(self, build: Callable[[Communicator], Algorithm], split: HostSplit) -> None:
+    def _build_inner(self, build: Callable[[Communicator], Algorithm], split: HostSplit) -> bool:
+        """Returns whether this rank has built an algorithm that `has_own_pace`."""
         share = self._host.size / self.communicator.size  # Hosts may have different numbers of ranks.
         if split.leaders is None:
             self.progress = Progress(size=max(self.worker_of_rank) + 1, share=share)
-            return
+            return False
         # The leaders' communicators are separate, but their all-reduces share one namespace.
         group_of(split.leaders).num_made = self.number
         self._inner = inner = build(split.leaders)
         inner.progress.share = share
+        inner.relative_batch_size = self._host.size * split.leaders.size / self.communicator.size
         inner.updater.scaler = None  # The gradients are unscaled before they are summed.
         self.parameters, self.progress, self.stats = inner.parameters, inner.progress, inner.stats
         self.device_timer = inner.device_timer
@@ -120,6 +164,13 @@ class HostWorker(Algorithm):
             self._exchange.adopt(inner.parameters)
             # The earlier payload object would keep the parameters' old memory alive.
             self._gradients = GradientPayload(self)
+        return inner.has_own_pace
+
+    def deal_batches_to(self, claimant: Claimant) -> None:
+        if self.has_own_pace and self._host.size > 1:
+            claimant = self._claims = _HostClaims(self._host, claimant)
+        if self._inner is not None:
+            self._inner.deal_batches_to(claimant)
 
     # -- a step ----------------------------------------------------------------------------------------------------
 
@@ -153,6 +204,8 @@ class HostWorker(Algorithm):
         counters = ControlCounters(num_samples, int(finishing), int(self._stop_wanted))
         if self._host.size > 1:  # A single rank's gradient is already the exact mean.
             self._rounds_begun[self._host.rank] += 1 if finishing else 2
+            if self._claims is not None:
+                self._claims.publish_need()
             counters = self._add_up(counters)
         all_finishing = counters.finishing == self._host.size
         if self._inner is not None:
@@ -196,14 +249,16 @@ class HostWorker(Algorithm):
             return
         progress = self.progress
         if self._inner is not None:
-            own = (progress.agreed_samples, progress.own_samples, int(progress.stop_requested))
-            self._leaders_progress.copy_(torch.tensor(own, device="cpu"))
+            own = (progress.agreed_samples, progress.own_samples, progress.stop_requested, progress.share)
+            self._leaders_progress.copy_(torch.tensor(own, dtype=torch.float64, device="cpu"))
         with self._timed("blocked_seconds"):
             self._host.barrier()
         if self._inner is None:
-            agreed, own_samples, stop_requested = self._leaders_progress.tolist()
-            progress.agreed_samples, progress.own_samples = agreed, own_samples
+            agreed, own_samples, stop_requested, progress.share = self._leaders_progress.tolist()
+            progress.agreed_samples, progress.own_samples = int(agreed), int(own_samples)
             progress.stop_requested = bool(stop_requested)
+        if self._claims is not None:
+            self._claims.take_share()
         with self._timed("communication_seconds"):
             self._exchange.copy_from_leader(self.parameters.buffers)
         with self._timed("blocked_seconds"):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +12,9 @@ from torch import nn
 
 from pushreduce.algorithms import spec
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+from pushreduce.algorithms.base.batch_queue import BatchQueue
 from pushreduce.algorithms.base.spec import load
+from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import NoLockedVectorsError
 from pushreduce.engine.host_worker import HostWorker
@@ -36,6 +39,10 @@ class Worker:
         self._build = build
         self.is_closed = self._is_accumulating = False
         self._start(parameters)
+        ranks = self.algorithm.communicator
+        self.batch_queue = BatchQueue(ranks.rank, ranks.size)
+        """This rank's part of the batches, for a caller that shares out the data. See `await_batch`."""
+        self.algorithm.deal_batches_to(self.batch_queue)
 
     @property
     def parameters(self) -> list[nn.Parameter]:
@@ -51,10 +58,32 @@ class Worker:
         """Takes a step with the arguments of `Algorithm.step`. If `num_samples` is None, it has no gradient."""
         if num_samples is None:
             self.algorithm.skip_step()
-        elif loss_divisor is None:  # A user's algorithm may override `step` without that argument.
+            return
+        self.batch_queue.count_step()
+        if loss_divisor is None:  # A user's algorithm may override `step` without that argument.
             self.algorithm.step(num_samples)
         else:
             self.algorithm.step(num_samples, loss_divisor=loss_divisor)
+
+    def await_batch(self, before: float = math.inf) -> bool:
+        """Returns whether this rank gets another batch with a number below `before`, which it can then draw.
+
+        At their own pace, workers get their batches from the algorithm's rounds, so this may take part in rounds
+        without a step. Otherwise the ranks take turns.
+        """
+        queue, ranks = self.batch_queue, self.algorithm.communicator
+        while not queue.numbers and queue.end < before:
+            if self.algorithm.has_own_pace:
+                # The caller may be accumulating them.
+                with without_gradients([*self.parameters, *parameters_of(self.algorithm.optimizer)]):
+                    self.step(None)
+            else:
+                queue.receive(
+                    range(queue.end, queue.end + ranks.size)[ranks.rank :: ranks.size], queue.end + ranks.size
+                )
+        if queue.next_number >= before:
+            queue.pass_over(before)
+        return queue.next_number < before
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -69,6 +98,11 @@ class Worker:
     def finish(self) -> None:
         """Drains the algorithm, which means that it completes all communication. All ranks must call it."""
         self.algorithm.finish()
+        self._deal_again()
+
+    def _deal_again(self) -> None:
+        if self.algorithm.has_own_pace:
+            self.batch_queue.deal_again(self.algorithm.communicator)
 
     def consensus(self) -> AbstractContextManager[None]:
         """Returns a context in which the model is the mean of all workers' models. All ranks must enter it."""
@@ -82,6 +116,7 @@ class Worker:
         # The script may have frozen some of them for a while, and a new algorithm would leave those out.
         with unfrozen(parameters), previous.parameters.handed_over():
             self._start(parameters)
+        self.algorithm.deal_batches_to(self.batch_queue)
         if previous.progress.stop_requested:
             self.algorithm.request_stop()
         self.algorithm.begin_at(previous.progress.samples)
@@ -108,6 +143,19 @@ def unfrozen(parameters: list[nn.Parameter]) -> Iterator[None]:
     finally:
         for each in frozen:
             each.requires_grad_(False)
+
+
+@contextmanager
+def without_gradients(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
+    """Sets the gradients aside, so that no update uses or changes them."""
+    gradients = {each: each.grad for each in parameters}
+    for parameter in gradients:
+        parameter.grad = None
+    try:
+        yield
+    finally:
+        for parameter, gradient in gradients.items():
+            parameter.grad = gradient
 
 
 def build_algorithm(

@@ -13,6 +13,7 @@ from torch import nn
 from typing_extensions import Unpack
 
 from pushreduce import torch_private
+from pushreduce.algorithms.base.batch_queue import Claimant
 from pushreduce.algorithms.base.consensus_buffers import average_buffers
 from pushreduce.algorithms.base.finite import FiniteCheck
 from pushreduce.algorithms.base.group import group_of
@@ -77,6 +78,10 @@ class Algorithm(ABC):
     """Whether the algorithm could deadlock beside another one in the same process. See `group.py`."""
     replicas_are_identical = False
     """Whether all ranks apply the same mean gradients, so that weights are never averaged."""
+    has_own_pace = False
+    """Whether workers take different numbers of steps, and share out the data accordingly. See `deal_batches_to`."""
+    relative_batch_size = 1.0
+    """This worker's batch size over the mean of all workers'. Hosts may have unequal numbers of ranks."""
 
     def __init__(
         self,
@@ -175,6 +180,9 @@ class Algorithm(ABC):
         and finish their algorithms in the same order.
         """
         self._algorithm_group.finish(self.communicator, self)
+
+    def deal_batches_to(self, claimant: Claimant) -> None:
+        """Makes the steps fill this rank's queue of batches, if `has_own_pace`. All ranks call it before a step."""
 
     def request_stop(self) -> None:
         """Asks all ranks to stop, without waiting. They see `progress.stop_requested` once the request reaches them."""
@@ -556,6 +564,12 @@ class DeferredUpdate:
         with parameters.redirected_to(weights):
             yield
         self._change = change.add_(weights)
+
+    def add(self, change: torch.Tensor, first: int, num_elements: int) -> None:
+        """Adds the `change` of the elements from `first` on. The parameters have `num_elements` in all."""
+        if self._change is None:
+            self._change = change.new_zeros(num_elements)
+        self._change[first : first + len(change)].add_(change)
 
     def apply_to(self, parameters: FlatParameters) -> None:
         """Adds the collected change, if there is one."""

@@ -47,9 +47,9 @@ class PollSchedule:
         return True
 
 
-def until(condition: Callable[[], bool]) -> Waits[None]:
-    """Waits until `condition()` is true."""
-    yield Wait(condition)
+def until(condition: Callable[[], bool], timeout_seconds: float = math.inf) -> Waits[None]:
+    """Waits until `condition()` is true or the timeout expires."""
+    yield Wait(condition, timeout_seconds)
 
 
 def run(communicator: Communicator, waits: Waits[T]) -> T:

@@ -12,6 +12,10 @@ import math
 logger = logging.getLogger(__name__)
 
 _MIN_SEEN = 8
+_REMEDY = (
+    "average the scheduler's input, such as a loss, over the ranks, and step it equally often on all of them, also "
+    "after a non-finite gradient (pass skip_non_finite=True instead of omitting that step)"
+)
 
 
 class LearningRateCheck:
@@ -31,6 +35,7 @@ class LearningRateCheck:
         self._patience_rounds = math.ceil(patience_steps * rounds_per_step)
         self._num_seen, self._first_seen_round = 0, 0
         self._last_round, self._has_warned = -1, False
+        self.remedy = _REMEDY
 
     def look(self, own: float, mean: float, round_number: int) -> None:
         """Compares the learning rate that this rank sent with the mean. Repeated calls for a round are ignored."""
@@ -48,10 +53,9 @@ class LearningRateCheck:
         if has_lasted and self._num_seen >= min(_MIN_SEEN, self._patience_rounds) and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "rank %d trains at a learning rate of %.6g, but the mean of all ranks is %.6g: average the "
-                "scheduler's input, such as a loss, over the ranks, and step it equally often on all of them, also "
-                "after a non-finite gradient (pass skip_non_finite=True instead of omitting that step)",
+                "rank %d trains at a learning rate of %.6g, but the mean of all ranks is %.6g: %s",
                 self._rank,
                 own,
                 mean,
+                self.remedy,
             )

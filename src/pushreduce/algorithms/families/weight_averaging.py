@@ -239,8 +239,10 @@ class WeightAveraging(Algorithm):
             message = fragment.counted.counters if self._is_own_mean else fragment.message
             num_bytes = fragment.compressed.num_bytes(message) if fragment.compressed else message.nbytes
             name = self._name(f"weights.{index}")
+            # Small messages go first, so that they can be fused.
+            others = self._send_beside(fragment, name, finishing=finishing)
             handle = fragment.counted.average_async(self.communicator, name, fragment.compressed)
-            if others := self._send_beside(fragment, name, finishing=finishing):
+            if others:
                 handle = CombinedHandle([handle, *others], handle.wait)
         self._in_flight.append(_InFlight(handle, samples, learning_rate))
         end = fragment.first + fragment.num_elements

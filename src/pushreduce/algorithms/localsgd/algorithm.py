@@ -23,7 +23,7 @@ accumulates its own progress in its residual e_i, and sends only the largest ent
 With staleness D, the all-reduce is in flight during D further local steps, whose progress is kept:
 x_i <- y + (x_i - s_i), where s_i is the snapshot that was sent. D = H gives CO2 (Sun et al. 2024). Fragments of the
 model can be averaged in turn within a block (Streaming DiLoCo, Douillard et al. 2025). Post-local SGD (Lin et al. 2020)
-starts with warm-up steps that average the gradients.
+starts with warm-up steps that average the gradients. With `pace="own"`, fast workers take more steps (`own_pace.py`).
 
 The base class provides the messages and drains them in `finish()`. Every `finish()` ends the current block, so its
 outer step may cover fewer than H local steps.
@@ -33,6 +33,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -41,8 +42,9 @@ from typing_extensions import Unpack
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Shared
+from pushreduce.algorithms.base.batch_queue import Claimant
 from pushreduce.algorithms.base.differing import checksums_of
-from pushreduce.algorithms.base.waiting import Wait, Waits
+from pushreduce.algorithms.base.waiting import Wait, Waits, until
 from pushreduce.algorithms.components.averaged_gradients import AveragedGradients
 from pushreduce.algorithms.components.control_counters import ControlCounters
 from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
@@ -50,6 +52,7 @@ from pushreduce.algorithms.families.fragments import Fragment
 from pushreduce.algorithms.families.weight_averaging import WeightAveraging
 from pushreduce.algorithms.localsgd.group_rates import GroupRates
 from pushreduce.algorithms.localsgd.isotropic import make_isotropic
+from pushreduce.algorithms.localsgd.own_pace import OwnPace
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.localsgd.whitening import whiten
 from pushreduce.communication.interface.communicator import Communicator, Handle
@@ -147,6 +150,10 @@ class LocalSGD(WeightAveraging):
             if fragment.compressed is not None:
                 fragment.compressed.leaves_out_decay = settings.outer in _EQUALISED
                 fragment.compressed.updates_common = settings.outer == "none"
+        self._pace: OwnPace | None = None
+        self._is_assisting = False
+        if settings.pace == "own":
+            self._take_own_pace()
         self._begin_blocks(0)
 
     def _find_matrices(self) -> dict[Fragment, list[_Matrix]]:
@@ -176,7 +183,8 @@ class LocalSGD(WeightAveraging):
     def _describe(self, fragment: Fragment) -> dict[str, Any]:
         places = [[each.offset, *each.shape] for each in self._matrices[fragment]]
         sizes = {} if self.settings.outer == "none" else {"sizes": list(self._sizes[fragment].values())}
-        return super()._describe(fragment) | sizes | ({"isotropic": places} if places else {})
+        weight = {} if self._weight == 1.0 else {"weight": self._weight}
+        return super()._describe(fragment) | sizes | weight | ({"isotropic": places} if places else {})
 
     def _step(self, num_samples: int) -> None:
         if self._num_averaged_steps < self.settings.averaged_steps:
@@ -186,7 +194,9 @@ class LocalSGD(WeightAveraging):
             self._local_update()  # (1)
             self._count_step(num_samples)
             self._has_progress = dict.fromkeys(self._fragments, True)
-            self._after_local_step()
+            if self._pace is not None:
+                self._pace.count_step()
+            self._after_local_step(may_run_ahead=True)
 
     def _skip_step(self) -> None:
         if self._num_averaged_steps < self.settings.averaged_steps:
@@ -194,13 +204,16 @@ class LocalSGD(WeightAveraging):
         else:
             super()._skip_step()
 
-    def _after_local_step(self) -> None:
+    def _after_local_step(self, *, may_run_ahead: bool = False) -> None:
         self._num_local_steps += 1
         while True:
             if (
                 self._in_flight
                 and self._num_local_steps >= self._start_of_round(0) + self.settings.delay_steps
             ):
+                if may_run_ahead and self._runs_ahead():
+                    self._num_local_steps -= 1  # The schedule stands still until the mean arrives.
+                    return
                 self._synchronise()
             elif self._num_local_steps >= self._start_of_round(len(self._in_flight)):
                 self._send()
@@ -214,9 +227,17 @@ class LocalSGD(WeightAveraging):
         return block * local_steps + -(-(turn + 1) * local_steps // len(self._fragments))
 
     def _take_snapshot(self, fragment: Fragment) -> None:
-        super()._take_snapshot(fragment)
+        outer_weights = self._outer_weights[fragment.first :][: fragment.num_elements]
+        if self._is_assisting:
+            fragment.sent.copy_(outer_weights)
+        else:
+            super()._take_snapshot(fragment)
         if self._sends_changes:
-            fragment.sent.sub_(self._outer_weights[fragment.first :][: fragment.num_elements])
+            fragment.sent.sub_(outer_weights)
+        if self._is_assisting:
+            if fragment.compressed is not None:
+                fragment.compressed.abstains, fragment.compressed.unchanged = True, []
+            return
         if self._keeps_residual and fragment.compressed is not None:
             # Without this, the rounds of `finish()` would use up the residual.
             fragment.compressed.abstains = not self._has_progress[fragment]
@@ -226,11 +247,30 @@ class LocalSGD(WeightAveraging):
                 self._unchanged_in(fragment, self._sizes[fragment]) if self._has_progress[fragment] else []
             )
         self._has_progress[fragment] = False
+        self._scale_change(fragment, self._weight)
+
+    @property
+    def _weight(self) -> float:
+        """The factor on this worker's change. The settings of earlier releases take a plain mean."""
+        return self.relative_batch_size if self._streams else 1.0
+
+    def _scale_change(self, fragment: Fragment, factor: float) -> None:
+        """Multiplies the snapshot's distance from y by `factor`."""
+        if factor != 1.0 and self._sends_changes:
+            fragment.sent.mul_(factor)
+        elif factor != 1.0:
+            fragment.sent.lerp_(self._outer_weights[fragment.first :][: fragment.num_elements], 1.0 - factor)
 
     def _by_parameter(self, fragment: Fragment, values: torch.Tensor) -> tuple[torch.Tensor, ...]:
         return values[: fragment.num_elements].split(list(self._sizes[fragment].values()))
 
     def _send_beside(self, fragment: Fragment, name: str, *, finishing: bool) -> list[Handle]:
+        if self._pace is not None:
+            number, holds_steps = self._fragments.index(fragment), not self._is_assisting
+            claims = holds_steps and not finishing
+            return [
+                self._pace.send(number, f"{name}.pace", self._weight, holds_steps=holds_steps, claims=claims)
+            ]
         rates = self._group_rates.get(fragment)
         return [rates.send(self.communicator, f"{name}.rates", is_training=not finishing)] if rates else []
 
@@ -238,6 +278,10 @@ class LocalSGD(WeightAveraging):
 
     def _apply_mean(self, fragment: Fragment) -> None:
         first, mean = fragment.first, fragment.mean
+        if self._pace is not None:
+            self._pace.receive()
+        if self._keeps_sent:
+            self._scale_change(fragment, 1.0 / self._weight)
         if self._sends_changes:
             for each in (mean, fragment.sent) if self._keeps_sent else (mean,):
                 each.add_(self._outer_weights[first:][: len(mean)])
@@ -256,7 +300,10 @@ class LocalSGD(WeightAveraging):
             self._outer_step(fragment, is_late_part=True)
         if self.settings.outer != "none":
             mean = self._outer_weights[first : first + fragment.num_elements]  # y
-        if self._keeps_sent:
+        if self._is_assisting:
+            change = torch.sub(mean, fragment.sent, out=fragment.sent)
+            self._deferred.add(change, first, self.parameters.num_elements)
+        elif self._keeps_sent:
             # (3), with staleness
             self.parameters.add_(torch.sub(mean, fragment.sent, out=fragment.sent), first)
         else:
@@ -294,6 +341,8 @@ class LocalSGD(WeightAveraging):
             self._equalise(each.view_of(gradient), each.view_of(momentum))
         if fragment.compressed is not None and fragment.compressed.leaves_out_decay:
             fragment.compressed.add_decay(gradient, weights, sign=-1)
+        if self._pace is not None and self._pace.gain != 1.0:
+            gradient.mul_(self._pace.gain)
         have_changed = self._have_changed(fragment, gradient)
         for d, stored in in_cpu_pieces(gradient, momentum):  # The step takes the place of d.
             u = stored.to(d.dtype)
@@ -324,6 +373,8 @@ class LocalSGD(WeightAveraging):
 
     def _have_moved(self, fragment: Fragment) -> bool:
         """Returns whether any rank has taken a step since this fragment was last averaged."""
+        if self._pace is not None:
+            return self._pace.gain > 0.0
         before = self._samples_before[fragment.first]
         self._samples_before[fragment.first] = self.progress.agreed_samples
         return self.progress.agreed_samples > before
@@ -368,6 +419,66 @@ class LocalSGD(WeightAveraging):
             self._gradients.withdraw()
         return totals.finishing == self.communicator.size
 
+    # -- each worker at its own pace -------------------------------------------------------------------------------
+
+    def _take_own_pace(self) -> None:
+        self.has_own_pace, settings = True, self.settings
+        self._pace = OwnPace(
+            self.communicator,
+            num_fragments=len(self._fragments),
+            delay_steps=settings.delay_steps,
+            max_staleness=settings.max_staleness,
+        )
+        self._learning_rate_check.remedy = (
+            "the ranks take different numbers of steps, so compute the rate from optimizer.global_samples"
+        )
+
+    def deal_batches_to(self, claimant: Claimant) -> None:
+        if self._pace is not None:
+            self._pace.claimant = claimant
+
+    def _wait_for_mean(self) -> None:
+        with nullcontext() if self._pace is None else self._pace.waiting():
+            super()._wait_for_mean()
+
+    def _runs_ahead(self) -> bool:
+        handle = self._in_flight[0].handle
+
+        def wait(seconds: float) -> None:
+            with self._timed("blocked_seconds"):
+                self._run(until(handle.done, seconds))
+
+        return self._pace is not None and self._pace.runs_ahead_of(handle, wait)
+
+    def _apply_counters(
+        self, totals: ControlCounters, own_samples: int, learning_rate: float, round_number: int
+    ) -> None:
+        super()._apply_counters(totals, own_samples, learning_rate, round_number)
+        if self._pace is not None and not totals.finishing:
+            self.progress.share = self._pace.share_after(own_samples, totals.samples) or self.progress.share
+
+    # A slow rank needs more rounds for the same number of steps. If a fast one waits for it in a script's barrier, both
+    # would hang. The fast one then takes part in further rounds, as if it were at y and had taken no step.
+
+    @property
+    def awaited(self) -> int | None:
+        """The number of rounds started, if that may differ between ranks at the same step."""
+        return self._round + len(self._in_flight) if self.has_own_pace else None
+
+    def can_assist(self, awaited: int) -> bool:
+        has_room = len(self._in_flight) < self._max_in_flight or self._in_flight[0].handle.done()
+        return self._round + len(self._in_flight) < awaited and has_room
+
+    def assist(self) -> None:
+        self._is_assisting = True
+        try:
+            if len(self._in_flight) == self._max_in_flight:
+                self._synchronise()
+            self._num_local_steps = max(self._num_local_steps, self._start_of_round(len(self._in_flight)))
+            self._send()
+        finally:
+            self._is_assisting = False
+
     # -- finishing -------------------------------------------------------------------------------------------------
 
     def _finish(self) -> Waits[None]:
@@ -376,6 +487,8 @@ class LocalSGD(WeightAveraging):
                 return
         yield from super()._finish()
         self._first_round, self._num_local_steps = self._round, 0
+        if self._pace is not None:
+            self._pace.pause()
         if self.settings.outer != "none":
             self.parameters.copy_from(self._outer_weights)  # Staleness leaves rounding errors.
         else:
@@ -383,6 +496,8 @@ class LocalSGD(WeightAveraging):
             self._reset_common()
 
     def _has_sent_all_steps(self) -> bool:
+        if self._pace is not None:
+            return not self._pace.has_unsent_steps
         # Skipping a round changes which fragment is next, so the settings of earlier releases still take it.
         return self._streams and set(self._samples_before.values()) == {self.progress.agreed_samples}
 

@@ -15,7 +15,7 @@ whitening, where a matrix may be a kernel or some rows of a parameter.
 
 With an outer optimizer, that event also has "sizes", the number of elements of each parameter. A parameter without any
 outer gradient then stays where it is, and so does an entry of a hidden matrix that has never had one. Earlier releases
-moved both, and wrote no "sizes".
+moved both, and wrote no "sizes". The event has "weight" if the worker's change counts with another factor than 1.
 """
 
 from __future__ import annotations
@@ -61,6 +61,8 @@ def replay(
     With IsoLoCo, SparseLoCo, whitening and `low_memory`, all rounds are compressed. A worker sends nothing if it has
     taken no step since it last sent these elements. The last two discard most residuals.
 
+    At their own pace, the workers' mean change is scaled to the steps of the one that took the most.
+
     Args:
         x0, events, gradient, rule: see `oracles/global_view.py`. Every worker gets a copy of the rule.
 
@@ -96,12 +98,14 @@ def replay(
                     reject(worker.rank, event, f"this is the rank's round {worker.num_posted}")
                 if any(a < other.end and other.first < b for other in worker.sent.values()):
                     reject(worker.rank, event, "some of these elements are still outstanding")
+                worker.weight = event.get("weight", worker.weight)
                 worker.sent[t] = _Sent(
                     a,
                     b,
                     worker.x[a:b].copy(),
-                    worker.last_step > worker.last_post.get(a, -1),
+                    worker.last_step - worker.last_post.get(a, -1),
                     event.get("unchanged", []),
+                    worker.weight,
                 )
                 worker.last_post[a] = worker.last_step
                 worker.num_posted += 1
@@ -156,8 +160,9 @@ class _Sent:
     first: int
     end: int
     values: Vector
-    has_progress: bool
+    num_steps: int
     unchanged: list[int]
+    weight: float
 
 
 @dataclass
@@ -169,6 +174,7 @@ class _Worker:
     num_samples: int = 0
     num_posted: int = 0
     num_applied: int = 0
+    weight: float = 1.0
     last_step: int = -1
     """The number of the latest local step."""
     last_post: dict[int, int] = field(default_factory=dict)
@@ -203,11 +209,12 @@ class _Outer:
         matrices = self._isotropic.setdefault(a, post.get("isotropic", []))
         wire, outer = self._wires.get(a), self._settings.outer
         sizes = self._sizes.setdefault(a, post.get("sizes", []))
-        changes, unchanged = np.stack([each.values - y for each in sent]), [each.unchanged for each in sent]
+        changes = np.stack([each.weight * (each.values - y) for each in sent])
+        unchanged = [each.unchanged for each in sent]
         decay = wire.take_decay(changes, y) if wire and post["rounded"] else 0.0
         is_lean = self._settings.low_memory or outer == "whitened"
         if wire and (self._settings.always_compress or is_lean or outer in ("isoloco", "sparseloco")):
-            sends = np.array([each.has_progress for each in sent], dtype=float)
+            sends = np.array([each.num_steps > 0 for each in sent], dtype=float)
             if is_lean:
                 wire.keep_mixed_blocks(changes, sends, unchanged)
             is_sparse = outer == "sparseloco"
@@ -244,6 +251,10 @@ class _Outer:
                     has_moved if sizes else 1.0
                 )
             d -= decay
+            if self._settings.pace == "own":
+                d *= max(each.num_steps for each in sent) / np.mean(
+                    [each.weight * each.num_steps for each in sent]
+                )
             u[:] = self._settings.outer_momentum * u + d
             step = u if self._settings.outer == "slowmo" else d + self._settings.outer_momentum * u
             if sizes:

@@ -46,6 +46,13 @@ class LocalSGDSettings(WireSettings):
     GPU's memory to the model, and makes the steps slower. It needs --outer whitened or --low-memory.
     """
 
+    pace: Literal["equal", "own"] = field(default="equal", kw_only=True)
+    """With "own", a worker takes further steps instead of waiting for an average, so a fast one does more of the work.
+    --local-steps and --staleness then count the slowest worker's steps. It needs --outer whitened or --low-memory.
+    """
+    max_staleness: int = field(default=64, kw_only=True)
+    """At its own pace, a worker waits for an average after this many steps, as it must during a long outage."""
+
     ALIASES = (Alias(STALENESS, "delay_steps"), Alias(ALLREDUCE_WARMUP_STEPS, "averaged_steps"))
     INTERVALS: ClassVar[dict[str, str]] = {
         "local_steps": "[1, inf)",
@@ -54,6 +61,7 @@ class LocalSGDSettings(WireSettings):
         "outer_momentum": "[0, 1)",
         "delay_steps": "[0, inf)",
         "num_fragments": "[1, inf)",
+        "max_staleness": "[1, 10000]",
     }
     ONLY_WITH = (
         OnlyWith(
@@ -62,9 +70,11 @@ class LocalSGDSettings(WireSettings):
             ("slowmo", "nesterov", "isoloco", "sparseloco", "whitened"),
         ),
         OnlyWith(("low_memory", "offload"), "outer", ("nesterov", "whitened")),
+        OnlyWith(("max_staleness",), "pace", ("own",)),
     )
-    COMPANIONS: ClassVar[dict[tuple[str, str], dict[str, str]]] = {
+    COMPANIONS: ClassVar[dict[tuple[str, str], dict[str, object]]] = {
         ("outer", "sparseloco"): {"compression": "topk:0.03"},
+        ("pace", "own"): {"outer": "whitened", "delay_steps": 1},
     }
 
     @property
@@ -98,6 +108,8 @@ class LocalSGDSettings(WireSettings):
             raise SettingsError(
                 "with --outer nesterov, --offload also needs --low-memory, which changes the results slightly"
             )
+        if self.pace == "own":
+            self._check_own_pace()
         if self.always_compress and not self.is_compressed:
             raise SettingsError("--always-compress has no effect without --compression: remove it")
         if self.delay_steps > self.local_steps:
@@ -109,4 +121,19 @@ class LocalSGDSettings(WireSettings):
             raise SettingsError(
                 f"--num-fragments is {self.num_fragments}, but each fragment is sent at a different local step: "
                 f"give at most --local-steps, {self.local_steps}"
+            )
+
+    def _check_own_pace(self) -> None:
+        if not self.is_lean:
+            raise SettingsError(
+                "--pace own needs an outer step that weighs the workers' updates: add --outer whitened, or --outer "
+                "nesterov with --low-memory"
+            )
+        if not 0 < self.delay_steps <= self.max_staleness:
+            raise SettingsError(
+                f"with --pace own, steps continue during an average: give a --staleness from 1 to {self.max_staleness}"
+            )
+        if self.averaged_steps:
+            raise SettingsError(
+                "with --pace own, no step waits for the others' gradients: remove --allreduce-warmup-steps"
             )

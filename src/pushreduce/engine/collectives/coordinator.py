@@ -405,13 +405,19 @@ class Coordinator:
         return self._status
 
     def _to_assist(self) -> Algorithm | None:
-        """Returns an algorithm in which a rank that is not ahead waits for this rank, or None."""
+        """Returns an algorithm in which another rank waits for this one, or None.
+
+        A rank that is ahead needs this rank's next steps instead, unless each takes its own pace.
+        """
         for status in self._channel.statuses().values():
-            if status.awaited is not None and self._position.has_reached(status.position):
-                number, mark = status.awaited
-                member = self.members.get(number)
-                if member is not None and member.algorithm.can_assist(mark):
-                    return member.algorithm
+            if status.awaited is None or status.position.num_drains != self._position.num_drains:
+                continue
+            number, mark = status.awaited
+            if (member := self.members.get(number)) is not None:
+                algorithm = member.algorithm
+                is_due = algorithm.has_own_pace or self._position.has_reached(status.position)
+                if is_due and algorithm.can_assist(mark):
+                    return algorithm
         return None
 
     def _in_background(self) -> float:

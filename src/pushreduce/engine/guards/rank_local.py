@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import torch
@@ -14,6 +14,7 @@ from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.rank_local import IGNORED, rank_local_tensors
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.worker import without_gradients
 
 
 class LocalParameters:
@@ -52,19 +53,6 @@ def refuse_only_local(model: nn.Module, optimizer: torch.optim.Optimizer) -> Non
             f"all parameters of this optimizer are in {IGNORED}: use it without DistributedOptimizer, or make them "
             "a group of the model's other optimizer"
         )
-
-
-@contextmanager
-def without_gradients(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
-    """Sets the gradients aside, so that no update uses or changes them."""
-    gradients = {each: each.grad for each in parameters}
-    for parameter in gradients:
-        parameter.grad = None
-    try:
-        yield
-    finally:
-        for parameter, gradient in gradients.items():
-            parameter.grad = gradient
 
 
 @contextmanager

@@ -41,7 +41,7 @@ from pushreduce.engine.guards.parameters import (
     warn_of_decisions_by_gradient,
     warn_of_uncovered,
 )
-from pushreduce.engine.guards.rank_local import refuse_only_local, without_gradients, without_local
+from pushreduce.engine.guards.rank_local import refuse_only_local, without_local
 from pushreduce.engine.guards.replaced_weights import replaced_weights_of
 from pushreduce.engine.guards.restart import (
     LoadedState,
@@ -56,7 +56,7 @@ from pushreduce.engine.model_state.held_entries import HeldEntries
 from pushreduce.engine.model_state.masked_gradients import MaskedGradients
 from pushreduce.engine.model_state.merged_adapters import unmerged
 from pushreduce.engine.model_state.schedule_free import training_weights
-from pushreduce.engine.worker import Worker, unfrozen
+from pushreduce.engine.worker import Worker, unfrozen, without_gradients
 
 
 class GuardedWorker(Worker):
@@ -70,7 +70,7 @@ class GuardedWorker(Worker):
         build: Callable[[list[nn.Parameter]], Algorithm],
     ) -> None:
         self.coordinator, self._model, self._optimizer = coordinator, model, optimizer
-        self.is_in_consensus = self._is_superseded = False
+        self.is_in_consensus = self._is_superseded = self.has_sampler = False
         self.loaded: LoadedState | None = None
         self.drift: DriftCheck | None = None
         self._deferred: DeferredChange | None = None
@@ -493,6 +493,7 @@ class GuardedWorker(Worker):
             self._deferred = None
         elif self._deferred is not None:
             self._deferred.take_back()
+        self._deal_again()
         self.at_drain()
 
     # -- the consensus model ---------------------------------------------------------------------------------------

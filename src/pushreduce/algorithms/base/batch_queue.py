@@ -1,0 +1,89 @@
+"""The batches that have been dealt to one rank, for workers that share the data at their own pace.
+
+All ranks number the batches of the same endless sequence of epochs. The workers' messages ask for further numbers, and
+every worker computes the same deal from them (`localsgd/own_pace.py`). Numbers change hands only after a drain.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from statistics import median_low
+from typing import Protocol
+
+from pushreduce.communication.interface.communicator import Communicator
+
+_NUM_DEALT_AT_FIRST = 4
+_NUM_RECENT_STEPS = 5
+
+
+class Claimant(Protocol):
+    """The side of a worker's queue that an algorithm uses."""
+
+    @property
+    def end(self) -> int:
+        """The first number that has not been dealt to any worker."""
+
+    def num_wanted(self, num_steps: float) -> int:
+        """Returns how many further batches the worker needs in order to have enough for that many steps."""
+
+    def receive(self, numbers: range, end: int) -> None:
+        """Adds this worker's part of a deal, which may be empty, and moves `end`."""
+
+
+class BatchQueue:
+    """One rank's numbers, in ascending order. It outlives the algorithms that fill it."""
+
+    def __init__(self, rank: int, size: int) -> None:
+        self.end = _NUM_DEALT_AT_FIRST * size
+        self.numbers = deque(range(rank, self.end, size))
+        self._lowest: float = 0
+        """This rank has moved past all lower numbers, so it must not be given one."""
+        self._num_drawn = 0  # Since the last step.
+        self._drawn_by_step: deque[int] = deque([1], maxlen=_NUM_RECENT_STEPS)
+
+    @property
+    def next_number(self) -> int:
+        """The number that `draw` will return, or a lower bound for it if the queue is empty."""
+        return self.numbers[0] if self.numbers else self.end
+
+    def draw(self) -> int:
+        self._num_drawn += 1
+        self._lowest = self.numbers[0] + 1
+        return self.numbers.popleft()
+
+    def pass_over(self, end: float) -> None:
+        """Records that this rank has no further batch below `end`, and that its caller has acted on that."""
+        self._lowest = max(self._lowest, end)
+
+    def deal_again(self, ranks: Communicator) -> None:
+        """Spreads each rank's numbers evenly among the others', and keeps their count. It is collective.
+
+        A rank that trains on while others wait in a drain takes a run of consecutive numbers. The others would wait for
+        it again when it gets to them, so that an imbalance would never fade.
+        """
+        lowest, queues = zip(*ranks.allgather((self._lowest, list(self.numbers))), strict=True)
+        first = max(lowest)
+        places = sorted(
+            ((index + 0.5) / len(queue), rank)
+            for rank, queue in enumerate(queues)
+            for index, number in enumerate(queue)
+            if number >= first
+        )
+        numbers = sorted(number for queue in queues for number in queue if number >= first)
+        dealt = [number for number, (_, rank) in zip(numbers, places, strict=True) if rank == ranks.rank]
+        self.numbers = deque([*(each for each in self.numbers if each < first), *dealt])
+
+    def count_step(self) -> None:
+        """Records a step, which may have accumulated the gradients of several batches."""
+        self._drawn_by_step.append(self._num_drawn)
+        self._num_drawn = 0
+
+    def num_wanted(self, num_steps: float) -> int:
+        wanted = math.ceil(num_steps * max(median_low(self._drawn_by_step), 1)) - len(self.numbers)
+        # A loader that prefetches empties the queue without any step. Doubling finds out how much it needs.
+        return max(wanted, 0 if self.numbers else max(self._num_drawn, 1))
+
+    def receive(self, numbers: range, end: int) -> None:
+        self.numbers.extend(numbers)
+        self.end = end
