@@ -5,6 +5,7 @@ below are imported on first use, so `import pushreduce` is fast and does not sta
 
 - `init`, `rank`, `size`, `local_rank` and `local_size` start the ranks and identify this process.
 - `DistributedOptimizer` wraps a torch optimizer and synchronises the model with the algorithm that you choose.
+- `SharedBatchSampler` shares out the data among ranks that train at their own pace.
 - `mean` averages a number or a tensor over all ranks, for example a loss that you want to log.
 - `time_and_traffic` splits the process's time and traffic among start-up, training, evaluation and other phases.
 - `allreduce`, `allgather`, `broadcast`, `barrier` and their variants are collective calls with Horovod's names.
@@ -38,6 +39,7 @@ from pushreduce._compat import importer as _importer
 if TYPE_CHECKING:
     from pushreduce.engine.optimizer import DistributedOptimizer
     from pushreduce.engine.process import init, local_rank, local_size, mean, rank, size, time_and_traffic
+    from pushreduce.engine.sampler import SharedBatchSampler
     from pushreduce.integrations.horovod_style import (
         Average,
         Max,
@@ -60,6 +62,7 @@ __all__ = [
     "Max",
     "Min",
     "Product",
+    "SharedBatchSampler",
     "Sum",
     "allgather",
     "allgather_object",
@@ -86,7 +89,7 @@ def __getattr__(name: str) -> Any:
         return import_module(f"pushreduce.{name}")
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    paths = "engine.process", "engine.optimizer", "integrations.horovod_style"
+    paths = "engine.process", "engine.optimizer", "engine.sampler", "integrations.horovod_style"
     modules = (import_module(f"pushreduce.{each}") for each in paths)
     value = next(getattr(module, name) for module in modules if hasattr(module, name))
     globals()[name] = value

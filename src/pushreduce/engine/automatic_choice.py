@@ -13,7 +13,7 @@ import warnings
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from statistics import fmean, median_low
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import nn
@@ -31,8 +31,8 @@ from pushreduce.engine.guards.backward_hook import BackwardHook
 from pushreduce.engine.guards.rank_local import without_local
 from pushreduce.engine.guards.restart import broadcast_optimizer_state
 from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.step_timer import StepTimer
 
-NUM_TIMED_STEPS = 5
 _ASSUMED_STEP_SECONDS = 1.0
 _LONG_PASS_SECONDS = 1.0
 
@@ -44,14 +44,16 @@ def choose_by_trial(
     passes: Iterator[Callable[[], None]],
     *,
     passes_per_step: int,
+    pace: Literal["equal", "any"] = "equal",
 ) -> Choice:
     """Measures the link and the step time, and returns the same choice on all ranks. It is collective.
 
     Args:
         optimizer: An optimizer at its peak learning rate, which cannot be used afterwards.
         passes: Yields functions that each run one forward and backward pass on a batch that is already loaded.
+        pace: See `Chooser`.
     """
-    chooser, device = Chooser(communicator, model, optimizer), next(model.parameters()).device
+    chooser, device = Chooser(communicator, model, optimizer, pace=pace), next(model.parameters()).device
 
     def seconds_of(action: Callable[[], object]) -> float:
         start = communicator.clock.now()
@@ -80,6 +82,9 @@ def choose_by_trial(
         time_update()  # The first update only warms up.
         return passes_per_step * fmean([seconds, seconds_of(next(passes))]) + time_update()
 
+    def choose(seconds_by_rank: list[float]) -> Choice:
+        return chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank)
+
     if communicator.size == 1:
         return chooser.choose(0.0)
     for group in optimizer.param_groups:
@@ -89,14 +94,18 @@ def choose_by_trial(
         seconds_by_rank = agree(communicator, time_first_step)
         # The first pass includes a warm-up, so it is enough only if half its time would lead to the same choice. A
         # wrong choice of all-reduce SGD would cost too much to take that risk.
-        choices = {chooser.choose(share * max(seconds_by_rank)).candidate for share in (0.5, 1.0)}
-        if len(choices) > 1 or ALL_REDUCE in choices or not all(seconds_by_rank):
+        choices = {
+            choose([share * each for each in seconds_by_rank]).candidate.options for share in (0.5, 1.0)
+        }
+        choices.add(
+            choose([max(seconds_by_rank)] * communicator.size).candidate.options
+        )  # Warm-ups differ too.
+        if len(choices) > 1 or ALL_REDUCE.options in choices or not all(seconds_by_rank):
             seconds_by_rank = agree(communicator, time_step)
     model.zero_grad()
     optimizer.state.clear()
     chooser.measure(has_trained=True)
-    # All candidates advance at the pace of the slowest rank.
-    return chooser.with_warning(chooser.choose(max(seconds_by_rank)), seconds_by_rank)
+    return chooser.with_warning(choose(seconds_by_rank), seconds_by_rank)
 
 
 @contextmanager
@@ -139,19 +148,22 @@ class AutomaticChoice:
     """Holds the current choice, by which the worker builds its algorithm. The constructor is collective."""
 
     def __init__(
-        self, communicator: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer
+        self,
+        communicator: Communicator,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        pace: Literal["equal", "own"] = "equal",
     ) -> None:
+        self._pace = pace
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
         with account_of(communicator).during("measurement"):
-            self._chooser = Chooser(communicator, model, optimizer)
+            self._chooser = Chooser(communicator, model, optimizer, pace=pace)
         self._parameters: list[nn.Parameter] | None = None
-        self._chosen_for_seconds, self._num_passes = _ASSUMED_STEP_SECONDS, 1
+        self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
         self._passes: _PassCounter | None = None
         self.chosen = _as_data(self._choose())
         self.is_final = self._has_begun = False
-        self._step_seconds: list[float] = []
-        # It is measured on a clock that stops during communication and evaluations.
-        self._last_end: float | None = None
+        self._timer = StepTimer()
         self._own_seconds: float | None = None
         self._seconds_by_rank: list[float | None] = []
 
@@ -172,28 +184,19 @@ class AutomaticChoice:
         if self.is_final:
             return
         self._has_begun = True
-        algorithm, stats = worker.algorithm, worker.algorithm.stats
-        if algorithm.device_timer is not None:
-            algorithm.device_timer.read(wait=True)
-        end = self._communicator.clock.now() - stats.blocked_seconds - stats.communication_seconds
-        end -= worker.consensus_seconds
-        if self._last_end is not None:
-            self._step_seconds.append(max(end - self._last_end, 0.0))
-        self._last_end = end
+        self._timer.end_step(worker)
         if self._passes is None:
             self._passes = _PassCounter(worker)
         else:
             self._passes.end_step()
-        if len(self._step_seconds) < NUM_TIMED_STEPS - 1:
+        if self._timer.seconds is None:
             return
-        # The lower median ignores steps that include an evaluation or a compilation.
-        self._own_seconds = median_low(self._step_seconds)
+        self._own_seconds = self._timer.seconds
         # Unlike other calls, this one does not fail if some rank has run out of data and waits in `finish()`.
-        worker.coordinator.meet(RESTART, drains=[algorithm.number])
+        worker.coordinator.meet(RESTART, drains=[worker.algorithm.number])
         self._own_seconds = None
         if None not in self._seconds_by_rank:
-            seconds_by_rank = [each or 0.0 for each in self._seconds_by_rank]
-            self._chosen_for_seconds = max(seconds_by_rank)
+            self._chosen_for_seconds = seconds_by_rank = [each or 0.0 for each in self._seconds_by_rank]
             with worker.coordinator.lock, account_of(self._communicator).during("measurement"):
                 self._chooser.measure(has_trained=True)
             choice = self._choose()
@@ -206,14 +209,17 @@ class AutomaticChoice:
         """Finds out whether all ranks are ready to choose. All ranks call it."""
         if self.is_final:
             return
-        count = len(self._step_seconds) + (self._last_end is not None)
         num_passes = median_low(self._passes.by_step) if self._passes and self._passes.by_step else 1
-        own = self._own_seconds, count, num_passes
+        own = self._own_seconds, self._timer.num_steps, num_passes
         seconds, counts, passes = zip(*self._communicator.allgather(own), strict=True)
         self._num_passes = max(passes)
         self._seconds_by_rank = list(seconds)
         if len(set(counts)) > 1:  # All count again, so that they are ready in the same step.
-            self._step_seconds, self._last_end = [], None
+            self._timer = StepTimer()
+
+    def suits(self, saved: Chosen) -> bool:
+        """Returns whether a saved choice has the pace that the script asks for now."""
+        return self._communicator.size == 1 or saved.settings.get("pace", "equal") == self._pace
 
     def resume(self, worker: GuardedWorker, saved: Chosen, trained: Collection[str] = ()) -> None:
         """Returns to the choice in a state that is being loaded. It is collective, unless that choice is in use.
@@ -263,10 +269,11 @@ class AutomaticChoice:
     def _choose_again(self) -> None:
         """Times further steps, because unfreezing has changed both the size of messages and the step time."""
         if self.is_final:
-            self.is_final, self._step_seconds, self._last_end, self._passes = False, [], None, None
+            self.is_final, self._timer, self._passes = False, StepTimer(), None
 
     def _choose(self) -> Choice:
-        return self._chooser.choose(self._chosen_for_seconds, self._parameters, self._num_passes)
+        seconds = self._chosen_for_seconds
+        return self._chooser.choose(max(seconds), self._parameters, self._num_passes, seconds_by_rank=seconds)
 
 
 def _as_data(choice: Choice) -> Chosen:

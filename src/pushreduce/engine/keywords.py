@@ -53,12 +53,14 @@ def settings_of(algorithm: str, given: dict[str, Any]) -> Any:
 
 def check_automatic(given: dict[str, Any], worker: str) -> None:
     """Raises SettingsError if `algorithm="auto"` comes with arguments that only a named algorithm can have."""
-    if given:
+    if others := sorted(given.keys() - {"pace"}):
         raise SettingsError(
-            f'algorithm="auto" chooses its own settings: remove {listed(sorted(given), "and")}, or name an algorithm'
+            f'algorithm="auto" chooses its own settings: remove {listed(others, "and")}, or name an algorithm'
         )
-    if worker != "process":
-        raise SettingsError('algorithm="auto" makes every rank a worker: remove worker, or name an algorithm')
+    if given.get("pace", "equal") not in ("equal", "own"):
+        raise SettingsError(f'pace is {given["pace"]!r}: pass "equal" or "own"')
+    if worker not in ("process", "host"):
+        raise SettingsError(f'worker is {worker!r}: remove it, because algorithm="auto" chooses the workers')
 
 
 @contextmanager
@@ -119,6 +121,8 @@ def _keywords(spec: AlgorithmSpec) -> set[str]:
 
 
 def _refuse(name: str, spec: AlgorithmSpec) -> NoReturn:
+    if name == "pace":
+        raise SettingsError(f'{spec.name} has no setting pace: pass algorithm="auto", or remove it')
     if owners := [each.name for each in algorithms.specs().values() if name in _keywords(each)]:
         raise SettingsError(
             f"{name} has an effect only with {listed(owners, 'or')}, not with {spec.name}: remove it"

@@ -37,6 +37,7 @@ from pushreduce.engine.keywords import (
 )
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import STATE_KEY, PartKeeper, is_own, keeping_own, outline_of, split
+from pushreduce.engine.step_timer import EqualStepsNotice
 from pushreduce.engine.uncompiled import uncompiled, uncompiled_context
 from pushreduce.engine.worker import build_algorithm
 
@@ -74,7 +75,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         samples_per_step: The number of samples that a step counts as if `step` is not given `num_samples`. With the
             default of 1, progress is counted in steps.
         worker: With "process", every rank is a worker of the algorithm. With "host", the ranks of a host form one
-            worker, which requires `init(worker="host")`.
+            worker, which requires `init(worker="host")`. "auto" makes this choice itself.
         seed: The seed for the algorithm's random choices. It must be the same on all ranks.
         max_grad_norm: If it is given, the gradient is clipped to this L2 norm before each update. Algorithms that
             average gradients clip the mean gradient, and the others clip this rank's gradient.
@@ -88,6 +89,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             `allreduce_warmup_steps` is the number of initial steps that average over all workers. `residual` ("late" or
             "feedback") says whether the part of a gradient that compression leaves out is applied one step late or is
             added to the next gradient. A setting that the chosen algorithm does not have is an error.
+            With `pace="own"`, which "auto" and "localsgd" accept, a fast rank takes more steps instead of waiting. Then
+            draw the batches from a `SharedBatchSampler`, and compute the learning rate from `global_samples`.
 
     Raises:
         ValueError: On all ranks, if a setting is invalid, if the arguments or models differ between ranks, if the
@@ -131,7 +134,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             layout = hashlib.sha256(repr(layout_of(model, wrapped)).encode()).digest()
             return (
                 (layout, any(each.device.type != "cpu" for each in parameters_of(wrapped))),
-                None if is_automatic else settings_of(algorithm, settings),
+                settings.get("pace", "equal") if is_automatic else settings_of(algorithm, settings),
                 algorithm,
                 worker,
                 seed,
@@ -163,17 +166,21 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.samples_per_step = samples_per_step
         self.name = algorithm
         """The name of the running algorithm."""
-        self._automatic = automatic = AutomaticChoice(ranks, model, wrapped) if is_automatic else None
+        self._automatic = automatic = (
+            AutomaticChoice(ranks, model, wrapped, chosen[0][1]) if is_automatic else None
+        )
+        self._notice = notice = EqualStepsNotice()
         self.leave_trainers_consensus: Callable[[], None] = lambda: None
         """Set by a trainer that has entered `consensus()` for a script's hooks, which may go on training."""
         self.trainer_unscales = False
         """Set by a trainer while it unscales the gradients itself, so that this optimizer does not claim to do so."""
 
         def build(parameters: list[nn.Parameter]) -> Algorithm:
-            own = chosen[0][1]
+            own, unit = chosen[0][1], worker
             if automatic is not None:
                 self.name, keywords, _ = automatic.for_parameters(parameters)
-                own = settings_of(self.name, keywords)
+                unit = keywords.get("worker", "process")
+                own = settings_of(self.name, {key: each for key, each in keywords.items() if key != "worker"})
             with keyword_spelling(self.name):
                 return build_algorithm(
                     self.name,
@@ -181,7 +188,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     wrapped,
                     ranks,
                     own,
-                    worker=worker,
+                    worker=unit,
                     seed=seed,
                     drop_in=True,
                     parameters=parameters,
@@ -189,10 +196,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     skip_non_finite=skip_non_finite,
                 )
 
+        def at_drain() -> None:
+            notice.at_drain(self._worker)
+            if automatic is not None:
+                automatic.at_drain()
+
         with keeping_own(model, wrapped, all(are_own)):
             self._worker = GuardedWorker(coordinator, model, wrapped, build)
-            if automatic is not None:
-                self._worker.at_drain = automatic.at_drain
+            self._worker.at_drain = at_drain
             self.part_keeper = PartKeeper(self._worker, algorithm, automatic)
             if outlines[0]:
                 self.part_keeper.load(loaded if all(are_own) or ranks.rank == 0 else outlines[0])
@@ -208,6 +219,16 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def algorithm(self) -> Algorithm:
         """The running algorithm, which provides `progress` and `stats`."""
         return self._worker.algorithm
+
+    @property
+    def global_samples(self) -> int:
+        """The number of samples that all ranks together have trained on, as counted by `step`. It does not communicate.
+
+        It is exact after `finish()`, and otherwise an estimate that may fall slightly. Use it for schedules and for the
+        end of training if the ranks take different numbers of steps.
+        """
+        loaded = self._worker.loaded
+        return self.algorithm.progress.samples if loaded is None or loaded.samples is None else loaded.samples
 
     @property
     def is_closed(self) -> bool:
@@ -312,6 +333,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._worker.step(self.samples_per_step if num_samples is None else num_samples)
         else:
             self._worker.step(None)
+        self._notice.after_step(self._worker)
         if self._automatic is not None:
             self._automatic.after_step(self._worker)
 

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from scipy.stats import t as student_t
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate, all_streaming
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate, all_streaming, is_lean
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import (
     Seconds,
@@ -95,7 +95,7 @@ def variant_of(candidate: Candidate) -> Variant:
     assert spec.cost_model_of_settings is not None
     title = _TITLES.get(candidate.settings.get("outer", ""), spec.title)
     name = f"auto: {title}({candidate.period}), {candidate.compression.removesuffix(':hadamard')}"
-    if candidate.staleness > 1 and (title == "whitened" or candidate.settings.get("low_memory")):
+    if candidate.staleness > 1 and is_lean(candidate.settings):
         name += f", staleness {candidate.staleness}"
     settings = dataclass_from_values(spec.settings, candidate.settings)
     return algorithms.load(spec.cost_model_of_settings)(name, candidate.options, settings)

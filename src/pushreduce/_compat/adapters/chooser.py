@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from pushreduce.algorithms.auto.candidates import is_lean
 from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
 from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.communication.interface.communicator import Communicator
@@ -31,7 +32,7 @@ def suits_rate(self: Any, learning_rate: float) -> bool:
 
 
 def fits(self: Any, candidate: Any, parameters: Sequence[torch.nn.Parameter]) -> bool:
-    if candidate.settings.get("outer") == "whitened" or candidate.settings.get("low_memory"):
+    if is_lean(candidate.settings):
         return True
     has_matrices = not set(hidden_matrices(self._model)).isdisjoint(parameters)
     return candidate.num_fragments <= len(parameters) and (has_matrices or not candidate.is_isotropic)

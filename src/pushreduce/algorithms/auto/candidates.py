@@ -16,6 +16,8 @@ from pushreduce.settings.section import option
 MAX_BLOCKED_SHARE = 0.1
 """All-reduce SGD is kept if workers are predicted to wait for at most this share of their time."""
 _PERIODS = (4, 5, 6, 8, 9, 10, 12, 15, 18, 20, 24)
+_SHORT_PERIODS = (2, 3)
+"""These are for workers at their own pace, of which the fastest takes several steps for each of the slowest's."""
 _MIN_FRAGMENTS = 3
 """The fragment in flight takes three times its size in memory."""
 _WHITENED = {4: ("4bit:hadamard", 0.8, 0.5), 2: ("2bit:hadamard", 0.9, 0.6)}
@@ -44,6 +46,9 @@ class Candidate:
             for name, value in self.settings.items()
         )
         return " ".join([f"--algorithm {self.algorithm}", *words])
+
+    def with_settings(self, **settings: Any) -> Candidate:
+        return Candidate(self.algorithm, self.settings | settings) if settings else self
 
     @property
     def compression(self) -> str:
@@ -87,15 +92,23 @@ def _streaming(period: int, staleness: int, bits: int, offload: bool, whitens: b
     return Candidate("localsgd", settings | {name: True for name, is_set in flags.items() if is_set})
 
 
-def all_streaming(*, offload: bool = False, whitens: bool = True) -> list[Candidate]:
-    """Returns the candidates for slow links. The first is the least lossy."""
+def all_streaming(
+    *, offload: bool = False, whitens: bool = True, speed_ratio: float = 1.0
+) -> list[Candidate]:
+    """Returns the candidates for slow links. The first is the least lossy. See `relative_steps` for `speed_ratio`."""
     return [
         streaming(period, staleness, bits, offload, whitens=whitens)
-        for period in _PERIODS
-        for staleness in range(1, period // _MIN_FRAGMENTS + 1)
+        for period in (*_SHORT_PERIODS, *_PERIODS)
+        if period * speed_ratio >= _PERIODS[0]
+        for staleness in range(1, max(period // _MIN_FRAGMENTS, 1) + 1)
         if period % staleness == 0
         for bits in _WHITENED
     ]
+
+
+def is_lean(settings: Mapping[str, Any]) -> bool:
+    """Returns whether a choice's settings are those of `streaming`. The choices of earlier releases are not."""
+    return settings.get("outer") == "whitened" or bool(settings.get("low_memory"))
 
 
 def whitening_helps(is_adam: bool, peak_rate: float) -> bool:
@@ -103,15 +116,18 @@ def whitening_helps(is_adam: bool, peak_rate: float) -> bool:
     return not is_adam or peak_rate > _MAX_LOW_RATE
 
 
-def relative_steps(candidate: Candidate, num_workers: int) -> float:
+def relative_steps(candidate: Candidate, num_workers: int, speed_ratio: float = 1.0) -> float:
     """Returns the steps that a candidate is assumed to need, over those of all-reduce SGD.
 
     This is the price that `auto` puts on sending less, and not a prediction for any one task. It grows with the time
     until the other workers see a step, and with the share of the progress that comes from them.
+
+    Args:
+        speed_ratio: the steps that the fastest worker takes for each step of the schedule.
     """
     if candidate is ALL_REDUCE:
         return 1.0
-    age = (candidate.period + 2 * (candidate.staleness - 1)) / _PERIODS[0]
+    age = (speed_ratio * (candidate.period + 2 * candidate.staleness) - 2) / _PERIODS[0]
     rounding = 1.05 if candidate.compression.startswith("2bit") else 1.0
     return rounding * math.pow(age, 0.1 * min(math.log2(num_workers), 3)) / (1 - MAX_BLOCKED_SHARE)
 

@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from operator import truediv
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import nn
@@ -21,18 +21,31 @@ from pushreduce.algorithms.auto.candidates import (
     Candidate,
     all_streaming,
     evidence_for,
+    is_lean,
     relative_steps,
     too_many_workers,
     whitening_helps,
 )
-from pushreduce.algorithms.auto.measurement import Link, measure_arithmetic, measure_link, spare_bytes
+from pushreduce.algorithms.auto.measurement import (
+    Link,
+    measure_arithmetic,
+    measure_link,
+    measure_links_of_hosts,
+    obstacle_within_hosts,
+    spare_bytes,
+)
+from pushreduce.algorithms.auto.speeds import EQUAL, Speeds, speeds_of
+from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.components.combined_optimizer import parts_of
-from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.communicator import Communicator, HostSplit
+from pushreduce.communication.interface.errors import UsageError
 
 _OVERLAPPED_SHARE = 0.2
 """The share of a step for which all-reduce SGD's transfers are taken to run beside the backward pass."""
 _NEGLIGIBLE_SECONDS = 0.02
 """An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
+_NOISE_IN_SPEEDS = 1.25
+"""Step times that differ by less than this factor, or by less than `_NEGLIGIBLE_SECONDS`, are taken to be equal."""
 _MAX_EXTRA_COPIES = 4
 """No candidate needs more copies of the float32 weights than this, with its intermediate results."""
 _NEGLIGIBLE_MEMORY_SHARE = 0.05
@@ -62,30 +75,40 @@ def decide(
     step_seconds: float,
     arithmetic_seconds: float,
     num_passes: int = 1,
+    *,
+    speeds: Speeds = EQUAL,
+    may_all_reduce: bool = True,
 ) -> Decision:
     """Takes that of all-reduce SGD and `candidates` whose step time times its `relative_steps` is the smallest.
 
     Args:
         arithmetic_seconds: the time of a candidate's compression and outer step for the whole model.
         step_seconds, num_passes: see `Chooser.choose`.
+        speeds: those of the workers, if `candidates` let each take its own pace.
     """
     seconds = link.average_seconds(num_elements) * max(num_passes, 1)
     blocked = max(seconds - _OVERLAPPED_SHARE * step_seconds, 0.0)
     decisions = [Decision(ALL_REDUCE, _share(blocked, step_seconds), blocked)]
-    for each in candidates if seconds >= _NEGLIGIBLE_SECONDS else ():
+    is_needless = seconds < _NEGLIGIBLE_SECONDS and speeds == EQUAL and may_all_reduce
+    for each in () if is_needless else candidates:
         transfer = link.average_seconds(num_elements / each.num_fragments, each.compression)
         blocked = max(transfer / each.staleness - step_seconds, 0.0)
         decisions.append(
             Decision(each, _share(blocked, step_seconds), blocked + arithmetic_seconds / each.period)
         )
+
+    def price(decision: Decision) -> float:
+        gain = 1.0 if decision.candidate is ALL_REDUCE else speeds.gain
+        return relative_steps(decision.candidate, num_workers, speeds.ratio) / gain
+
     # Only the link may lengthen the period. Doing so to save arithmetic costs a short run more than it saves.
     by_link = sorted(
         decisions[1:],
-        key=lambda each: relative_steps(each.candidate, num_workers) / max(1 - each.blocked_share, 1e-12),
+        key=lambda each: price(each) / max(1 - each.blocked_share, 1e-12),
     )
     return min(
-        [decisions[0], *by_link[:1]],
-        key=lambda each: (step_seconds + each.lost_seconds) * relative_steps(each.candidate, num_workers),
+        [*decisions[:may_all_reduce], *by_link[:1]],
+        key=lambda each: (step_seconds + each.lost_seconds) * price(each),
     )
 
 
@@ -107,25 +130,54 @@ class Choice:
 
 
 class Chooser:
-    """Looks at the model and the optimizer, and measures the link. The constructor is collective."""
+    """Looks at the model, the optimizer and the hosts, and measures the link. The constructor is collective.
+
+    Args:
+        pace: "own" if every worker must take its own pace, "equal" if none may, and "any" if the caller can do both.
+    """
 
     def __init__(
-        self, communicator: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer
+        self,
+        communicator: Communicator,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        *,
+        pace: Literal["equal", "own", "any"] = "equal",
     ) -> None:
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
-        self._num_workers = communicator.size
+        self._pace = pace
         self._ranks_on_host = communicator.allgather(communicator.local_size)
+        self._has_large_hosts = 1 < max(self._ranks_on_host) < communicator.size
+        self._split = self._split_by_host()
+        self._hosts: HostSplit | None = None
+        """It is None unless the hosts are the workers of the candidates for slow links."""
+        self._obstacle = ""
+        """Why hosts with several ranks cannot be those workers, in words."""
         self._link: Link | None = None
-        self._candidates: list[Candidate] = []
-        self._offloads = False
+        self._offloads = self._whitens = False
         self.learning_rate = 0.0
         """The highest peak learning rate of any rank, as far as it is known."""
         self.measure_new_model()
 
+    def _split_by_host(self) -> HostSplit | None:
+        communicator, group = self._communicator, group_of(self._communicator)
+        if not (self._has_large_hosts and communicator.can_split_by_host):
+            return None
+        group.hosts = hosts = group.hosts or communicator.split_by_host()
+        return hosts if 0 < max(hosts.host_of_rank) < communicator.size - 1 else None
+
+    @property
+    def _num_workers(self) -> int:
+        return max(self._hosts.host_of_rank) + 1 if self._hosts else self._communicator.size
+
     def measure_new_model(self) -> None:
         """Starts afresh with the parameters that are trainable now, but remembers the peak rate. It is collective."""
         self._parameters = [each for each in self._model.parameters() if each.requires_grad]
-        self._link = None
+        self._link, self._lasting_obstacle = None, ""
+        if self._has_large_hosts and not self._communicator.can_split_by_host:
+            self._lasting_obstacle = 'the script has not called init(worker="host")'
+        elif self._split is not None and self._parameters:
+            self._lasting_obstacle = obstacle_within_hosts(self._communicator, self._split, self._parameters)
         self.measure(has_trained=False)
 
     def measure(self, *, has_trained: bool) -> None:
@@ -135,20 +187,32 @@ class Chooser:
             has_trained: whether the peak memory so far includes a step. Otherwise only a small model is sure to fit.
         """
         self.learning_rate = max(self._communicator.allgather(peak_rate(self._optimizer, self.learning_rate)))
-        if self._num_workers == 1 or not self._parameters:
+        if self._communicator.size == 1 or not self._parameters:
             return
         communicator, device = self._communicator, self._parameters[0].device
         num_elements = sum(each.numel() for each in self._parameters)
         room = spare_bytes(device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
-        offloads = any(communicator.allgather(room < _MAX_EXTRA_COPIES * 4 * num_elements))
+        spare_copies = min(communicator.allgather(room)) / (4 * num_elements)
+        self._obstacle = self._lasting_obstacle
+        if self._split is not None and spare_copies < 1:
+            self._obstacle = "a GPU has no room for the sum of its host's gradients"
+        hosts = None if self._obstacle else self._split
+        offloads = spare_copies < _MAX_EXTRA_COPIES + (hosts is not None)
         whitens = any(communicator.allgather(self._whitens_at(self.learning_rate)))
-        candidates = all_streaming(offload=offloads, whitens=whitens)
-        if self._link is not None and candidates == self._candidates:
+        if self._link is not None and (hosts, offloads, whitens) == (
+            self._hosts,
+            self._offloads,
+            self._whitens,
+        ):
             return
-        self._candidates, self._offloads = candidates, offloads
+        self._hosts, self._offloads, self._whitens = hosts, offloads, whitens
+        candidates = all_streaming(offload=offloads, whitens=whitens)
         place = torch.device("cpu") if offloads else device
-        self._link = measure_link(
-            communicator, num_elements, device, [each.compression for each in candidates], place
+        job = num_elements, device, [each.compression for each in candidates], place
+        self._link = (
+            measure_links_of_hosts(communicator, self._hosts, *job)
+            if self._hosts
+            else measure_link(communicator, *job)
         )
         self._seconds_per_element = measure_arithmetic(
             communicator, num_elements, candidates[0], device, place
@@ -161,45 +225,83 @@ class Chooser:
         return whitening_helps(is_adam, learning_rate)
 
     def placed(self, settings: dict[str, Any]) -> dict[str, Any]:
-        """Returns the settings of an earlier choice, with offloading if the last measurement calls for it."""
-        can_offload = settings.get("outer") == "whitened" or settings.get("low_memory")
-        return settings | {"offload": True} if self._offloads and can_offload else settings
+        """Returns the settings of an earlier choice, adapted to the memory that the last measurement has found."""
+        settings = {name: each for name, each in settings.items() if name != "worker" or self._hosts}
+        return settings | {"offload": True} if self._offloads and is_lean(settings) else settings
 
     def warning_about(self, algorithm: str, settings: dict[str, Any]) -> str:
         """Returns a warning if an earlier choice was made for fewer workers and does not suit these, or else ""."""
         is_muon = any("Muon" in type(each).__name__ for each in parts_of(self._optimizer))
-        return too_many_workers("muon" * is_muon, algorithm, settings, self._num_workers)
+        return too_many_workers("muon" * is_muon, algorithm, settings, self._communicator.size)
 
     def choose(
-        self, step_seconds: float, parameters: Sequence[nn.Parameter] | None = None, num_passes: int = 1
+        self,
+        step_seconds: float,
+        parameters: Sequence[nn.Parameter] | None = None,
+        num_passes: int = 1,
+        *,
+        seconds_by_rank: Sequence[float] = (),
     ) -> Choice:
         """Returns the choice for steps that take this long without communication. It is the same on all ranks.
 
         Args:
+            step_seconds: the time of the slowest rank.
             parameters: those that the algorithm will synchronise. The default is all trainable ones.
             num_passes: the backward passes in a step after which all-reduce SGD would average the gradients.
+            seconds_by_rank: the times of all ranks, if they are known.
+
+        Raises:
+            ValueError: if the workers must take their own pace, but the optimizer may not work that way.
         """
         if self._link is None:
             return _choice(ALL_REDUCE, "there is only one worker")
         parameters = self._parameters if parameters is None else parameters
         num_elements = sum(each.numel() for each in parameters)
         arithmetic_seconds = self._seconds_per_element * num_elements
-        seconds = self._link.average_seconds(num_elements)
+        seconds, speeds = self._link.average_seconds(num_elements), self._speeds(seconds_by_rank)
         repeats = f" (for each of {num_passes} backward passes, unless you use no_sync())" * (num_passes > 1)
-        facts = f"an all-reduce takes {_duration(seconds)}{repeats} and a step {_duration(step_seconds)}"
+        steps = f"{_duration(step_seconds / speeds.ratio)} to " * (speeds != EQUAL) + _duration(step_seconds)
+        facts = f"an all-reduce takes {_duration(seconds)}{repeats} and a step {steps}"
         job = num_elements, self._num_workers, step_seconds, arithmetic_seconds, num_passes
-        decision = decide(self._link, self._candidates, *job)
+        candidates = all_streaming(offload=self._offloads, whitens=self._whitens, speed_ratio=speeds.ratio)
+        decision = decide(self._link, candidates, *job, speeds=speeds, may_all_reduce=self._pace != "own")
+        candidate = self._for_this_job(decision.candidate)
         unknown = [type(each).__name__ for each in parts_of(self._optimizer) if not _is_local(type(each))]
-        if unknown and decision.candidate is not ALL_REDUCE:
+        if unknown and self._pace == "own":
+            raise UsageError(
+                f'{unknown[0]} may need averaged gradients, which pace="own" rules out: remove pace, or if it does not '
+                f"communicate, pass the settings of `{candidate.options}` as keywords and compare the loss"
+            )
+        if unknown and candidate is not ALL_REDUCE:
             because = (
                 f"{unknown[0]} may need averaged gradients, although {facts}: if it does not communicate, try "
-                f"`{decision.candidate.options}` and compare the loss"
+                f"`{candidate.options}` and compare the loss"
             )
-            decision = decide(self._link, [], *job)
+            decision, candidate = decide(self._link, [], *job), ALL_REDUCE
         else:
-            because = f"{facts}, {self._explain(decision, seconds)}"
-        choice = _choice(decision.candidate, because)
-        return replace(choice, lost_seconds=decision.lost_seconds, link=self._link)
+            because = f"{facts}, {self._explain(decision, seconds, speeds)}"
+        return replace(_choice(candidate, because), lost_seconds=decision.lost_seconds, link=self._link)
+
+    def _for_this_job(self, candidate: Candidate) -> Candidate:
+        if candidate is ALL_REDUCE:
+            return candidate
+        pace = {} if self._pace == "equal" else {"pace": "own"}
+        return candidate.with_settings(**pace, **({"worker": "host"} if self._hosts else {}))
+
+    def _seconds_of_workers(self, seconds_by_rank: Sequence[float]) -> list[float]:
+        """Returns the step time of each rank's worker, which is that of its slowest rank."""
+        workers = self._hosts.host_of_rank if self._hosts else range(len(seconds_by_rank))
+        slowest = dict(sorted(zip(workers, seconds_by_rank, strict=True)))
+        return [slowest[each] for each in workers]
+
+    def _speeds(self, seconds_by_rank: Sequence[float]) -> Speeds:
+        # On one host, times that differ are more often due to shared cores than to unequal devices.
+        is_one_host = self._ranks_on_host[0] == self._communicator.size
+        if not seconds_by_rank or self._pace == "equal" or (self._pace == "any" and is_one_host):
+            return EQUAL
+        seconds = self._seconds_of_workers(seconds_by_rank)
+        is_noise = max(seconds) < max(_NOISE_IN_SPEEDS * min(seconds), min(seconds) + _NEGLIGIBLE_SECONDS)
+        return EQUAL if is_noise else speeds_of(seconds)
 
     def with_warning(self, choice: Choice, seconds_by_rank: Sequence[float]) -> Choice:
         """Adds a warning if the fastest host alone is predicted to train on more samples per second than the job.
@@ -207,13 +309,16 @@ class Chooser:
         Args:
             seconds_by_rank: the time of each rank's step without communication.
         """
-        if self._ranks_on_host[0] == self._num_workers or min(seconds_by_rank) <= 0:
+        num_ranks = self._communicator.size
+        if self._ranks_on_host[0] == num_ranks or min(seconds_by_rank) <= 0:
             return choice
         alone = max(map(truediv, self._ranks_on_host, seconds_by_rank))
-        speed_up = self._num_workers / (max(seconds_by_rank) + choice.lost_seconds) / alone
+        has_own_pace = choice.candidate.settings.get("pace") == "own"
+        gain = speeds_of(self._seconds_of_workers(seconds_by_rank)).gain if has_own_pace else 1.0
+        speed_up = gain * num_ranks / (max(seconds_by_rank) + choice.lost_seconds) / alone
         if speed_up >= 1:
             return choice
-        is_uneven = self._num_workers / max(seconds_by_rank) < alone
+        is_uneven = gain * num_ranks / max(seconds_by_rank) < alone
         remedy = "leave out the slowest host" if is_uneven else "accumulate gradients over more batches"
         return replace(
             choice,
@@ -221,7 +326,7 @@ class Chooser:
             f"its fastest host alone: {remedy}, or train on the fastest host",
         )
 
-    def _explain(self, decision: Decision, all_reduce_seconds: float) -> str:
+    def _explain(self, decision: Decision, all_reduce_seconds: float, speeds: Speeds) -> str:
         best, share = decision.candidate, decision.blocked_share
         waits = f"and no setting is expected to finish sooner, although this one waits {100 * share:.0f} % of the time"
         if best is ALL_REDUCE:
@@ -231,7 +336,16 @@ class Chooser:
             return "and hiding such a short wait would cost about as much as it saves" if is_short else waits
         why = waits if share > MAX_BLOCKED_SHARE else "and this setting hides the communication"
         memory = ", with its state in host memory because a GPU has no room for it" * self._offloads
-        return f"{why}{memory} ({evidence_for(best, self._num_workers)})"
+        if speeds == EQUAL:
+            text = f"{why}{memory} ({evidence_for(best, self._num_workers)})"
+        else:
+            text = (
+                f"{why}{memory} (at their own pace, the workers train on {speeds.gain:.1f} times as many samples "
+                "as with equal steps)"
+            )
+        if self._obstacle:
+            text += f". Every rank sends its own messages instead of one per host, because {self._obstacle}"
+        return text
 
 
 def peak_rate(optimizer: torch.optim.Optimizer, earlier: float = 0.0) -> float:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
@@ -12,7 +12,7 @@ import torch
 
 from pushreduce.algorithms.auto.candidates import Candidate
 from pushreduce.algorithms.localsgd.whitening import whiten
-from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.communicator import Communicator, HostSplit
 from pushreduce.compression.formats import format_named
 
 _FIRST_ELEMENTS, _MAX_ELEMENTS, _GROWTH = 1 << 10, 1 << 24, 4
@@ -45,6 +45,8 @@ def measure_link(
     device: torch.device,
     compressions: Iterable[str],
     compressed_on: torch.device | None = None,
+    *,
+    with_uncompressed: bool = True,
 ) -> Link:
     """Times averages of growing size, up to `num_elements`, which takes a few seconds per format. It is collective.
 
@@ -54,7 +56,7 @@ def measure_link(
     latency_seconds = _average_seconds(communicator, device, "none", 1)
     enough = max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency_seconds)
     largest, seconds_per_element = min(num_elements, _MAX_ELEMENTS), {}
-    for compression in dict.fromkeys(["none", *compressions]):
+    for compression in dict.fromkeys([*["none"] * with_uncompressed, *compressions]):
         place = device if compression == "none" else compressed_on or device
         size, seconds_of = min(_FIRST_ELEMENTS, largest), partial(_average_seconds, communicator, place)
         while (
@@ -65,6 +67,24 @@ def measure_link(
             size = min(_FIRST_ELEMENTS * math.ceil(size * min(needed, _GROWTH) / _FIRST_ELEMENTS), largest)
         seconds_per_element[compression] = max(seconds - latency_seconds, 0.0) / size
     return Link(latency_seconds, seconds_per_element)
+
+
+def measure_links_of_hosts(
+    communicator: Communicator,
+    hosts: HostSplit,
+    num_elements: int,
+    device: torch.device,
+    compressions: Iterable[str],
+    compressed_on: torch.device,
+) -> Link:
+    """Works like `measure_link`, but only the hosts' leaders take part in the compressed averages."""
+    all_reduce_seconds = measure_link(communicator, num_elements, device, []).average_seconds(num_elements)
+    own = hosts.leaders and measure_link(
+        hosts.leaders, num_elements, device, compressions, compressed_on, with_uncompressed=False
+    )
+    link: Link = communicator.allgather(own)[0]
+    uncompressed = max(all_reduce_seconds - link.latency_seconds, 0.0) / num_elements
+    return Link(link.latency_seconds, {"none": uncompressed, **link.seconds_per_element})
 
 
 def _average_seconds(
@@ -126,6 +146,27 @@ def measure_arithmetic(
         return (communicator.clock.now() - start) / len(values)
 
     return float(max(communicator.allgather(min(time_round() for _ in range(_NUM_TRIALS)))))
+
+
+def obstacle_within_hosts(
+    communicator: Communicator, hosts: HostSplit, parameters: Sequence[torch.Tensor]
+) -> str:
+    """Returns why the ranks of some host cannot average their gradients, or "". It is collective."""
+    device, host = parameters[0].device, hosts.host
+    if device.type == "cuda":
+        gpus = communicator.allgather(str(torch.cuda.get_device_properties(device).uuid))
+        if len(set(gpus)) < len(gpus):
+            return "two ranks share a GPU"
+        return (
+            "" if all(communicator.allgather(torch.distributed.is_nccl_available())) else "torch has no NCCL"
+        )
+    # Each rank needs its gradients there, and the leader its weights, twice while an algorithm is replaced.
+    num_bytes = (host.size + 2) * sum(each.numel() * max(each.element_size(), 4) for each in parameters)
+    if needs := list(
+        filter(None, communicator.allgather(num_bytes * (host.size > 1 and host.free_bytes() < num_bytes)))
+    ):
+        return f"a host's /dev/shm has less than {max(needs) / 2**20:.0f} MiB free (docker run --shm-size)"
+    return ""
 
 
 def spare_bytes(device: torch.device) -> float:

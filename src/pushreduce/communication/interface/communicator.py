@@ -106,6 +106,10 @@ class HostGroup(ABC):
             ValueError: on all ranks of the host, if no backend supports this type of device.
         """
 
+    def free_bytes(self) -> float:
+        """Returns how much memory `shared` can still allocate."""
+        return math.inf
+
     def sum_rows(self, rows: torch.Tensor) -> None:
         """Sums the shared tensor `rows` [size, elements] into its first row, in rank order. It blocks.
 
@@ -158,6 +162,8 @@ class Communicator(ABC):
     """Whether a rank may wait or sleep inside a hook that `backward()` runs."""
     has_locked_vectors: bool = True
     """Whether the backend supports `open_vectors`."""
+    can_split_by_host: bool = True
+    """Whether the job was started in a way that allows `split_by_host`, if it has several hosts with several ranks."""
     stood_still_seconds: float = 0.0
     """The part of this process's waiting time during which it could not run, because it was suspended or its host was
     overloaded.

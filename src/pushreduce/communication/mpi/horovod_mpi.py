@@ -61,6 +61,7 @@ class HorovodMPI(RealCommunicator):
             self._ranks, self._process_set = leaders, host_leaders.process_set or hvd.global_process_set
             self.local_rank, self.local_size = 0, 1
         super().__init__(self._ranks.rank, self._ranks.size)
+        self.can_split_by_host = host_leaders.process_set is not None
         builds = _allgather(self._ranks, (hvd.rank(), hvd.nccl_built()))
         self._messages = NamedMessages(MPIByteChannel(self._ranks), self.rank, self.size)
         without_nccl = [rank for rank, has_nccl in builds if not has_nccl]

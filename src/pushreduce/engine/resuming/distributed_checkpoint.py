@@ -49,10 +49,14 @@ def install() -> None:
 
 def _create_state(original: Callable[..., Any], optimizer: Optimizer) -> None:
     """Torch creates the state by a step at a rate of 0, which the algorithm must neither count nor delay."""
+    parameters = tuple(parameters_of(_unwrapped(optimizer)))
+    versions = tuple(map(torch_private.version_of, parameters))
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", r".*\.step\(\) was called directly")
         for each in parts_of(_unwrapped(optimizer)):
             original(each)
+    # The values are unchanged, so the guards must not take that step for a write by the script.
+    torch_private.set_versions(parameters, versions)
 
 
 def _get_state(

@@ -89,6 +89,11 @@ class PartKeeper:
             return {**part, "algorithm": None, "own": None}
         # torch.distributed.checkpoint does not store an empty dictionary.
         chosen, algorithm = Chosen(**{"settings": {}, **part[_CHOSEN]}), self.worker.algorithm
+        if not automatic.suits(chosen):
+            self.warn_of_missing(
+                "auto has chosen for another pace in the loaded state", "pass that run's pace"
+            )
+            return {**part, "algorithm": None, "own": None}
         is_rebuilt = chosen[:2] != automatic.chosen[:2]
         with keeping_own(
             algorithm.model, self.optimizer, is_rebuilt and is_own(part, algorithm.communicator)

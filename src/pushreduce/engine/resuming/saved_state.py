@@ -13,6 +13,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.guards.carry_over import Places, places_in
 from pushreduce.engine.guards.restart import SIZES_KEY, LoadedState, sizes_of
+from pushreduce.engine.host_worker import HostWorker
 from pushreduce.settings.format_version import check_format, with_format
 
 if TYPE_CHECKING:
@@ -45,6 +46,9 @@ def save(worker: GuardedWorker, algorithm_name: str, *, with_own: bool) -> dict[
             "places": json.dumps(worker.loaded_places if worker.loaded else places_in(algorithm)),
             "rank": algorithm.communicator.rank,
             "size": algorithm.communicator.size,
+            **(
+                {"workers": json.dumps(algorithm.worker_of_rank)} if isinstance(algorithm, HostWorker) else {}
+            ),
             **({"common": common} if common else {}),
         }
     )
@@ -64,6 +68,8 @@ def load(worker: GuardedWorker, algorithm_name: str, part: dict[str, Any] | None
             f"a rank's own state of {part['algorithm']} does not fit {algorithm_name}: load a state that was saved "
             "inside consensus()"
         )
+    if "workers" in part and json.loads(part["workers"]) != algorithm.worker_of_rank:
+        part = {**part, "own": None}  # Other ranks lead the hosts now, and only a leader's state is complete.
     # The part may hold the live tensors of this algorithm, which the restart resets first.
     if (own := own_state_in(part, algorithm.communicator)) is not None:
         own = migrate_algorithm_state(own)

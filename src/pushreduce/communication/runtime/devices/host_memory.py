@@ -12,6 +12,7 @@ operations. With a single queue for all streams (CUDA_DEVICE_MAX_CONNECTIONS=1),
 from __future__ import annotations
 
 import os
+import shutil
 import socket
 import tempfile
 from collections.abc import Callable
@@ -80,6 +81,9 @@ class HostMemory(HostGroup):
         assert memory is not None
         return memory
 
+    def free_bytes(self) -> float:
+        return shutil.disk_usage(_DIRECTORY).free if os.access(_DIRECTORY, os.W_OK) else 0
+
     def on_devices(self, scratch: torch.Tensor) -> DeviceGroup:
         return HostDevices(self, scratch)
 
@@ -97,7 +101,7 @@ def _new_file(num_bytes: int) -> tuple[str, str]:
         os.unlink(path)
         return "", (
             f"{_DIRECTORY} has no space for another {num_bytes / 2**20:.0f} MiB ({error.strerror}): enlarge it (docker "
-            "run --shm-size), or use --worker process"
+            "run --shm-size), or name an algorithm and use --worker process"
         )
     finally:
         os.close(descriptor)
@@ -138,7 +142,7 @@ class HostDevices(DeviceGroup):
         if problem:
             shutdown.abort(
                 f"error: the {host.size} {kind} devices of a host cannot average ({problem}): set NCCL_DEBUG=INFO for "
-                "details, or use --worker process",
+                "details, or name an algorithm and use --worker process",
                 shutdown.BAD_INPUT,
             )
         shutdown.before_shut_down(self.close)

@@ -1,0 +1,100 @@
+"""`SharedBatchSampler`, which gives each rank of a script as many batches as it can train on."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sized
+
+import numpy as np
+from torch.utils.data import Sampler
+
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.optimizer import DistributedOptimizer
+
+
+class SharedBatchSampler(Sampler[list[int]]):
+    """Shares out each epoch's batches among the ranks, so that every sample is used once per epoch.
+
+    Pass it to a `DataLoader` as `batch_sampler`. With `pace="own"`, a faster rank gets more batches, and all ranks
+    reach the end of an epoch at about the same time. Otherwise the ranks take turns. Every rank needs all the data.
+
+    Each iteration yields this rank's batches up to the end of an epoch, and the next continues from there. Their number
+    is not known in advance, so the sampler has no length. Create one for each optimizer, on all ranks.
+
+    Example:
+        ```python
+        sampler = pushreduce.SharedBatchSampler(dataset, 32, optimizer)
+        loader = DataLoader(dataset, batch_sampler=sampler)
+        for epoch in range(epochs):
+            for inputs, targets in loader:
+                optimizer.zero_grad()
+                loss_function(model(inputs), targets).backward()
+                optimizer.step(num_samples=len(inputs))
+        optimizer.finish()
+        ```
+
+    Args:
+        dataset: The training data. Only its length is used.
+        batch_size: The number of samples in a batch. An epoch's last batch may have fewer.
+        optimizer: The optimizer whose messages deal the batches.
+        shuffle: Whether each epoch has its own random order.
+        seed: The seed of those orders.
+        first_epoch: The number of epochs that a resumed run has completed.
+
+    Raises:
+        ValueError: On all ranks, if an argument is invalid or differs between ranks, or if the optimizer already has a
+            sampler.
+    """
+
+    def __init__(
+        self,
+        dataset: Sized,
+        batch_size: int,
+        optimizer: DistributedOptimizer,
+        *,
+        shuffle: bool = True,
+        seed: int = 0,
+        first_epoch: int = 0,
+    ) -> None:
+        if not isinstance(optimizer, DistributedOptimizer):
+            raise UsageError(
+                "SharedBatchSampler gets its batches from a DistributedOptimizer: wrap the optimizer first"
+            )
+        self._worker = optimizer.part_keeper.worker
+        own = len(dataset), batch_size, shuffle, seed, first_epoch
+        if any(each != own for each in self._worker.coordinator.meet("SharedBatchSampler()", own)):
+            raise UsageError(
+                "SharedBatchSampler's arguments differ between ranks: give all ranks the whole data set and the same "
+                "arguments"
+            )
+        if min(len(dataset), batch_size) < 1 or min(seed, first_epoch) < 0:
+            raise UsageError(
+                f"SharedBatchSampler got {len(dataset)} samples, {batch_size=}, {seed=} and {first_epoch=}: the first "
+                "two must be at least 1, and the others at least 0"
+            )
+        if self._worker.has_sampler:
+            raise UsageError(
+                "the optimizer has a SharedBatchSampler already: iterate over that one again for each epoch, and use "
+                "another kind of sampler for validation"
+            )
+        self._worker.has_sampler = True
+        self._num_samples, self._batch_size, self._shuffle, self._seed, self._first_epoch = own
+        self.num_batches = math.ceil(len(dataset) / batch_size)
+        """The number of batches in an epoch, for all ranks together."""
+        self._num_completed = 0
+
+    def __iter__(self) -> Iterator[list[int]]:
+        epoch, order = self._num_completed, np.arange(self._num_samples)
+        if self._shuffle:
+            np.random.default_rng([self._seed, self._first_epoch + epoch]).shuffle(order)
+        while self._has_batch(before=(epoch + 1) * self.num_batches):
+            first = (self._worker.batch_queue.draw() - epoch * self.num_batches) * self._batch_size
+            yield order[first : first + self._batch_size].tolist()
+        self._num_completed = epoch + 1
+
+    def _has_batch(self, before: int) -> bool:
+        if self._worker.is_in_consensus:
+            raise UsageError(
+                "a SharedBatchSampler hands out each batch once, for training: inside consensus(), use another loader"
+            )
+        return self._worker.await_batch(before)
