@@ -11,6 +11,7 @@ import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from pushreduce import algorithms
 from pushreduce.communication.runtime import connection, consistency
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.settings.section import SettingsError, documented_option, leaves
@@ -31,7 +32,8 @@ def main(argv: list[str] | None = None) -> None:
         settings = request.unresumed
         compared = _to_compare(request)
         # The run may be on other hosts only. It is enough if one rank knows that hosts are its workers.
-        if (saved := request.read_saved_run()) is not None and saved.load().worker == "host":
+        saved = request.read_saved_run()
+        if settings.algorithm == algorithms.AUTO or (saved is not None and saved.load().worker == "host"):
             settings = replace(settings, worker="host")
     except SettingsError as error:
         problem = str(error)

@@ -47,7 +47,7 @@ def train_simulated(settings: Settings, model: ClusterModel) -> int:
     except (ValueError, OSError) as error:
         raise AgreedError(str(error)) from error
     workloads = [make_workload(rank) for rank in range(num_ranks)]
-    del make_workload  # This frees the whole data set. Every rank has its own shard.
+    del make_workload  # This lets the whole data set be freed if every rank trains on its own shard.
     stop_signal = stop_signals.install_signal_flag(settings.training.grace_seconds, _abort)
     environment = {**describe_process(num_ranks), "simulated": asdict(model)}
 

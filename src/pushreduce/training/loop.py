@@ -6,7 +6,8 @@ algorithm, launcher or signal. The entry point (`cli/train.py`) passes those in.
 A milestone is a count of global samples, that is, of the samples processed by all ranks together. Each rank stops
 stepping when its *own estimate* of that count reaches the milestone. It then calls `worker.finish()`, which returns
 once all ranks have called it. At that point the ranks agree on the count and on any stop request, so they all take the
-same action.
+same action. Ranks that share out the data (`shared_data.py`) instead stop when they have used all their batches from
+before the milestone.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.compute.step_times import Times, step_times_of
 from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
+from pushreduce.training.reporting.host_shares import HostShares
 from pushreduce.training.reporting.metrics import MetricsRecord
 from pushreduce.training.reporting.pending_losses import PendingLosses, StepFacts
 from pushreduce.training.reporting.profile import StepProfile
@@ -85,6 +87,7 @@ class TrainingLoop(Run):
         self._losses = PendingLosses(self._show_step)
         self._update_size = UpdateSize(self.algorithm)
         self._stragglers = StragglerDetector(communicator)
+        self._host_shares = HostShares(communicator)
         self.speed_up = SpeedUp(communicator)
         self._own: torch.Tensor | None = None
         """This worker's parameters from before a drain, until the evaluation that compares them with the consensus."""
@@ -110,8 +113,7 @@ class TrainingLoop(Run):
                         self.record.close()
                         return False
                     self.algorithm.withdraw_stop()
-                # A fast rank may have overestimated the global count, so that the milestone is still ahead.
-                if progress.samples > self.milestones.next - (1 if is_timed else self.global_batch_size):
+                if self._is_at_milestone(is_timed=is_timed):
                     self._act_on_milestone(is_timed=is_timed)
                 elif is_timed:
                     self._own = None
@@ -144,7 +146,7 @@ class TrainingLoop(Run):
         """Takes steps until the next milestone or a stop request, and then completes all communication."""
         progress, step_started, self._own = self.algorithm.progress, time.monotonic(), None
         with self._counting_wall_time():
-            while progress.samples < self.milestones.next and not progress.stop_requested:
+            while not progress.stop_requested and self._has_step_left():
                 step_started = time.monotonic()
                 self._step()
                 if self._must_stop() or self._is_checkpoint_overdue():
@@ -156,6 +158,23 @@ class TrainingLoop(Run):
                 self._worker.finish()
             self._drain_seconds = time.monotonic() - step_started
             self._abort_if_diverged()
+
+    def _has_step_left(self) -> bool:
+        """Returns whether this rank takes another step before the next milestone."""
+        if self.shared_order is not None:
+            return self.shared_order.has_batch_before(self.milestones.next)
+        return self.algorithm.progress.samples < self.milestones.next
+
+    def _is_at_milestone(self, *, is_timed: bool) -> bool:
+        """Returns whether the ranks have reached the next milestone. All ranks call it after a drain."""
+        if self.shared_order is not None:
+            return not any(
+                self.communicator.allgather(self.shared_order.may_get_batch_before(self.milestones.next))
+            )
+        # A fast rank may have overestimated the global count, so that the milestone is still ahead.
+        return self.algorithm.progress.samples > self.milestones.next - (
+            1 if is_timed else self.global_batch_size
+        )
 
     def _must_stop(self) -> bool:
         return self.stop_signal() is not None or self._is_stopped_by_disk()
@@ -209,12 +228,16 @@ class TrainingLoop(Run):
     def _add_times(self, facts: StepFacts, times: Times) -> None:
         facts.update(cast(StepFacts, times))
         self._stragglers.add(facts)
+        self._host_shares.add(facts)
         if warning := self.speed_up.add(facts):
             logger.warning(warning)
 
     def _measuring_last_update(self, samples: int) -> AbstractContextManager[None]:
         """Measures the step's update if this rank expects the step to be the last before an evaluation."""
-        is_last = samples + self.global_batch_size >= self.milestones.next
+        if self.shared_order is not None:
+            is_last = not self.shared_order.may_get_batch_before(self.milestones.next)
+        else:
+            is_last = samples + self.global_batch_size >= self.milestones.next
         if is_last and "evaluate" in self.milestones.next_actions:
             return self._update_size.measuring()
         return nullcontext()
@@ -238,6 +261,8 @@ class TrainingLoop(Run):
         losses, num_samples = [], 0
         for index in range(num_passes):
             batch = self._load(self.batches.__next__)
+            if self.shared_order is not None:
+                self.shared_order.count_used()
             is_last = index + 1 == num_passes
             with (
                 self.emulated_compute.spending(self.num_steps),
@@ -298,7 +323,8 @@ class TrainingLoop(Run):
 
     def _act_on_milestone(self, *, is_timed: bool) -> None:
         due = self.milestones.next_actions
-        if (warning := self._stragglers.look()) and self.communicator.rank == 0:
+        warning = "" if self.algorithm.has_own_pace else self._stragglers.look()
+        if warning and self.communicator.rank == 0:
             logger.warning(warning)
         if self._own is not None:
             try:
@@ -335,6 +361,7 @@ class TrainingLoop(Run):
             consensus_distance=result.consensus_distance,
             update_norm=update_norm,
             shown=self.algorithm.stats.shown(self.run_metadata.shows),
+            hosts=self._host_shares.gather(),
         )
         if self.view:
             self.view.evaluation(record, result.samples)

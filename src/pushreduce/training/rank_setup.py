@@ -268,6 +268,7 @@ def choose_algorithm(
         optimizer,
         _trial_passes(settings, communicator, workload, model),
         passes_per_step=settings.optimizer.accumulation_steps,
+        pace="any" if settings.may_share_data and workload.whole_stream() is not None else "equal",
     )
 
 

@@ -47,6 +47,7 @@ from pushreduce.training.reporting.view import RunView
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.schedule import LearningRate, build_optimizer
 from pushreduce.training.settings.run import Settings
+from pushreduce.training.shared_data import SharedOrder
 from pushreduce.workloads.interface import Workload
 
 logger = logging.getLogger(__name__)
@@ -132,9 +133,15 @@ class Run:
             compile_model(model)
         torch.manual_seed(settings.seed * 100_003 + communicator.rank + 1)  # Dropout differs by rank.
         channels_last = settings.training.channels_last
-        self.batches = DeviceBatches(
-            workload.train_batches(), device, self.dtype, channels_last=channels_last
-        )
+        self.shared_order: SharedOrder | None = None
+        """It is None if each rank trains on its own shard."""
+        if self.algorithm.has_own_pace and settings.may_share_data and (whole := workload.whole_stream()):
+            self.shared_order = SharedOrder(whole, self._worker, workload.batch_size_per_rank)
+            batches = whole.batches.in_order(self.shared_order)
+        else:
+            workload.keep_only_shard()
+            batches = workload.train_batches()
+        self.batches = DeviceBatches(batches, device, self.dtype, channels_last=channels_last)
         self.samples_per_step = workload.batch_size_per_rank * settings.optimizer.accumulation_steps
         """The maximum number of samples that one rank processes in a step. It is the same on all ranks."""
         self.global_batch_size = self.samples_per_step * communicator.size
@@ -295,6 +302,7 @@ class Run:
                 **_fixed_settings(self.settings),
                 "steps_by_rank": list(steps),
                 "batches_by_rank": list(positions),  # They outlive the disk of a rank's state.
+                **({"shared_batches": self.shared_order.gather_state()} if self.shared_order else {}),
                 "wall_seconds": self.wall_seconds,
                 "milestones": self.milestones.state_dict(),
                 "data": self.data_description,
@@ -328,6 +336,7 @@ class Run:
         self.wall_seconds = facts["wall_seconds"]
         steps_by_rank = dict(enumerate(facts["steps_by_rank"]))
         self.num_steps = steps_by_rank.get(self.communicator.rank, 0)
+        self._restore_position(loaded)
         if loaded.own_state is not None:
             self._restore_own(loaded.own_state)
         elif loaded.surviving_state is not None:
@@ -360,7 +369,7 @@ class Run:
         self._restore_optimizer(state)
         self.algorithm.load_state_dict(state["algorithm"])
         self._restore_moving_average(state)
-        self._restore_data_order(state)
+        self._restore_generators(state)
 
     def _restore_after_loss(self, loaded: LoadedCheckpoint, state: dict[str, Any]) -> None:
         """Restarts all workers from the consensus model. A rank whose state is lost has another rank's `state`."""
@@ -370,9 +379,7 @@ class Run:
         self.algorithm.begin_from(migrate_algorithm_state(state["algorithm"]))
         self._restore_moving_average(state)
         if rank not in loaded.lost_ranks:
-            self._restore_data_order(state)
-        elif (position := dict(enumerate(loaded.facts.get("batches_by_rank", ()))).get(rank)) is not None:
-            self.batches.load_state_dict(position)
+            self._restore_generators(state)
         if rank == 0:
             logger.warning(
                 "no disk has the state of rank %s in %s, so a surviving rank's optimizer state takes its place. All "
@@ -400,8 +407,29 @@ class Run:
             else:
                 self.moving_average.load_state_dict(state["moving_average"])
 
-    def _restore_data_order(self, state: dict[str, Any]) -> None:
-        self.batches.load_state_dict(state["batches"])
+    def _restore_position(self, loaded: LoadedCheckpoint) -> None:
+        """Returns to the saved place in the data."""
+        facts, rank, state = loaded.facts, self.communicator.rank, loaded.own_state or loaded.surviving_state
+        had_shared = "shared_batches" in facts
+        if self.shared_order is not None:
+            num_repeated = self.shared_order.restore(facts.get("shared_batches"), facts["samples"])
+            if num_repeated and rank == 0:
+                logger.warning(
+                    "the batch size has changed, so %d %s of this epoch are used again",
+                    num_repeated,
+                    self.workload.sample_noun,
+                )
+        elif state is not None and not had_shared:
+            is_lost = loaded.own_state is None and rank in loaded.lost_ranks
+            position = (
+                dict(enumerate(facts.get("batches_by_rank", ()))).get(rank) if is_lost else state["batches"]
+            )
+            if position is not None:
+                self.batches.load_state_dict(position)
+        if had_shared != (self.shared_order is not None) and rank == 0:
+            logger.warning("the ranks divide the data in another way than before, so its order starts anew")
+
+    def _restore_generators(self, state: dict[str, Any]) -> None:
         torch.set_rng_state(state["torch_rng"])
         if state["cuda_rng"] is not None and self.device.type == "cuda":
             torch.cuda.set_rng_state(state["cuda_rng"], self.device)

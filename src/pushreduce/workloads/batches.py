@@ -193,6 +193,19 @@ class TrainBatches:
         self._position = 0
         self._batches: Iterator[Batch] | None = None
 
+    @property
+    def order(self) -> Order:
+        return self._order
+
+    def in_order(self, order: Order) -> TrainBatches:
+        """Returns a new iterator over the same source."""
+        return TrainBatches(
+            self._source,
+            order,
+            num_loader_workers=self._num_loader_workers,
+            skipped_files=self._skipped_files,
+        )
+
     def __iter__(self) -> TrainBatches:
         return self
 

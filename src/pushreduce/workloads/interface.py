@@ -37,6 +37,14 @@ class TextSamples(NamedTuple):
 Samples = ImageSamples | TextSamples
 
 
+class WholeStream(NamedTuple):
+    """The training batches of a job with a single rank, which the ranks of a larger job can share out."""
+
+    batches: TrainBatches
+    samples_per_batch: float
+    """It is a mean if the batches differ."""
+
+
 class Workload(ABC):
     """One rank's shard of a data set, together with the model that is trained on it."""
 
@@ -101,6 +109,13 @@ class Workload(ABC):
     @abstractmethod
     def train_batches(self) -> TrainBatches:
         """Returns this rank's endless iterator of training batches, starting at the first sample."""
+
+    def whole_stream(self) -> WholeStream | None:
+        """Returns the batches of the whole training set, or None if a rank can read only its own shard."""
+        return None
+
+    def keep_only_shard(self) -> None:
+        """Frees the memory that only `whole_stream` needs. That method is not called afterwards."""
 
     @abstractmethod
     def validation_batches(self) -> Iterator[Batch]:

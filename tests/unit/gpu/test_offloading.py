@@ -119,3 +119,25 @@ def test_offloading_does_not_change_the_result(whitens, tolerance):
         run("localsgd", streaming(6, 2, 4, each, whitens=whitens).settings)[0][1] for each in (False, True)
     )
     assert torch.dist(offloaded, on_gpu) <= tolerance * on_gpu.norm()
+
+
+@pytest.mark.parametrize("offloads", [True, slow(False)])
+def test_hosts_at_their_own_pace_prefetch_and_use_every_batch_once(tmp_path, offloads):
+    options = f"{streaming(2, 1, 4, offloads).options} --pace own --worker host"
+    settings = with_algorithm(SETTINGS, options)
+
+    def body(communicator, gpu):
+        loop = build(settings, communicator, tmp_path, CUDA)
+        step = loop._step
+
+        def timed_step():
+            gpu.compute(0.1 if communicator.rank < 2 else 0.3)
+            step()
+
+        loop._step = timed_step
+        assert loop.run()
+        return loop.num_steps, loop.algorithm.progress.samples
+
+    (fast, samples), _, (slow_steps, _) = run_on_fake_gpus(SimulatedCluster(3, ranks_per_host=2), body)
+    assert samples == SETTINGS.images.num_synthetic_samples
+    assert fast > 2 * slow_steps

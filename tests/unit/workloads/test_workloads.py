@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
@@ -13,8 +14,11 @@ from counting_aloud import write_corpus
 from tiny_pretrained import save_chats, save_model
 
 from pushreduce import workloads
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.worker import Worker, build_algorithm
 from pushreduce.settings.section import Section
 from pushreduce.training.evaluate import score
+from pushreduce.training.shared_data import SharedOrder
 from pushreduce.workloads.interface import ImageSamples, TextSamples, Workload
 from pushreduce.workloads.language.settings import LanguageSettings
 from pushreduce.workloads.settings import DataSettings
@@ -124,3 +128,33 @@ def test_as_many_samples_are_shown_as_wanted(ranks: list[Workload]) -> None:
             assert len(captions) == len(images) == 2
         case TextSamples(headings=headings, rows=rows):
             assert list(map(len, rows)) == [len(headings)] * 2
+
+
+def test_ranks_that_share_the_whole_stream_use_each_batch_of_an_epoch_once_across_a_resume(
+    ranks: list[Workload],
+) -> None:
+    def part(samples, state):
+        def body(communicator):
+            model, workload = torch.nn.Linear(1, 1), ranks[communicator.rank]
+            algorithm = build_algorithm("allreduce", model, torch.optim.SGD(model.parameters()), communicator)
+            whole, used = workload.whole_stream(), []
+            order = SharedOrder(whole, Worker([], lambda _: algorithm), workload.batch_size_per_rank)
+            order.restore(state, 0)
+            batches = whole.batches.in_order(order)
+            while order.has_batch_before(samples):
+                used.append(next(batches).inputs.tolist())
+                order.count_used()
+            return used, json.loads(json.dumps(order.gather_state()))
+
+        (first, state_after), (second, _) = SimulatedCluster(2).run(body)
+        return first + second, state_after
+
+    num_samples = ranks[0].num_train_samples
+    before, state = part(num_samples // 3, None)
+    after, _ = part(num_samples, state)
+    expected, count = [], 0
+    for batch in ranks[0].whole_stream().batches:
+        expected.append(batch.inputs.tolist())
+        if (count := count + batch.num_samples) >= num_samples:
+            break
+    assert sorted(before + after) == sorted(expected)

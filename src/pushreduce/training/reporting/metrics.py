@@ -141,6 +141,7 @@ class MetricsRecord:
         consensus_distance: float,
         update_norm: float | None,
         shown: Mapping[str, Any],
+        hosts: Sequence[Mapping[str, Any]] = (),
     ) -> Record:
         """Records one evaluation and flushes the file.
 
@@ -154,6 +155,7 @@ class MetricsRecord:
             update_norm: The norm of the workers' mean update in the last step, or None if it was not measured. The
                 record stores `consensus_distance / update_norm` as `consensus_distance_updates`.
             shown: The algorithm's quantities by name, measured on this rank since this process started.
+            hosts: The `HostShare` of each host since the last evaluation. A job on one host has none.
 
         Returns:
             The record as it will be read back, with None in place of NaN and infinity.
@@ -169,6 +171,7 @@ class MetricsRecord:
             "consensus_distance": consensus_distance,
             "consensus_distance_updates": consensus_distance / update_norm if update_norm else None,
             "shown": dict(shown),
+            **({"hosts": [dict(each) for each in hosts]} if hosts else {}),
         }
         record = self._append(evaluation_with_old_keys(record))
         self.flush()

@@ -167,6 +167,15 @@ class TensorBoardView:
             },
             samples,
         )
+        for host in record.get("hosts", ()):
+            values = {
+                f"{self._run_metadata.sample_noun} per second": host["samples_per_second"],
+                "percent of the work": 100 * host["share_of_samples"],
+                "percent of the time blocked": 100 * host["blocked_share"],
+            }
+            self._add(
+                {f"hosts/{title}, host {host['host']}": value for title, value in values.items()}, samples
+            )
         headline = record[self._run_metadata.headline.name]
         self._add({tags.headline_by_time: headline}, _milliseconds(record))
         for quantity in self._run_metadata.shows:

@@ -19,6 +19,7 @@ from tqdm import tqdm
 from pushreduce import algorithms
 from pushreduce.settings.format_version import FORMAT_KEY
 from pushreduce.training.reporting.append_only_file import OnFailure
+from pushreduce.training.reporting.host_shares import describe_hosts
 from pushreduce.training.reporting.metrics import Record, RunMetadata
 from pushreduce.training.reporting.summary import PHASES
 from pushreduce.training.reporting.tensorboard_view import TensorBoardView
@@ -87,6 +88,8 @@ class RunView:
             math.nan if loss is None else loss,
             f", consensus distance {distance:.3g} updates" if is_telling else "",
         )
+        for line in describe_hosts(record.get("hosts", ()), self._run_metadata.sample_noun):
+            logger.info("%s", line)
         if decay * distance > CONSENSUS_DISTANCE_LIMIT and self._may_warn:
             self._may_warn = False
             logger.warning(

@@ -147,9 +147,9 @@ class Request:
             return self.unresumed
         from_file, given = self._from_file, {**self._given, "run_dir": saved.run_dir, "resume": True}
         if self.unresumed.algorithm == algorithms.AUTO:  # The run has saved its choice, and keeps it.
-            chosen = {"algorithm", *names_of_algorithm_settings()}
+            chosen = {"algorithm", "worker", *names_of_algorithm_settings()}
             from_file = {name: value for name, value in from_file.items() if name not in chosen}
-            given.pop("algorithm", None)
+            given = {name: value for name, value in given.items() if name not in ("algorithm", "worker")}
         base = with_values(saved.load(), {**saved.of_host, **from_file})
         # The ranks connect before they can see the saved settings, so a run does not keep its backend.
         given["backend"] = self.unresumed.training.backend
@@ -243,7 +243,7 @@ def _refuse_options_of_algorithms(settings: Settings, given: Mapping[str, Any]) 
 def with_algorithm(settings: Settings, options: str) -> Settings:
     """Returns the checked `settings` with the algorithm of `options`, and with defaults for its other settings."""
     # The file of an earlier release holds that release's defaults for all algorithms.
-    names = names_of_algorithm_settings()
+    names = {"worker", *names_of_algorithm_settings()}
     defaults = {name: value for name, value in leaves(run_settings()) if name in names}
     given = build_parser().parse_given(options.split())
     base = with_values(replace(settings, resume=False), defaults)

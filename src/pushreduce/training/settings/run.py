@@ -62,6 +62,11 @@ class Settings(Section):
         """The section of the data set's workload, or None if it has no settings."""
         return getattr(self, workloads.spec(self.data.dataset).name, None)
 
+    @property
+    def may_share_data(self) -> bool:
+        """Whether any rank may train on any batch. A trace is replayed with each rank's own shard."""
+        return self.data.shards == "iid" and self.data.shard_proportions is None and not self.trace
+
     def for_workers(self, num_workers: int) -> Settings:
         """Returns a copy in which the algorithm's defaults that depend on the run are filled in."""
         spec, optimizer = algorithms.spec(self.algorithm), self.optimizer
@@ -137,7 +142,7 @@ def only_with() -> list[OnlyWith]:
             algorithms_of.setdefault(name, []).append(each.name)
     rules = [OnlyWith((name,), "algorithm", tuple(names)) for name, names in algorithms_of.items()]
     among_hosts = tuple(each.name for each in algorithms.specs().values() if each.among_hosts)
-    rules.append(OnlyWith(("worker",), "algorithm", among_hosts))
+    rules.append(OnlyWith(("worker",), "algorithm", (*among_hosts, algorithms.AUTO)))
     datasets_of: dict[str, list[str]] = {}
     for workload in workloads.specs().values():
         for name, datasets in workload.uses.items():

@@ -17,7 +17,7 @@ from pushreduce.workloads.fine_tuning import SPEC
 from pushreduce.workloads.fine_tuning.examples import IGNORED, Examples, read_examples
 from pushreduce.workloads.fine_tuning.pretrained import CausalModel, Pretrained
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
-from pushreduce.workloads.interface import TextSamples, Workload
+from pushreduce.workloads.interface import TextSamples, WholeStream, Workload
 from pushreduce.workloads.settings import DataSettings
 
 _NUM_SHOWN, _TEXT_PROMPT_TOKENS, _NEW_TOKENS = 2, 32, 32
@@ -89,7 +89,7 @@ class FineTuning(Workload):
         self.data_warnings = examples.warnings
         self.is_full_fine_tuning = not pretrained.has_adapters
         self._pretrained, self._are_chats = pretrained, examples.are_chats
-        self._train = examples.train.select(shards[rank])
+        self._train, self._whole = examples.train.select(shards[rank]), examples.train
         self._validation = examples.validation.select(np.arange(rank, len(examples.validation), len(shards)))
         self._targets_per_sequence = examples.train.num_targets / len(examples.train)
         self._checksums = examples.train.fingerprint(), examples.validation.fingerprint()
@@ -121,6 +121,13 @@ class FineTuning(Workload):
     def train_batches(self) -> TrainBatches:
         order = SampleStream(len(self._train), self.batch_size_per_rank, seed=self._seed, rank=self._rank)
         return TrainBatches(self._train, order)
+
+    def keep_only_shard(self) -> None:
+        self._whole = self._train
+
+    def whole_stream(self) -> WholeStream:
+        order = SampleStream(len(self._whole), self.batch_size_per_rank, seed=self._seed, rank=0)
+        return WholeStream(TrainBatches(self._whole, order), self.batch_size_per_rank)
 
     def validation_batches(self) -> Iterator[Batch]:
         requests = requests_in_order(

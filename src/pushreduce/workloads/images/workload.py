@@ -29,7 +29,7 @@ from pushreduce.workloads.components.loss import cross_entropy
 from pushreduce.workloads.images import SPEC, models
 from pushreduce.workloads.images.dataset import ImageDataset
 from pushreduce.workloads.images.settings import ImageSettings
-from pushreduce.workloads.interface import ImageSamples, Workload
+from pushreduce.workloads.interface import ImageSamples, WholeStream, Workload
 from pushreduce.workloads.settings import DataSettings
 
 _DATASETS = {
@@ -71,7 +71,7 @@ class ImageClassification(Workload):
     Args:
         settings: The data settings as the user gave them, so their batch size may be None.
         own: The image settings, which configure mixup and CutMix.
-        dataset: The whole data set. Only this rank's part of it is kept.
+        dataset: The whole data set.
         shards: The indices of each rank's training samples, int64.
         batch_size: The batch size per rank.
         seed: The seed for the order and the augmentation of the samples.
@@ -99,7 +99,7 @@ class ImageClassification(Workload):
         self.batch_size_per_rank = batch_size
         self.data_warnings = dataset.warnings
         self._fingerprints = dataset.fingerprints
-        self._train = dataset.train.select(shards[rank])
+        self._train, self._whole = dataset.train.select(shards[rank]), dataset.train
         self._validation = dataset.validation.select(np.arange(rank, len(dataset.validation), len(shards)))
         self._model = settings.model or SPEC.default_model
         self._label_smoothing = settings.label_smoothing
@@ -139,14 +139,22 @@ class ImageClassification(Workload):
         }
 
     def train_batches(self) -> TrainBatches:
-        source: Source = self._train
+        return self._batches_of(self._train, self._rank)
+
+    def keep_only_shard(self) -> None:
+        self._whole = self._train
+
+    def whole_stream(self) -> WholeStream:
+        return WholeStream(self._batches_of(self._whole, 0), self.batch_size_per_rank)
+
+    def _batches_of(self, source: Source, rank: int) -> TrainBatches:
         if any(self._mixing.values()):
             from pushreduce.workloads.images.mixing import MixedImages  # Importing torchvision takes seconds.
 
             source = MixedImages(source, len(self._class_names), **self._mixing)
         return TrainBatches(
             source,
-            SampleStream(len(self._train), self.batch_size_per_rank, seed=self._seed, rank=self._rank),
+            SampleStream(len(source), self.batch_size_per_rank, seed=self._seed, rank=rank),
             num_loader_workers=self._num_loader_workers,
             skipped_files=self._skipped_files,
         )

@@ -14,7 +14,7 @@ from pushreduce.workloads import partition
 from pushreduce.workloads.batches import Batch, SampleStream, TrainBatches, load_batches, requests_in_order
 from pushreduce.workloads.components.loss import cross_entropy, perplexity_of
 from pushreduce.workloads.components.vocabulary import VOCABULARY, Vocabulary
-from pushreduce.workloads.interface import TextSamples, Workload
+from pushreduce.workloads.interface import TextSamples, WholeStream, Workload
 from pushreduce.workloads.language import SPEC
 from pushreduce.workloads.language.model import GPT, SIZES
 from pushreduce.workloads.language.record import compare_with_record, open_vocabulary
@@ -121,7 +121,7 @@ class LanguageModelling(Workload):
         self.shard_sizes = [len(shard) for shard in shards]
         self.batch_size_per_rank = batch_size
         self.data_warnings = text.warnings
-        self._train = text.train.select(shards[rank])
+        self._train, self._whole = text.train.select(shards[rank]), text.train
         self._validation = text.validation.select(np.arange(rank, len(text.validation), len(shards)))
         self._vocabulary, self._vocabulary_size = text.vocabulary, text.vocabulary_size
         self._model = settings.model or SPEC.default_model
@@ -147,6 +147,10 @@ class LanguageModelling(Workload):
     def train_batches(self) -> TrainBatches:
         order = SampleStream(len(self._train), self.batch_size_per_rank, seed=self._seed, rank=self._rank)
         return TrainBatches(self._train, order)
+
+    def whole_stream(self) -> WholeStream:
+        order = SampleStream(len(self._whole), self.batch_size_per_rank, seed=self._seed, rank=0)
+        return WholeStream(TrainBatches(self._whole, order), self.batch_size_per_rank)
 
     def validation_batches(self) -> Iterator[Batch]:
         requests = requests_in_order(len(self._validation), self.batch_size_per_rank)

@@ -70,9 +70,8 @@ class BucketOrder:
         self._excess = source_lengths - target_lengths
         self._batch_size = batch_size
         self._seed, self._rank = seed, rank
-        self._num_batches = len(_cut_into_batches(-np.sort(-self._lengths), batch_size)[0])
-        """The number of batches in a whole pass."""
-        self._first_pass, self._num_first = 0, self._num_batches
+        self.batches_per_pass = len(_cut_into_batches(-np.sort(-self._lengths), batch_size)[0])
+        self._first_pass, self._num_first = 0, self.batches_per_pass
         """The pass that contains position 0, and the number of its batches from that position on."""
         self._consumed: dict[int, list[tuple[int, int]]] = {}
         """The (batch size, number of batches) pairs that were consumed before position 0, by pass."""
@@ -106,7 +105,7 @@ class BucketOrder:
         """Returns the pass that contains a position, and the batch's index in the result of `_batches_of`."""
         if position < self._num_first:
             return self._first_pass, position
-        whole_passes, number = divmod(position - self._num_first, self._num_batches)
+        whole_passes, number = divmod(position - self._num_first, self.batches_per_pass)
         return self._first_pass + 1 + whole_passes, number
 
     def _batches_of(self, pass_number: int) -> list[np.ndarray]:

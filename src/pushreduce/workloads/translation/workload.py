@@ -19,7 +19,7 @@ from pushreduce.workloads.batches import Batch, Request, TrainBatches
 from pushreduce.workloads.components.fingerprint import fingerprint
 from pushreduce.workloads.components.loss import cross_entropy
 from pushreduce.workloads.components.vocabulary import PADDING, VOCABULARY
-from pushreduce.workloads.interface import TextSamples, Workload
+from pushreduce.workloads.interface import TextSamples, WholeStream, Workload
 from pushreduce.workloads.settings import DataSettings
 from pushreduce.workloads.translation import SPEC, bleu
 from pushreduce.workloads.translation.batches import BucketOrder, PairSource, batch_by_length
@@ -128,11 +128,16 @@ class Translation(Workload):
         }
 
     def train_batches(self) -> TrainBatches:
-        sources, targets = (half.lengths[self._shard] + 1 for half in self._corpus.train)
-        order = BucketOrder(
-            self._shard, sources, targets, self.batch_size_per_rank, seed=self._seed, rank=self._rank
-        )
-        return TrainBatches(PairSource(*self._corpus.train), order)
+        return TrainBatches(PairSource(*self._corpus.train), self._order_of(self._shard, self._rank))
+
+    def whole_stream(self) -> WholeStream:
+        source = PairSource(*self._corpus.train)
+        order = self._order_of(np.arange(len(source)), 0)
+        return WholeStream(TrainBatches(source, order), self.num_train_samples / order.batches_per_pass)
+
+    def _order_of(self, rows: np.ndarray, rank: int) -> BucketOrder:
+        sources, targets = (half.lengths[rows] + 1 for half in self._corpus.train)
+        return BucketOrder(rows, sources, targets, self.batch_size_per_rank, seed=self._seed, rank=rank)
 
     def validation_batches(self) -> Iterator[Batch]:
         source = PairSource(*self._corpus.validation)

@@ -1,0 +1,79 @@
+"""Measures each host's speed and its share of the work between two evaluations."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+from itertools import accumulate
+from typing import TypedDict
+
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.training.reporting.pending_losses import StepFacts
+
+_MAX_LISTED = 8
+
+
+class HostShare(TypedDict):
+    host: int
+    """Its index in `environment.json`, which is the only result that names hosts."""
+    samples_per_second: float
+    """Its speed while it does not wait."""
+    share_of_samples: float
+    blocked_share: float
+    """The share of its busiest rank's steps that was spent waiting for other ranks."""
+
+
+class HostShares:
+    """One rank's totals since the last call of `gather`."""
+
+    def __init__(self, communicator: Communicator) -> None:
+        self._communicator = communicator
+        self._samples, self._busy_seconds, self._blocked_seconds = 0, 0.0, 0.0
+
+    def add(self, facts: StepFacts) -> None:
+        self._samples += facts["num_samples"]
+        self._busy_seconds += facts["loading_seconds"] + facts["compute_seconds"]
+        self._busy_seconds += facts["local_update_seconds"] + facts["communication_seconds"]
+        self._blocked_seconds += facts["blocked_seconds"]
+
+    def gather(self) -> list[HostShare]:
+        """Returns the figures of all hosts, or nothing if there is only one. It is collective."""
+        ranks = self._communicator
+        if ranks.local_size == ranks.size:
+            return []
+        own = (
+            socket.gethostname(),
+            ranks.local_rank,
+            (self._samples, self._busy_seconds, self._blocked_seconds),
+        )
+        self._samples, self._busy_seconds, self._blocked_seconds = 0, 0.0, 0.0
+        names, local_ranks, totals = zip(*ranks.allgather(own), strict=True)
+        if len(set(names)) < local_ranks.count(0):  # Simulated hosts and cloned machines share a name.
+            names = tuple(accumulate(int(each == 0) for each in local_ranks))
+        by_host: dict[int, list[tuple[int, float, float]]] = {}
+        numbers = {name: number for number, name in enumerate(dict.fromkeys(names))}
+        for name, each in zip(names, totals, strict=True):
+            by_host.setdefault(numbers[name], []).append(each)
+        samples = {host: sum(each[0] for each in its) for host, its in by_host.items()}
+        busiest = {host: max(its, key=lambda each: each[1]) for host, its in by_host.items()}
+        return [
+            HostShare(
+                host=host,
+                samples_per_second=samples[host] / busy if busy else 0.0,
+                share_of_samples=samples[host] / (sum(samples.values()) or 1),
+                blocked_share=blocked / (busy + blocked or 1.0),
+            )
+            for host, (_, busy, blocked) in busiest.items()
+        ]
+
+
+def describe_hosts(hosts: Sequence[HostShare], sample_noun: str) -> list[str]:
+    """Returns a line for each host. Of many hosts, it lists the slowest and the fastest."""
+    if len(hosts) > _MAX_LISTED:
+        hosts = [extreme(hosts, key=lambda each: each["samples_per_second"]) for extreme in (min, max)]
+    return [
+        f"  host {each['host']}: {each['samples_per_second']:,.{2 * (each['samples_per_second'] < 100)}f} "
+        f"{sample_noun}/s, {100 * each['share_of_samples']:.0f} % of the work, "
+        f"blocked {100 * each['blocked_share']:.0f} %"
+        for each in hosts
+    ]

@@ -1,0 +1,103 @@
+"""Lets the ranks share one stream of batches, of which each takes as many as it can train on (`--pace own`).
+
+The stream is that of a job with a single rank. The algorithm deals the numbers 0, 1, 2, ... to the ranks. In a resumed
+run, the first numbers stand for the batches that had been dealt but not used, and the stream continues after them.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from typing import Any
+
+from pushreduce.engine.worker import Worker
+from pushreduce.workloads.batches import Request
+from pushreduce.workloads.interface import WholeStream
+
+
+class SharedOrder:
+    """An `Order` of the batches that are dealt to this rank. A position counts those batches."""
+
+    stride = 1
+
+    def __init__(self, whole: WholeStream, worker: Worker, batch_size: int) -> None:
+        self._order, self._samples_per_batch = whole.batches.order, whole.samples_per_batch
+        self._worker, self._batch_size = worker, batch_size
+        self._origin, self._samples_at_origin = 0, 0.0
+        """The position in the whole stream from which places count batches, and the samples before it."""
+        self._places_left: list[int] = []
+        self._next_place = 0
+        """The places of the first numbers, and that of the number after them."""
+        self._num_used = 0
+        self._drawn: deque[int] = deque()
+        """The numbers from position `_num_used` on that a loader has asked for."""
+
+    def request(self, position: int) -> Request:
+        while len(self._drawn) <= position - self._num_used:
+            self._worker.await_batch()
+            self._drawn.append(self._worker.batch_queue.draw())
+        place = self._place_of(self._drawn[position - self._num_used])
+        return self._order.request(self._origin + place * self._order.stride)
+
+    def state_at(self, position: int) -> dict[str, Any]:
+        """A rank's own state means nothing without the others'. See `gather_state`."""
+        return {}
+
+    def resume(self, state: dict[str, Any]) -> int:
+        return self._num_used
+
+    def count_used(self) -> None:
+        """Records that the model has been trained on the next batch."""
+        self._drawn.popleft()
+        self._num_used += 1
+
+    def has_batch_before(self, samples: int) -> bool:
+        """Returns whether this rank has a batch left that begins before that many samples of the stream."""
+        end = self._number_at(samples)
+        return self._drawn[0] < end if self._drawn else self._worker.await_batch(before=end)
+
+    def may_get_batch_before(self, samples: int) -> bool:
+        """Does the same without waiting for a deal, and returns True if that deal could bring such a batch."""
+        return (self._drawn[0] if self._drawn else self._worker.batch_queue.next_number) < self._number_at(
+            samples
+        )
+
+    def _place_of(self, number: int) -> int:
+        beyond = number - len(self._places_left)
+        return self._places_left[number] if beyond < 0 else self._next_place + beyond
+
+    def _number_at(self, samples: int) -> int:
+        """Returns the first number whose batch begins at or after `samples`."""
+        place = -int((self._samples_at_origin - samples + 0.5) // self._samples_per_batch)
+        return bisect_left(self._places_left, place) + max(place - self._next_place, 0)
+
+    def gather_state(self) -> dict[str, Any]:
+        """Returns the state of all ranks as plain data, which suits any number of ranks. Call it after a drain."""
+        queue = self._worker.batch_queue
+        by_rank = self._worker.algorithm.communicator.allgather([*self._drawn, *queue.numbers])
+        end = max(queue.end, len(self._places_left))
+        numbers = sorted([*(each for own in by_rank for each in own), *range(queue.end, end + 1)])
+        places = [self._place_of(each) for each in numbers]
+        return {
+            "order": self._order.state_at(self._origin + places[0] * self._order.stride),
+            "samples": self._samples_at_origin + places[0] * self._samples_per_batch,
+            "places": [each - places[0] for each in places],
+            "batch_size": self._batch_size,
+        }
+
+    def restore(self, state: dict[str, Any] | None, samples: int) -> int:
+        """Continues from a result of `gather_state`, before any batch is drawn. Returns the samples that will repeat.
+
+        Args:
+            state: it is None if the ranks had their own shards. The stream then starts anew.
+            samples: the number of samples that the run has used.
+        """
+        if state is None:
+            self._samples_at_origin = samples
+            return 0
+        self._origin, self._samples_at_origin = self._order.resume(state["order"]), state["samples"]
+        if state["batch_size"] == self._batch_size:
+            *self._places_left, self._next_place = state["places"]
+            return 0
+        self._samples_at_origin = samples
+        return max(round(samples - state["samples"]), 0)
