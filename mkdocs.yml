@@ -13,6 +13,7 @@ nav:
       - Your own data: docs/own_data.md
       - Fine-tuning: docs/fine_tuning.md
       - Automatic choice: docs/automatic_choice.md
+      - Unequal hosts: docs/unequal_hosts.md
       - Algorithms: docs/algorithms.md
       - Compression: docs/compression.md
       - GPUs: docs/gpus.md
