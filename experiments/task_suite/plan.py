@@ -101,14 +101,17 @@ class Rule(NamedTuple):
     options: str
     link_bits: float
     """The bits per parameter that the simulated link can average during one step."""
+    speeds: tuple[float, ...] = ()
+    """If they are given, these hosts replace the task's workers, and train for as long as the first would alone."""
 
 
-ALONE, DDP, AUTO, ALWAYS_WHITENED = "alone", "ddp", "--algorithm auto", "whitened"
+ALONE, DDP, AUTO, ALWAYS_WHITENED, FLEET = "alone", "ddp", "--algorithm auto", "whitened", "fleet"
 _LOCAL = "--algorithm localsgd --local-steps"
 RULES = {
     "auto-2.5": Rule("`auto`, 2.5 bits", AUTO, 2.5),
     "auto-0.25": Rule("`auto`, 0.25 bits", AUTO, 0.25),
     ALWAYS_WHITENED: Rule("Whitened at any rate, 2.5 bits", streaming(4, 1, 4, False).options, 2.5),
+    FLEET: Rule("`auto` on unequal hosts", AUTO, 2.5, speeds=(1, 1 / 2, 1 / 4, 1 / 4)),
     "isoloco": Rule(
         "IsoLoCo",
         f"{_LOCAL} 5 --num-fragments 3 --staleness 2 --compression 4bit:hadamard --outer isoloco --outer-lr 0.8 "

@@ -11,11 +11,22 @@ import matplotlib
 from matplotlib.figure import Figure
 
 from experiments.harness.table_files import markdown_table, write_table
-from experiments.task_suite.plan import ALONE, ALWAYS_WHITENED, AUTO, DDP, HERE, RULES, SEEDS, TASKS, Task
+from experiments.task_suite.plan import (
+    ALONE,
+    ALWAYS_WHITENED,
+    AUTO,
+    DDP,
+    FLEET,
+    HERE,
+    RULES,
+    SEEDS,
+    TASKS,
+    Task,
+)
 from experiments.task_suite.results import MIN_SPEED_UP, Comparison, Row, mean_of, read_results
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 
-AUTOMATIC = [name for name, rule in RULES.items() if rule.options == AUTO]
+AUTOMATIC = [name for name, rule in RULES.items() if rule.options == AUTO and not rule.speeds]
 _TITLES = {ALONE: "One machine", DDP: "DDP"} | {name: rule.title for name, rule in RULES.items()}
 GROUPS: dict[str, Callable[[Task], bool]] = {
     "Tasks used for tuning": lambda task: task.is_for_tuning,
@@ -66,7 +77,9 @@ def ratios_of(outcomes: Outcomes, rule: str, group: str = "Tasks and variants") 
 def write_report() -> None:
     outcomes = read_outcomes()
     ours = [*AUTOMATIC, ALWAYS_WHITENED]
-    peers = [name for name in RULES if name not in ours and any(rule == name for _, rule in outcomes)]
+    peers = [
+        name for name in RULES if name not in (*ours, FLEET) and any(rule == name for _, rule in outcomes)
+    ]
     compared = {key: each for key, each in outcomes.items() if (key[0], ALWAYS_WHITENED) in outcomes}
     summary = [
         [group, *(_summary(ratios_of(outcomes, rule, group)) for rule in AUTOMATIC)] for group in GROUPS
@@ -76,6 +89,7 @@ def write_report() -> None:
     write_table(HERE / "losses.md", _table(outcomes, [ALONE, DDP, *AUTOMATIC], _loss))
     write_table(HERE / "peers.md", _table(outcomes, peers, _speed_up))
     write_table(HERE / "low_rates.md", _table(compared, [DDP, *ours], _loss))
+    write_table(HERE / "fleet.md", _fleet_table(outcomes))
     _draw(outcomes, HERE / "figure.png")
 
 
@@ -111,6 +125,25 @@ def _table(outcomes: Outcomes, rules: list[str], cell: Callable[[Task, Outcome],
         for name, task in TASKS.items()
     ]
     return markdown_table(["Task", *map(_TITLES.get, rules)], [line for line in lines if any(line[1:])])
+
+
+def _fleet_table(outcomes: Outcomes) -> str:
+    found = {name: outcomes[name, FLEET] for name in TASKS if (name, FLEET) in outcomes}
+    lines = [
+        [
+            TASKS[name].title,
+            _loss(TASKS[name], outcomes[name, ALONE]),
+            _loss(TASKS[name], each),
+            _speed_up(TASKS[name], each),
+        ]
+        for name, each in found.items()
+    ]
+    lines.append(
+        ["Geometric mean", "", "", _summary([each.speed_up for each in found.values() if each.speed_up])]
+    )
+    return markdown_table(
+        ["Task", "Loss of the fastest host alone", "Loss of the four hosts", "Speed-up"], lines
+    )
 
 
 def _draw(outcomes: Outcomes, png: Path) -> None:

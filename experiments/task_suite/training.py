@@ -43,23 +43,29 @@ def _train_in_one_piece(run: Run, problem: Problem, model: nn.Module) -> dict[st
         nn.utils.clip_grad_norm_(model.parameters(), _MAX_GRAD_NORM)
         optimizer.step()
 
-    _take_steps(run, problem, model, optimizer, batches, step)
+    _take_steps(run, problem, model, optimizer, zip(range(run.steps), batches, strict=False), step)
     return validate(problem, model)
 
 
 def _train_on_cluster(run: Run, problem: Problem, initial: nn.Module) -> dict[str, Any]:
     task, rule = TASKS[run.task], RULES[run.rule]
-    shards = problem.shards(task.num_workers, task.batch_size, run.seed)
+    seconds_by_rank = [STEP_SECONDS / each for each in rule.speeds or [1] * task.num_workers]
+    num_workers = len(seconds_by_rank)
+    if rule.speeds:  # Unequal hosts share one stream of batches.
+        shards = problem.shards(1, task.batch_size, run.seed) * num_workers
+    else:
+        shards = problem.shards(num_workers, task.batch_size, run.seed)
     num_parameters = sum(each.numel() for each in initial.parameters() if each.requires_grad)
 
     def on_rank(communicator: Communicator) -> dict[str, Any]:
-        model, options = copy.deepcopy(initial), rule.options
-        optimizer = task.optimizer(model)
+        model, options, clock = copy.deepcopy(initial), rule.options, communicator.clock
+        optimizer, step_seconds = task.optimizer(model), seconds_by_rank[communicator.rank]
         if options == AUTO:
             for group in optimizer.param_groups:
                 group["lr"] = run.rate
-            options = Chooser(communicator, model, optimizer).choose(STEP_SECONDS).candidate.options
-        settings, start = parse(options.split()), communicator.clock.now()
+            chooser = Chooser(communicator, model, optimizer, pace="any" if rule.speeds else "equal")
+            options = chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank).candidate.options
+        settings, start = parse(options.split()), clock.now()
         algorithm = build_algorithm(
             settings.algorithm,
             model,
@@ -70,20 +76,28 @@ def _train_on_cluster(run: Run, problem: Problem, initial: nn.Module) -> dict[st
         )
 
         def step(num_samples: int) -> None:
-            communicator.clock.sleep(STEP_SECONDS)
+            clock.sleep(step_seconds)
             algorithm.step(num_samples)
 
-        _take_steps(run, problem, model, optimizer, shards[communicator.rank], step)
-        traffic = {
-            "bits": 8 * algorithm.stats.bytes_sent / run.steps / num_parameters,
-            "blocked_share": algorithm.stats.blocked_seconds / (communicator.clock.now() - start),
-            "options": options,
-        }
+        def by_time() -> Iterator[float]:
+            begin = clock.now()
+            while round((clock.now() - begin + step_seconds) / STEP_SECONDS) <= run.steps:
+                yield (clock.now() - begin) / STEP_SECONDS
+
+        numbers = by_time() if rule.speeds else range(run.steps)
+        _take_steps(
+            run, problem, model, optimizer, zip(numbers, shards[communicator.rank], strict=False), step
+        )
+        blocked_share = algorithm.stats.blocked_seconds / (clock.now() - start)
+        traffic = {"bits": 8 * algorithm.stats.bytes_sent / run.steps / num_parameters, "options": options}
         with algorithm.consensus():
+            traffic["blocked_share"] = (
+                max(communicator.allgather(blocked_share)) if rule.speeds else blocked_share
+            )
             return validate(problem, model) | traffic if communicator.rank == 0 else {}
 
-    link = rule.link_bits * num_parameters * 2 * (task.num_workers - 1) / task.num_workers / STEP_SECONDS
-    cluster = ClusterModel(task.num_workers, link, latency_seconds=LATENCY_SECONDS, step_seconds=STEP_SECONDS)
+    link = rule.link_bits * num_parameters * 2 * (num_workers - 1) / num_workers / STEP_SECONDS
+    cluster = ClusterModel(num_workers, link, latency_seconds=LATENCY_SECONDS, step_seconds=STEP_SECONDS)
     return simulated_cluster(cluster, seed=run.seed).run(on_rank)[0]
 
 
@@ -92,10 +106,11 @@ def _take_steps(
     problem: Problem,
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
-    batches: Iterator[Batch],
+    batches: Iterator[tuple[float, Batch]],
     step: Callable[[int], None],
 ) -> None:
-    for number, batch in zip(range(run.steps), batches, strict=False):
+    """Takes a step for each batch, which comes with its place in the schedule."""
+    for number, batch in batches:
         for group in optimizer.param_groups:
             group["lr"] = run.rate * rate_factor(number, run.steps)
         optimizer.zero_grad()
@@ -103,7 +118,7 @@ def _take_steps(
         step(batch.num_samples)
 
 
-def rate_factor(step: int, num_steps: int) -> float:
+def rate_factor(step: float, num_steps: int) -> float:
     """Returns a linear warm-up, followed by a linear decay to zero."""
     return min((step + 1) / _WARMUP_SHARE, (num_steps - step) / (1 - _WARMUP_SHARE)) / num_steps
 

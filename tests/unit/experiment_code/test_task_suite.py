@@ -5,7 +5,7 @@ from statistics import geometric_mean
 
 import pytest
 
-from experiments.task_suite.plan import ALONE, AUTO, DDP, RULES, TASKS
+from experiments.task_suite.plan import ALONE, AUTO, DDP, FLEET, RULES, TASKS
 from experiments.task_suite.report import AUTOMATIC, ratios_of, read_outcomes
 from experiments.task_suite.results import Comparison, mean_of, read_results
 from pushreduce.algorithms.auto.candidates import SUITE_SHARES, SUITE_WORKERS, all_streaming
@@ -48,8 +48,13 @@ def test_every_rule_has_valid_options():
 
 def test_every_stored_run_has_the_current_options_of_its_rule():
     of_auto = [each.options for whitens in (True, False) for each in all_streaming(whitens=whitens)]
+    of_fleet = [
+        each.options for whitens in (True, False) for each in all_streaming(whitens=whitens, speed_ratio=4)
+    ]
     for run, row in read_results().items():
-        if rule := RULES.get(run.rule):
+        if run.rule == FLEET:
+            assert row["options"] in [f"{each} --pace own" for each in of_fleet], run
+        elif rule := RULES.get(run.rule):
             assert row["options"] in (of_auto if rule.options == AUTO else [rule.options]), run
 
 
