@@ -8,7 +8,7 @@ import shutil
 import subprocess
 
 import pytest
-from emulated import ROOT, python, wait_until, warm_launcher
+from emulated import ROOT, wait_until, warm_launcher, warm_training
 
 pytestmark = pytest.mark.skipif(
     not (shutil.which("wireguard-go") and shutil.which("wg")),
@@ -49,7 +49,7 @@ def test_a_job_stays_inside_the_vpn(own, tmp_path):
             f"ip rule add to {address} ipproto tcp prohibit",
         ):
             own.output(*command.split(), host=host)
-    torchrun, rank = warm_launcher("torchrun", tmp_path), python("-m", "pushreduce", "train")
+    torchrun, rank = warm_launcher("torchrun", tmp_path), warm_training()
     options = ["--model", "mlp", "--epochs", "3", "--run-dir", "run"]
     jobs = [
         own.start(
