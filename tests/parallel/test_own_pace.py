@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import asdict, replace
+from types import SimpleNamespace
 
 import least_squares
 import numpy as np
@@ -16,6 +17,7 @@ from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.localsgd import oracle
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.oracles import global_view
+from pushreduce.communication.runtime.devices.host_memory import HostMemory
 from pushreduce.communication.simulated.communicator import SimulatedCluster, SimulatedHost
 from pushreduce.engine.worker import build_algorithm
 
@@ -374,7 +376,8 @@ def test_a_state_of_hosts_resumes_when_other_ranks_lead_them():
 
 
 def test_without_enough_shared_memory_auto_keeps_ranks_as_workers_and_says_why(monkeypatch):
-    monkeypatch.setattr(SimulatedHost, "free_bytes", lambda _: 100)
+    monkeypatch.setattr(SimulatedHost, "obstacle_to_averages", HostMemory.obstacle_to_averages)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=100))
 
     def body(communicator):
         model = network()

@@ -464,7 +464,7 @@ def test_a_loaded_state_keeps_its_choice_on_another_link_and_resumes_exactly(fam
 @pytest.fixture
 def released_choice_for_muon(monkeypatch):
     monkeypatch.setattr(
-        Chooser, "choose", lambda *_: Choice(CANDIDATES["muon"][0], "auto chose `--algorithm lasgd`")
+        Chooser, "choose", lambda *_, **__: Choice(CANDIDATES["muon"][0], "auto chose `--algorithm lasgd`")
     )
 
 
@@ -540,7 +540,7 @@ def test_a_run_equals_one_with_the_chosen_options_and_resumes_with_them(tmp_path
         )
         return json.loads((tmp_path / name / "summary.json").read_text())["validation_loss"]
 
-    expected = streaming(24, 1, 2, False)
+    expected = streaming(24, 1, 2, False).with_settings(pace="own")
     loss = run("auto", "--algorithm auto", 1e3)
     assert f"auto chose `{expected.options}`, because" in (tmp_path / "auto" / "log.txt").read_text()
     assert "the whole job" in (tmp_path / "auto" / "log.txt").read_text()

@@ -254,13 +254,21 @@ OTHER_VALUES = {
     "outer": "slowmo",
     "always_compress": True,
     "offload": True,
+    "pace": "own",
     "outer_lr": 0.5,
     "outer_momentum": 0.9,
     "muon_momentum": 0.9,
     "lora_rank": 8,
     "text_column": "body",
 }
-NEEDED = {"biased": {"tau": 1}, "always_compress": {"compression": "4bit"}, "offload": {"low_memory": True}}
+OF_OWN_PACE = {"outer": "whitened", "delay_steps": 1}
+NEEDED = {
+    "biased": {"tau": 1},
+    "always_compress": {"compression": "4bit"},
+    "offload": {"low_memory": True},
+    "pace": OF_OWN_PACE,
+    "max_staleness": OF_OWN_PACE,
+}
 """The further settings that a setting needs in order to have an effect, beyond those of the rules."""
 
 
@@ -277,7 +285,8 @@ def test_a_setting_that_would_be_ignored_is_refused(
         if value in ("sparseloco", "whitened"):
             conditions["compression"] = "topk:0.03" if value == "sparseloco" else "4bit"
         if value in allowed:
-            check(with_values(**{**conditions, condition: value}))
+            if "own" not in (value, conditions.get("pace")):  # That pace is valid only with further settings.
+                check(with_values(**{**conditions, condition: value}))
             check(with_values(**{**NEEDED.get(name, {}), **conditions, condition: value, name: other}))
         else:
             independent = {

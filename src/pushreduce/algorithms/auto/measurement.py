@@ -152,21 +152,10 @@ def obstacle_within_hosts(
     communicator: Communicator, hosts: HostSplit, parameters: Sequence[torch.Tensor]
 ) -> str:
     """Returns why the ranks of some host cannot average their gradients, or "". It is collective."""
-    device, host = parameters[0].device, hosts.host
-    if device.type == "cuda":
-        gpus = communicator.allgather(str(torch.cuda.get_device_properties(device).uuid))
-        if len(set(gpus)) < len(gpus):
-            return "two ranks share a GPU"
-        return (
-            "" if all(communicator.allgather(torch.distributed.is_nccl_available())) else "torch has no NCCL"
-        )
-    # Each rank needs its gradients there, and the leader its weights, twice while an algorithm is replaced.
-    num_bytes = (host.size + 2) * sum(each.numel() * max(each.element_size(), 4) for each in parameters)
-    if needs := list(
-        filter(None, communicator.allgather(num_bytes * (host.size > 1 and host.free_bytes() < num_bytes)))
-    ):
-        return f"a host's /dev/shm has less than {max(needs) / 2**20:.0f} MiB free (docker run --shm-size)"
-    return ""
+    # Each rank needs room for its gradients, and the leader for its weights, twice while an algorithm is replaced.
+    num_bytes = (hosts.host.size + 2) * sum(each.numel() * max(each.element_size(), 4) for each in parameters)
+    own = hosts.host.obstacle_to_averages(parameters[0].device, num_bytes) if hosts.host.size > 1 else ""
+    return next(filter(None, communicator.allgather(own)), "")
 
 
 def spare_bytes(device: torch.device) -> float:

@@ -106,9 +106,13 @@ class HostGroup(ABC):
             ValueError: on all ranks of the host, if no backend supports this type of device.
         """
 
-    def free_bytes(self) -> float:
-        """Returns how much memory `shared` can still allocate."""
-        return math.inf
+    def obstacle_to_averages(self, device: torch.device, num_bytes: int) -> str:
+        """Returns why the ranks cannot average tensors on their devices, or "". It is collective.
+
+        Args:
+            num_bytes: the shared memory that tensors on the CPU would need.
+        """
+        return ""
 
     def sum_rows(self, rows: torch.Tensor) -> None:
         """Sums the shared tensor `rows` [size, elements] into its first row, in rank order. It blocks.

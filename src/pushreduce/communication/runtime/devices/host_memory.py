@@ -81,8 +81,15 @@ class HostMemory(HostGroup):
         assert memory is not None
         return memory
 
-    def free_bytes(self) -> float:
-        return shutil.disk_usage(_DIRECTORY).free if os.access(_DIRECTORY, os.W_OK) else 0
+    def obstacle_to_averages(self, device: torch.device, num_bytes: int) -> str:
+        if device.type == "cuda":
+            gpus = self._allgather(str(torch.cuda.get_device_properties(device).uuid))
+            if len(set(gpus)) < len(gpus):
+                return "two ranks share a GPU"
+            return "" if dist.is_nccl_available() else "torch has no NCCL"
+        if os.access(_DIRECTORY, os.W_OK) and shutil.disk_usage(_DIRECTORY).free >= num_bytes:
+            return ""
+        return f"a host's {_DIRECTORY} has less than {num_bytes / 2**20:.0f} MiB free (docker run --shm-size)"
 
     def on_devices(self, scratch: torch.Tensor) -> DeviceGroup:
         return HostDevices(self, scratch)
