@@ -14,9 +14,14 @@ _MIN_GAIN, _MIN_SECONDS = 1.25, 0.05
 
 
 class StepTimer:
-    """Times the first steps after its creation, on a clock that stops during communication and evaluations."""
+    """Times the first steps after its creation, on a clock that stops during communication and evaluations.
 
-    def __init__(self) -> None:
+    Args:
+        waits_for_gpu: whether each of those steps waits for a GPU. Otherwise its times arrive a step or two late.
+    """
+
+    def __init__(self, *, waits_for_gpu: bool = True) -> None:
+        self._waits_for_gpu = waits_for_gpu
         self.num_steps = 0
         self._last_end = 0.0
         self._seconds: list[float] = []
@@ -27,7 +32,7 @@ class StepTimer:
         if self.num_steps > NUM_TIMED_STEPS:
             return
         if algorithm.device_timer is not None:
-            algorithm.device_timer.read(wait=True)
+            algorithm.device_timer.read(wait=self._waits_for_gpu)
         end = algorithm.communicator.clock.now() - stats.blocked_seconds - stats.communication_seconds
         end -= worker.consensus_seconds
         if self.num_steps > 1:
@@ -44,7 +49,7 @@ class EqualStepsNotice:
     """Compares the ranks' step times at the first drain at which they are known."""
 
     def __init__(self) -> None:
-        self._timer: StepTimer | None = StepTimer()
+        self._timer: StepTimer | None = StepTimer(waits_for_gpu=False)
 
     def after_step(self, worker: GuardedWorker) -> None:
         if self._timer is not None:
