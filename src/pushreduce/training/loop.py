@@ -87,7 +87,7 @@ class TrainingLoop(Run):
         self._losses = PendingLosses(self._show_step)
         self._update_size = UpdateSize(self.algorithm)
         self._stragglers = StragglerDetector(communicator)
-        self._host_shares = HostShares(communicator)
+        self._host_shares = HostShares(communicator, self.algorithm.stats)
         self.speed_up = SpeedUp(communicator)
         self._own: torch.Tensor | None = None
         """This worker's parameters from before a drain, until the evaluation that compares them with the consensus."""

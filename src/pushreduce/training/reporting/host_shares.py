@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 from typing import TypedDict
 
+from pushreduce.algorithms.base.progress import Stats
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.reporting.pending_losses import StepFacts
 
@@ -20,33 +21,30 @@ class HostShare(TypedDict):
     """Its speed while it does not wait."""
     share_of_samples: float
     blocked_share: float
-    """The share of its busiest rank's steps that was spent waiting for other ranks."""
+    """The share of its busiest rank's time that was spent waiting for other ranks."""
 
 
 class HostShares:
     """One rank's totals since the last call of `gather`."""
 
-    def __init__(self, communicator: Communicator) -> None:
-        self._communicator = communicator
-        self._samples, self._busy_seconds, self._blocked_seconds = 0, 0.0, 0.0
+    def __init__(self, communicator: Communicator, stats: Stats) -> None:
+        self._communicator, self._stats = communicator, stats
+        # A rank also waits between its steps, for batches and in drains.
+        self._samples, self._busy_seconds, self._blocked_before = 0, 0.0, stats.blocked_seconds
 
     def add(self, facts: StepFacts) -> None:
         self._samples += facts["num_samples"]
         self._busy_seconds += facts["loading_seconds"] + facts["compute_seconds"]
         self._busy_seconds += facts["local_update_seconds"] + facts["communication_seconds"]
-        self._blocked_seconds += facts["blocked_seconds"]
 
     def gather(self) -> list[HostShare]:
         """Returns the figures of all hosts, or nothing if there is only one. It is collective."""
         ranks = self._communicator
         if ranks.local_size == ranks.size:
             return []
-        own = (
-            socket.gethostname(),
-            ranks.local_rank,
-            (self._samples, self._busy_seconds, self._blocked_seconds),
-        )
-        self._samples, self._busy_seconds, self._blocked_seconds = 0, 0.0, 0.0
+        waited = self._stats.blocked_seconds - self._blocked_before
+        own = socket.gethostname(), ranks.local_rank, (self._samples, self._busy_seconds, waited)
+        self._samples, self._busy_seconds, self._blocked_before = 0, 0.0, self._stats.blocked_seconds
         names, local_ranks, totals = zip(*ranks.allgather(own), strict=True)
         if len(set(names)) < local_ranks.count(0):  # Simulated hosts and cloned machines share a name.
             names = tuple(accumulate(int(each == 0) for each in local_ranks))
