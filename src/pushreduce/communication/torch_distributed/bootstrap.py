@@ -273,7 +273,13 @@ def check_elastic_store() -> None:
 
 def outage_seconds() -> int | None:
     """Returns the longest outage that the job waits for, or None if torchrun can continue without the silent host."""
-    return outage.given_seconds() or (None if _has_elastic_launcher() else outage.DEFAULT_SECONDS)
+    # A wrapper script hides torchrun's arguments, but an elastic job has to set this variable.
+    may_restart = (
+        os.environ.get(_OWN_STORE) == "1" and os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
+    )
+    return outage.given_seconds() or (
+        None if may_restart or _has_elastic_launcher() else outage.DEFAULT_SECONDS
+    )
 
 
 def _has_elastic_launcher() -> bool:

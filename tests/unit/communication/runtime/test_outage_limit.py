@@ -15,6 +15,8 @@ from pushreduce.communication.torch_distributed.communicator import time_limit_s
         ({outage.VARIABLE: " 45 "}, 45, 600),
         ({outage.VARIABLE: "3600"}, 3600, 3900),
         ({"PET_NNODES": "2:4"}, None, 600),
+        ({"TORCHELASTIC_MAX_RESTARTS": "3"}, 300, 600),
+        ({"TORCHELASTIC_MAX_RESTARTS": "3", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}, None, 600),
         ({"PET_NNODES": "2:4", outage.VARIABLE: "45"}, 45, 600),
     ],
 )
