@@ -23,7 +23,7 @@ WIDTH, NUM_LAYERS = 16, 4
 def link(monkeypatch):
     """Returns a function that sets the time of an all-reduce, in steps. Compressed averages take no time."""
     choose = Chooser.choose
-    monkeypatch.setattr(Chooser, "choose", lambda self, _, *others: choose(self, 1.0, *others))
+    monkeypatch.setattr(Chooser, "choose", lambda self, _, *others, **__: choose(self, 1.0, *others))
     monkeypatch.setattr("pushreduce.algorithms.auto.choice.measure_arithmetic", lambda *_: 0.0)
 
     def set_to(steps):

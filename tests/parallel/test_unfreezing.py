@@ -196,7 +196,7 @@ def test_one_of_two_optimizers_gains_a_group(is_list):
 
 def test_auto_chooses_again_for_the_larger_model_and_resumes_with_that_choice(monkeypatch):
     choose, link = Chooser.choose, Link(0.0, defaultdict(float, none=0.003))
-    monkeypatch.setattr(Chooser, "choose", lambda self, _, *others: choose(self, 1.0, *others))
+    monkeypatch.setattr(Chooser, "choose", lambda self, _, *others, **__: choose(self, 1.0, *others))
     monkeypatch.setattr("pushreduce.algorithms.auto.choice.measure_arithmetic", lambda *_: 0.0)
     monkeypatch.setattr("pushreduce.algorithms.auto.choice.measure_link", lambda *_: link)
 
