@@ -99,5 +99,5 @@ class SharedOrder:
         if state["batch_size"] == self._batch_size:
             *self._places_left, self._next_place = state["places"]
             return 0
-        self._samples_at_origin = samples
+        # The stream continues from the first unused batch, so the later ones that were used come again.
         return max(round(samples - state["samples"]), 0)

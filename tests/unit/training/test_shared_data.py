@@ -73,9 +73,10 @@ def test_stops_and_other_numbers_of_ranks_neither_repeat_nor_skip_a_sample(sizes
     assert used == ONCE
 
 
-def test_another_batch_size_skips_no_sample_and_says_how_many_it_repeats(used, tmp_path, caplog):
+@pytest.mark.parametrize("stop_after", [7, 21, 30])
+def test_another_batch_size_skips_no_sample_and_says_how_many_it_repeats(stop_after, used, tmp_path, caplog):
     settings = settings_of(f"{OWN} --epochs 1", tmp_path)
-    train(SimulatedCluster(2), settings, first_is_fast, stop_after=21)
+    train(SimulatedCluster(2), settings, first_is_fast, stop_after=stop_after)
     longer = replace(settings, resume=True, data=replace(settings.data, batch_size_per_rank=2))
     train(SimulatedCluster(2), longer, first_is_fast)
     num_repeated = sum(count - 1 for count in used.values())
