@@ -101,3 +101,17 @@ def layout_of(parameters: FlatParameters, fragment: Fragment, *, by_rows: bool) 
             layout[index] = part.view(-1, row_elements(each)) if by_rows else part
         begin += each.numel()
     return layout
+
+
+def decaying_in(
+    layout: dict[int, torch.Tensor], parameters: FlatParameters, optimizer: torch.optim.Optimizer
+) -> list[int]:
+    """Returns the indices of the matrices that have weight decay. In a single column, any change looks like it."""
+    decaying = {
+        each for group in optimizer.param_groups if group.get("weight_decay") for each in group["params"]
+    }
+    return [
+        index
+        for index, each in layout.items()
+        if parameters.parameters[index] in decaying and each.dim() == 2 and each.shape[1] > 1
+    ]

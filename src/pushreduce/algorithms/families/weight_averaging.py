@@ -25,7 +25,7 @@ from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage, check_num_ranks
 from pushreduce.algorithms.components.drain_check import DrainCheck
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
-from pushreduce.algorithms.families.fragments import Fragment, MessageMemory, layout_of
+from pushreduce.algorithms.families.fragments import Fragment, MessageMemory, decaying_in, layout_of
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.compressors import CombinedHandle, Compressor, load_states, states_of
 from pushreduce.compression.differences import CompressedWeights
@@ -139,7 +139,9 @@ class WeightAveraging(Algorithm):
                     seed=seed,
                     late_reads=self._late_reads,
                     counts_senders=counts_senders,
-                    decaying=self._decaying_in(layout) if "bit" in compression.name else (),
+                    decaying=decaying_in(layout, self.parameters, optimizer)
+                    if "bit" in compression.name
+                    else (),
                     workspace=memory.workspace_of(index),
                 )
                 fragment.compressed.full_precision = not keeps_residual
@@ -161,16 +163,6 @@ class WeightAveraging(Algorithm):
 
     def _layout_of(self, fragment: Fragment) -> dict[int, torch.Tensor]:
         return layout_of(self.parameters, fragment, by_rows=self._streams)
-
-    def _decaying_in(self, layout: dict[int, torch.Tensor]) -> list[int]:
-        """Returns the indices of the matrices that have weight decay. In a single column, any change looks like it."""
-        groups, parameters = self.optimizer.param_groups, self.parameters.parameters
-        decaying = {each for group in groups if group.get("weight_decay") for each in group["params"]}
-        return [
-            i
-            for i, each in layout.items()
-            if parameters[i] in decaying and each.dim() == 2 and each.shape[1] > 1
-        ]
 
     @abstractmethod
     def _after_local_step(self) -> None:

@@ -32,51 +32,33 @@ outer step may cover fewer than H local steps.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import nullcontext
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import nn
 from typing_extensions import Unpack
 
-from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.batch_queue import Claimant
 from pushreduce.algorithms.base.differing import checksums_of
 from pushreduce.algorithms.base.waiting import Wait, Waits, until
 from pushreduce.algorithms.components.averaged_gradients import AveragedGradients
 from pushreduce.algorithms.components.control_counters import ControlCounters
-from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
 from pushreduce.algorithms.families.fragments import Fragment
 from pushreduce.algorithms.families.weight_averaging import WeightAveraging
 from pushreduce.algorithms.localsgd.group_rates import GroupRates
-from pushreduce.algorithms.localsgd.isotropic import make_isotropic
+from pushreduce.algorithms.localsgd.outer_step import EQUALISED, OuterStep, equalised_in
 from pushreduce.algorithms.localsgd.own_pace import OwnPace
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
-from pushreduce.algorithms.localsgd.whitening import whiten
 from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.communication.interface.flat import in_cpu_pieces, row_elements
+from pushreduce.communication.interface.flat import in_cpu_pieces
 
 _NUM_COMPARED = 509
 _PIECE_ELEMENTS = 1 << 22
 _MAX_REPLICA_DISTANCE = 2.0**-10
 """The relative distance from which the workers' copies of y are made equal again. Rounding to bfloat16 does more."""
-_EQUALISED: dict[str, Callable[[nn.Module], list[nn.Parameter]]] = {
-    "isoloco": hidden_matrices,
-    "whitened": lambda model: [each for each in model.parameters() if each.dim() > 1],
-}
-
-
-class _Matrix(NamedTuple):
-    """The place of a matrix in its fragment."""
-
-    offset: int
-    shape: tuple[int, ...]
-    strides: tuple[int, ...]
-
-    def view_of(self, values: torch.Tensor) -> torch.Tensor:
-        return values[self.offset :].as_strided(self.shape, self.strides)
 
 
 class LocalSGD(WeightAveraging):
@@ -136,19 +118,25 @@ class LocalSGD(WeightAveraging):
             )
         # A mean of more than two equal weights is rounded, but a mean of zeros is not.
         self._sends_changes = settings.outer != "none" and not self._is_compressed and communicator.size > 2
-        self._matrices = self._find_matrices()
+        equalised, device = equalised_in(model, self.parameters, settings.outer), self.parameters.device
+        self._outer_steps = {
+            each: OuterStep(settings, self._layout_of(each), equalised, device) for each in self._fragments
+        }
+        if settings.outer == "isoloco" and not any(each.matrices for each in self._outer_steps.values()):
+            raise ValueError(
+                "--outer isoloco changes the matrices of hidden linear layers, but no fragment holds a whole one: use "
+                "--outer nesterov, or lower --num-fragments if the model has such layers"
+            )
         # Whether a local step has followed each fragment's last message.
         self._has_progress = dict.fromkeys(self._fragments, False)
-        self._sizes: dict[Fragment, dict[int, int]] = {}  # The elements of each parameter, by its index.
         self._mean_rates: list[float] = []  # The latest means over the ranks that are still training.
         self._group_rates: dict[Fragment, GroupRates] = {}
-        for fragment in self._fragments:
-            self._sizes[fragment] = {i: each.numel() for i, each in self._layout_of(fragment).items()}
+        for fragment, step in self._outer_steps.items():
             if settings.outer == "slowmo" and len(optimizer.param_groups) > 1:
-                parameters = [self.parameters.parameters[index] for index in self._sizes[fragment]]
+                parameters = [self.parameters.parameters[index] for index in step.sizes]
                 self._group_rates[fragment] = GroupRates(optimizer, parameters)
             if fragment.compressed is not None:
-                fragment.compressed.leaves_out_decay = settings.outer in _EQUALISED
+                fragment.compressed.leaves_out_decay = settings.outer in EQUALISED
                 fragment.compressed.updates_common = settings.outer == "none"
         self._pace: OwnPace | None = None
         self._is_assisting = False
@@ -156,33 +144,10 @@ class LocalSGD(WeightAveraging):
             self._take_own_pace()
         self._begin_blocks(0)
 
-    def _find_matrices(self) -> dict[Fragment, list[_Matrix]]:
-        """Returns the matrices in each fragment whose singular values the outer optimizer changes."""
-        find = _EQUALISED.get(self.settings.outer)
-        chosen = set(find(self.model)) if find else set()
-        found: dict[Fragment, list[_Matrix]] = {fragment: [] for fragment in self._fragments}
-        for fragment, matrices in found.items():
-            for index, view in self._layout_of(fragment).items():
-                if self.parameters.parameters[index] in chosen and view.dim() > 1:
-                    offset, row = (
-                        int(view.storage_offset() - fragment.mean.storage_offset()),
-                        row_elements(view),
-                    )
-                    matrices.append(
-                        _Matrix(offset, view.size(), view.stride())
-                        if view.dim() == 2
-                        else _Matrix(offset, (view.numel() // row, row), (row, 1))
-                    )
-        if self.settings.outer == "isoloco" and not any(found.values()):
-            raise ValueError(
-                "--outer isoloco changes the matrices of hidden linear layers, but no fragment holds a whole one: use "
-                "--outer nesterov, or lower --num-fragments if the model has such layers"
-            )
-        return found
-
     def _describe(self, fragment: Fragment) -> dict[str, Any]:
-        places = [[each.offset, *each.shape] for each in self._matrices[fragment]]
-        sizes = {} if self.settings.outer == "none" else {"sizes": list(self._sizes[fragment].values())}
+        step = self._outer_steps[fragment]
+        places = [[each.offset, *each.shape] for each in step.matrices]
+        sizes = {} if self.settings.outer == "none" else {"sizes": list(step.sizes.values())}
         weight = {} if self._weight == 1.0 else {"weight": self._weight}
         return super()._describe(fragment) | sizes | weight | ({"isotropic": places} if places else {})
 
@@ -243,9 +208,8 @@ class LocalSGD(WeightAveraging):
             fragment.compressed.abstains = not self._has_progress[fragment]
             if self.settings.outer == "sparseloco" and self._has_progress[fragment]:
                 fragment.compressed.compressor.feedback.decay(self.settings.outer_momentum)  # (7)
-            fragment.compressed.unchanged = (
-                self._unchanged_in(fragment, self._sizes[fragment]) if self._has_progress[fragment] else []
-            )
+            indices = self._outer_steps[fragment].sizes if self._has_progress[fragment] else ()
+            fragment.compressed.unchanged = self._unchanged_in(fragment, indices)
         self._has_progress[fragment] = False
         self._scale_change(fragment, self._weight)
 
@@ -260,9 +224,6 @@ class LocalSGD(WeightAveraging):
             fragment.sent.mul_(factor)
         elif factor != 1.0:
             fragment.sent.lerp_(self._outer_weights[fragment.first :][: fragment.num_elements], 1.0 - factor)
-
-    def _by_parameter(self, fragment: Fragment, values: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        return values[: fragment.num_elements].split(list(self._sizes[fragment].values()))
 
     def _send_beside(self, fragment: Fragment, name: str, *, finishing: bool) -> list[Handle]:
         if self._pace is not None:
@@ -313,19 +274,13 @@ class LocalSGD(WeightAveraging):
         self.stats.gauges["drift"] = math.hypot(*distances)
 
     def _outer_step(self, fragment: Fragment, *, is_late_part: bool = False) -> None:
-        """Runs the outer optimizer (equations 4 to 6, or 8).
-
-        Args:
-            is_late_part: whether to amend the previous step, as if its d had included this one. The step is linear.
-        """
-        settings = self.settings
+        """Runs the outer optimizer (equations 4 to 6, or 8). See `OuterStep.apply` for `is_late_part`."""
+        settings, step = self.settings, self._outer_steps[fragment]
         own = slice(fragment.first, fragment.first + fragment.num_elements)
         weights, momentum = self._outer_weights[own], self._outer_momentum[own]
         gamma = self._mean_learning_rate if settings.outer == "slowmo" else 1.0
         if fragment in self._group_rates:
-            gamma = self._group_rates[fragment].rescale(
-                self._by_parameter(fragment, momentum), self._mean_rates
-            )
+            gamma = self._group_rates[fragment].rescale(step.by_parameter(momentum), self._mean_rates)
         if (
             gamma == 0.0
         ):  # The schedule has ended, or no rate is known yet. The block's progress still counts.
@@ -337,39 +292,12 @@ class LocalSGD(WeightAveraging):
         if settings.outer == "sparseloco":
             weights.sub_(gradient, alpha=settings.outer_lr)  # (8)
             return
-        for each in self._matrices[fragment]:
-            self._equalise(each.view_of(gradient), each.view_of(momentum))
+        step.equalise(gradient, momentum)
         if fragment.compressed is not None and fragment.compressed.leaves_out_decay:
             fragment.compressed.add_decay(gradient, weights, sign=-1)
         if self._pace is not None and self._pace.gain != 1.0:
             gradient.mul_(self._pace.gain)
-        have_changed = self._have_changed(fragment, gradient)
-        for d, stored in in_cpu_pieces(gradient, momentum):  # The step takes the place of d.
-            u = stored.to(d.dtype)
-            stored.copy_((u if is_late_part else u.mul_(settings.outer_momentum)).add_(d))  # (5)
-            if settings.outer != "slowmo":
-                d.add_(d if is_late_part else u, alpha=settings.outer_momentum)
-            elif not is_late_part:
-                d.copy_(u)
-        if have_changed is not None:  # Momentum alone must not move a layer that has been frozen.
-            torch_private.foreach_mul_(self._by_parameter(fragment, gradient), have_changed.unbind())
-        weights.sub_(gradient, alpha=settings.outer_lr * gamma)  # (6)
-
-    def _equalise(self, matrix: torch.Tensor, momentum: torch.Tensor) -> None:
-        # An entry that has never changed, such as a pruned weight, must not take a share of the others' change.
-        is_still = matrix.logical_not().logical_and_(momentum.logical_not())
-        if self.settings.outer == "whitened":
-            whiten(matrix, self.parameters.device)
-        else:
-            make_isotropic(matrix)
-        matrix.masked_fill_(is_still, 0.0)
-
-    def _have_changed(self, fragment: Fragment, gradient: torch.Tensor) -> torch.Tensor | None:
-        """Returns whether each parameter has an outer gradient, or None if all are known to have one."""
-        parts = self._by_parameter(fragment, gradient)
-        if gradient.device.type == "cpu" and all(part[-1] != 0 or part.any() for part in parts):
-            return None
-        return torch.stack(torch_private.foreach_norm(parts, math.inf)) != 0
+        step.apply(weights, momentum, gradient, gamma=gamma, is_late_part=is_late_part)
 
     def _have_moved(self, fragment: Fragment) -> bool:
         """Returns whether any rank has taken a step since this fragment was last averaged."""
@@ -540,7 +468,7 @@ class LocalSGD(WeightAveraging):
     def discard_state(self) -> None:
         super().discard_state()
         self._outer_weights = self._outer_momentum = self._common
-        self._matrices, self._has_progress, self._sizes, self._group_rates = {}, {}, {}, {}
+        self._outer_steps, self._has_progress, self._group_rates = {}, {}, {}
 
     def _state(self) -> dict[str, Any]:
         outer = {"outer_weights": self._outer_weights, "outer_momentum": self._outer_momentum}
