@@ -24,7 +24,7 @@ from pushreduce.algorithms.components.combined_optimizer import CombinedOptimize
 from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine import process, trainers
+from pushreduce.engine import joining, process, trainers
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards.parameters import layout_of, refuse_sharded
@@ -35,6 +35,7 @@ from pushreduce.engine.keywords import (
     refusing_named_parameters,
     settings_of,
 )
+from pushreduce.engine.membership.report import HostState
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import STATE_KEY, PartKeeper, is_own, keeping_own, outline_of, split
 from pushreduce.engine.step_timer import EqualStepsNotice
@@ -82,6 +83,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         skip_non_finite: If it is True, an update whose gradient contains NaN or infinity is skipped. By default, such
             a gradient ends all ranks with an error.
         communicator: The ranks that train together. If it is None, all ranks that `init()` connected take part.
+        join: The hosts of a job whose hosts come and go, such as "node0,node1,node2". Each host is started by itself,
+            at any time, with the job's secret in `PUSHREDUCE_SECRET`. It needs `algorithm="auto"`, and implies
+            `pace="own"`. The ranks, and so all collective calls, are then those of this host.
         **settings: The algorithm's settings, named like its command-line flags, with underscores. Several algorithms
             share the following ones. `compression` is the format of messages, such as "bfloat16", "2bit",
             "topk:0.03" or "lowrank:4". `staleness` is the number of steps that training may continue while a message is
@@ -110,6 +114,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         max_grad_norm: float | None = None,
         skip_non_finite: bool = False,
         communicator: Communicator | None = None,
+        join: str | Sequence[str] | None = None,
         **settings: Any,
     ) -> None:
         self.communicator = ranks = communicator or process.own_communicator()
@@ -119,6 +124,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
             ranks, lambda: CombinedOptimizer(optimizer) if isinstance(optimizer, list | tuple) else optimizer
         )
 
+        if join is not None:
+            join = join if isinstance(join, str) else ",".join(map(str, join))
+            algorithm, settings = build_on_all(
+                ranks, lambda: joining.settings_for(algorithm, settings, wrapped)
+            )
         is_automatic = algorithm == algorithms.AUTO
 
         def choose() -> tuple[Any, ...]:
@@ -140,6 +150,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 seed,
                 max_grad_norm,
                 skip_non_finite,
+                join,
             )
 
         loaded = plain_optimizer.take_waiting(wrapped)
@@ -177,6 +188,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         def build(parameters: list[nn.Parameter]) -> Algorithm:
             own, unit = chosen[0][1], worker
+            if join is not None:
+                joining.refuse_second(coordinator, is_rebuilt="_worker" in vars(self))
             if automatic is not None:
                 self.name, keywords, _ = automatic.for_parameters(parameters)
                 unit = keywords.get("worker", "process")
@@ -191,6 +204,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     worker=unit,
                     seed=seed,
                     drop_in=True,
+                    join=join,
                     parameters=parameters,
                     max_grad_norm=max_grad_norm,
                     skip_non_finite=skip_non_finite,
@@ -229,6 +243,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         loaded = self._worker.loaded
         return self.algorithm.progress.samples if loaded is None or loaded.samples is None else loaded.samples
+
+    @property
+    def hosts(self) -> list[HostState]:
+        """With `join`, the name, state, speed and samples of every host so far. Only a host's first rank knows them."""
+        leader = self._worker.live.leader if self._worker.live else None
+        return leader.rounds.report.hosts if leader else []
 
     @property
     def is_closed(self) -> bool:
@@ -334,6 +354,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         else:
             self._worker.step(None)
         self._notice.after_step(self._worker)
+        joining.warn_of_same_data(self._worker)
         if self._automatic is not None:
             self._automatic.after_step(self._worker)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import TYPE_CHECKING, Literal, TypeVar
 
@@ -11,6 +12,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime import connection, launch
 from pushreduce.communication.runtime.accounting import Costs, account_of
 from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.torch_distributed.live.addresses import SECRET_VARIABLE
 from pushreduce.engine import trainers
 from pushreduce.engine.collectives import nccl_handover, tensors
 from pushreduce.engine.collectives.coordinator import coordinator_of
@@ -55,7 +57,8 @@ def init(
     if _communicator is None:
         _communicator = connection.connect(_find_missing_ranks(), worker=worker, backend=backend)
         _worker = worker
-        if _communicator.size == 1:
+        # A script that has the secret of a job will probably join it.
+        if _communicator.size == 1 and SECRET_VARIABLE not in os.environ:
             shutdown.say(
                 "note: pushreduce has found no other ranks, so this process trains alone: for several ranks, use "
                 f"torchrun or mpirun, or {_KEEP_THE_CALL}"

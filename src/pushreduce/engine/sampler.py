@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sized
+from functools import lru_cache
 
 import numpy as np
 from torch.utils.data import Sampler
 
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.membership.algorithm import Data
+from pushreduce.engine.membership.host import LiveHost
 from pushreduce.engine.optimizer import DistributedOptimizer
 
 
@@ -40,6 +43,9 @@ class SharedBatchSampler(Sampler[list[int]]):
         shuffle: Whether each epoch has its own random order.
         seed: The seed of those orders.
         first_epoch: The number of epochs that a resumed run has completed.
+        epochs: The number of epochs of the whole run. It is needed if the optimizer has `join`, because the last epoch
+            then ends only when all hosts' batches have been used. A host that joins late gets no batches in the epochs
+            that are over.
 
     Raises:
         ValueError: On all ranks, if an argument is invalid or differs between ranks, or if the optimizer already has a
@@ -55,13 +61,14 @@ class SharedBatchSampler(Sampler[list[int]]):
         shuffle: bool = True,
         seed: int = 0,
         first_epoch: int = 0,
+        epochs: int | None = None,
     ) -> None:
         if not isinstance(optimizer, DistributedOptimizer):
             raise UsageError(
                 "SharedBatchSampler gets its batches from a DistributedOptimizer: wrap the optimizer first"
             )
         self._worker = optimizer.part_keeper.worker
-        own = len(dataset), batch_size, shuffle, seed, first_epoch
+        own = len(dataset), batch_size, shuffle, seed, first_epoch, epochs
         if any(each != own for each in self._worker.coordinator.meet("SharedBatchSampler()", own)):
             raise UsageError(
                 "SharedBatchSampler's arguments differ between ranks: give all ranks the whole data set and the same "
@@ -78,19 +85,44 @@ class SharedBatchSampler(Sampler[list[int]]):
                 "another kind of sampler for validation"
             )
         self._worker.has_sampler = True
-        self._num_samples, self._batch_size, self._shuffle, self._seed, self._first_epoch = own
+        self._num_samples, self._batch_size, self._shuffle, self._seed, self._epoch, self._epochs = own
         self.num_batches = math.ceil(len(dataset) / batch_size)
         """The number of batches in an epoch, for all ranks together."""
-        self._num_completed = 0
+        self._offset = first_epoch * self.num_batches
+        """The batches of the run that come before the queue's number 0."""
+        if (host := self._worker.live) is not None:
+            self._share_out(host)
+
+    def _share_out(self, host: LiveHost) -> None:
+        if self._epochs is None or self._epochs < 1:
+            raise UsageError("with join, SharedBatchSampler must know where the run ends: pass epochs=N")
+        if host.has_joined:
+            raise UsageError("with join, create the SharedBatchSampler before the first step or consensus()")
+        order = f"shuffled with seed {self._seed}" if self._shuffle else "in order"
+        description, first = (
+            f"{self._num_samples} samples in batches of {self._batch_size}, {order}",
+            self._offset,
+        )
+        host.share_out(Data(description, self._epochs * self.num_batches, lambda _: first), {})
+        self._offset = 0  # The hosts may have resumed from different epochs.
 
     def __iter__(self) -> Iterator[list[int]]:
-        epoch, order = self._num_completed, np.arange(self._num_samples)
+        epoch, queue, order_of = self._epoch, self._worker.batch_queue, lru_cache(2)(self._order_of)
+        if self._epochs is not None and epoch >= self._epochs:
+            raise UsageError(f"SharedBatchSampler has completed its {self._epochs} epochs: raise epochs")
+        while self._has_batch(before=(epoch + 1) * self.num_batches - self._offset):
+            queue.mark_used(number := queue.draw())
+            its_epoch, index = divmod(
+                self._offset + number, self.num_batches
+            )  # A lost host's batch may be older.
+            yield order_of(its_epoch)[index * self._batch_size :][: self._batch_size].tolist()
+        self._epoch = epoch + 1
+
+    def _order_of(self, epoch: int) -> np.ndarray:
+        order = np.arange(self._num_samples)
         if self._shuffle:
-            np.random.default_rng([self._seed, self._first_epoch + epoch]).shuffle(order)
-        while self._has_batch(before=(epoch + 1) * self.num_batches):
-            first = (self._worker.batch_queue.draw() - epoch * self.num_batches) * self._batch_size
-            yield order[first : first + self._batch_size].tolist()
-        self._num_completed = epoch + 1
+            np.random.default_rng([self._seed, epoch]).shuffle(order)
+        return order
 
     def _has_batch(self, before: int) -> bool:
         if self._worker.is_in_consensus:

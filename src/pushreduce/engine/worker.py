@@ -18,6 +18,7 @@ from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import NoLockedVectorsError
 from pushreduce.engine.host_worker import HostWorker
+from pushreduce.engine.membership.host import LiveHost
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -40,7 +41,7 @@ class Worker:
         self.is_closed = self._is_accumulating = False
         self._start(parameters)
         ranks = self.algorithm.communicator
-        self.batch_queue = BatchQueue(ranks.rank, ranks.size)
+        self.batch_queue = self.live.queue if self.live else BatchQueue(ranks.rank, ranks.size)
         """This rank's part of the batches, for a caller that shares out the data. See `await_batch`."""
         self.algorithm.deal_batches_to(self.batch_queue)
 
@@ -48,6 +49,11 @@ class Worker:
     def parameters(self) -> list[nn.Parameter]:
         """The parameters that the algorithm synchronises."""
         return self.algorithm.parameters.parameters
+
+    @property
+    def live(self) -> LiveHost | None:
+        """The algorithm, if the job's hosts come and go."""
+        return self.algorithm if isinstance(self.algorithm, LiveHost) else None
 
     @property
     def syncs_after_backward(self) -> bool:
@@ -72,7 +78,9 @@ class Worker:
         without a step. Otherwise the ranks take turns.
         """
         queue, ranks = self.batch_queue, self.algorithm.communicator
-        while not queue.numbers and queue.end < before:
+        while queue.awaits_deal(before):
+            if self.live and self.live.progress.stop_requested and before < math.inf:
+                break  # The other hosts may never come.
             if self.algorithm.has_own_pace:
                 # The caller may be accumulating them.
                 with without_gradients([*self.parameters, *parameters_of(self.algorithm.optimizer)]):
@@ -81,9 +89,10 @@ class Worker:
                 queue.receive(
                     range(queue.end, queue.end + ranks.size)[ranks.rank :: ranks.size], queue.end + ranks.size
                 )
-        if queue.next_number >= before:
+        has_batch = bool(queue.numbers) and queue.next_number < before
+        if not has_batch:
             queue.pass_over(before)
-        return queue.next_number < before
+        return has_batch
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -168,6 +177,7 @@ def build_algorithm(
     worker: str = "process",
     seed: int = 0,
     drop_in: bool = False,
+    join: str | None = None,
     **shared: Unpack[Shared],
 ) -> Algorithm:
     """Creates the named algorithm. It is collective.
@@ -177,11 +187,14 @@ def build_algorithm(
         worker: "process" makes each rank a worker, and "host" makes all ranks of a host one worker.
         seed: the seed of the algorithm's random choices. It must be the same on all ranks.
         drop_in: whether to use the implementation for existing training loops, if the algorithm has a separate one.
+        join: the list of hosts of a job whose hosts come and go. The ranks then are those of one host.
         shared: see `Algorithm`.
 
     Raises:
         ValueError: if no such algorithm is registered. See also `Algorithm` and `HostWorker`.
     """
+    if join is not None:
+        return LiveHost(model, optimizer, communicator, settings, join, **shared)
     implementation = load((drop_in and spec(name).drop_in) or spec(name).implementation)
 
     def build_among(workers: Communicator) -> Algorithm:

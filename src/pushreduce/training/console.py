@@ -113,7 +113,12 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         run.samples_per_step,
         workload.sample_noun,
     )
-    if run.communicator.size == 1:
+    if settings.join is not None:
+        logger.info(
+            "this host joins %s. The other hosts' work is in the sample counts, but not in the times",
+            settings.join,
+        )
+    elif run.communicator.size == 1:
         logger.info("this rank trains alone")
     payload, memory = model_sizes(settings, run.algorithm)
     if run.algorithm.progress.size > 1:

@@ -24,9 +24,11 @@ from torch import nn
 
 from pushreduce.algorithms.base.progress import phase
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import JoinError
 from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.compute.step_times import Times, step_times_of
 from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
+from pushreduce.training.joining import LiveHosts
 from pushreduce.training.reporting.host_shares import HostShares
 from pushreduce.training.reporting.metrics import MetricsRecord
 from pushreduce.training.reporting.pending_losses import PendingLosses, StepFacts
@@ -88,6 +90,8 @@ class TrainingLoop(Run):
         self._update_size = UpdateSize(self.algorithm)
         self._stragglers = StragglerDetector(communicator)
         self._host_shares = HostShares(communicator, self.algorithm.stats)
+        self._live_hosts = LiveHosts(live, self._must_stop) if (live := self._worker.live) else None
+        self._steps_at_milestone = self.num_steps
         self.speed_up = SpeedUp(communicator)
         self._own: torch.Tensor | None = None
         """This worker's parameters from before a drain, until the evaluation that compares them with the consensus."""
@@ -125,6 +129,8 @@ class TrainingLoop(Run):
         except FloatingPointError as error:
             # A loss, or weights that the algorithm holds, received or was about to send, are not finite.
             self._abort(f"{error}: lower --base-lr, or add --warmup-epochs or --max-grad-norm")
+        except JoinError as error:
+            self.communicator.abort(f"error: {error}", exit_code=2)
         except OSError as error:  # Only this rank has met the full disk or the unreadable file.
             self._abort(
                 f"{error.filename or self.run_directory.path}: {error.strerror or error}; fix the problem, then "
@@ -247,6 +253,8 @@ class TrainingLoop(Run):
         record = self.record.step(loss, facts)
         if self.view:
             self.view.step(record)
+            if self._live_hosts is not None:
+                self._live_hosts.show(self.view, record["samples"], self.clock.now())
 
     def _forward_backward(self) -> tuple[torch.Tensor, int]:
         """Runs the forward and backward passes of one step.
@@ -322,6 +330,10 @@ class TrainingLoop(Run):
     # Milestones
 
     def _act_on_milestone(self, *, is_timed: bool) -> None:
+        if self._has_missed_milestone():
+            self._own = None
+            self.milestones.pass_next()
+            return
         due = self.milestones.next_actions
         warning = "" if self.algorithm.has_own_pace else self._stragglers.look()
         if warning and self.communicator.rank == 0:
@@ -339,6 +351,13 @@ class TrainingLoop(Run):
         self.milestones.pass_next()
         if "checkpoint" in due or is_timed:
             self._pause_for_checkpoint(self.record)
+
+    def _has_missed_milestone(self) -> bool:
+        """Returns whether the other hosts passed the milestone, and the one before, without this one."""
+        if self._live_hosts is None or self.milestones.is_last:
+            return False
+        before, self._steps_at_milestone = self._steps_at_milestone, self.num_steps
+        return all(self.communicator.allgather(self.num_steps == before))
 
     def _evaluate(self, own: torch.Tensor) -> None:
         update_norm = self._update_size.mean_norm()
@@ -361,7 +380,8 @@ class TrainingLoop(Run):
             consensus_distance=result.consensus_distance,
             update_norm=update_norm,
             shown=self.algorithm.stats.shown(self.run_metadata.shows),
-            hosts=self._host_shares.gather(),
+            hosts=(self._live_hosts or self._host_shares).gather(),
         )
         if self.view:
+            self.view.host_labels = self._live_hosts.labels() if self._live_hosts else []
             self.view.evaluation(record, result.samples)

@@ -35,6 +35,11 @@ class Milestones:
         return self._last_passed >= self._end
 
     @property
+    def is_last(self) -> bool:
+        """Whether the next milestone is the end."""
+        return self.next == self._end
+
+    @property
     def next(self) -> int:
         """The global sample count of the next milestone."""
         return min(map(self._next_of, self._intervals))

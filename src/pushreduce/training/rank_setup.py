@@ -17,6 +17,7 @@ import torch
 from torch import nn
 
 from pushreduce import algorithms, workloads
+from pushreduce.algorithms.auto.candidates import whitening_helps
 from pushreduce.algorithms.auto.choice import Choice
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
@@ -25,6 +26,7 @@ from pushreduce.communication.runtime.environment import describe_environment
 from pushreduce.communication.runtime.health import shutdown, stop_signals
 from pushreduce.communication.runtime.launch import is_torchrun
 from pushreduce.engine.automatic_choice import choose_by_trial
+from pushreduce.engine.membership.host import automatic_candidate
 from pushreduce.training import console
 from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.compute.device_batches import DeviceBatches
@@ -122,7 +124,12 @@ def run_rank(
     batch_size = workload.batch_size_per_rank
     settings = replace(settings, data=replace(settings.data, batch_size_per_rank=batch_size))
     choice = None
-    if settings.algorithm == algorithms.AUTO:
+    if settings.algorithm == algorithms.AUTO and settings.join is not None:
+        # The rate of one rank decides, because the hosts may have different numbers of them.
+        rate = settings.optimizer.base_lr * batch_size / settings.optimizer.reference_batch_size
+        whitens = whitening_helps(settings.optimizer.optimizer in ("adam", "adamw"), rate)
+        settings = with_algorithm(settings, automatic_candidate(whitens=whitens).options)
+    elif settings.algorithm == algorithms.AUTO:
         with account_of(communicator).during("measurement"):
             choice = choose_algorithm(settings, communicator, workload, model)
         settings = with_algorithm(settings, choice.candidate.options)

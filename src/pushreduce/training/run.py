@@ -27,6 +27,7 @@ from pushreduce.engine.worker import Worker, build_algorithm
 from pushreduce.settings.atomic_file import atomic_directory, atomic_file
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import option
+from pushreduce.training import joining
 from pushreduce.training.checkpointing.checkpoint import Checkpoints, LoadedCheckpoint, fingerprint
 from pushreduce.training.checkpointing.draft import CheckpointError
 from pushreduce.training.checkpointing.stop_limit import StopLimit
@@ -120,6 +121,7 @@ class Run:
             max_grad_norm=settings.optimizer.max_grad_norm,
             scaler=self.scaler,
             recorder=self.trace.record if self.trace else None,
+            join=settings.join,
         )
         self._worker = Worker(list(model.parameters()), lambda _: build())
         self.moving_average: MovingAverage | None = None
@@ -132,12 +134,18 @@ class Run:
         if settings.training.compile:
             compile_model(model)
         torch.manual_seed(settings.seed * 100_003 + communicator.rank + 1)  # Dropout differs by rank.
+        if settings.join is not None:
+            torch.seed()  # Every host has a rank 0.
         channels_last = settings.training.channels_last
         self.shared_order: SharedOrder | None = None
         """It is None if each rank trains on its own shard."""
         if self.algorithm.has_own_pace and settings.may_share_data and (whole := workload.whole_stream()):
             self.shared_order = SharedOrder(whole, self._worker, workload.batch_size_per_rank)
             batches = whole.batches.in_order(self.shared_order)
+            if self._worker.live is not None:
+                joining.share_out(self._worker.live, settings, workload, self.shared_order)
+        elif settings.join is not None:
+            raise ValueError(f"each rank of {workload.name} can read only its own shard: remove --join")
         else:
             workload.keep_only_shard()
             batches = workload.train_batches()
@@ -281,6 +289,7 @@ class Run:
         with self._worker.consensus():
             consensus = _weights(self.model) if self.checkpoints.writes_consensus else None
         algorithm_state, position = self.algorithm.state_dict(), self.batches.state_dict()
+        order = None if self._worker.live else self.shared_order  # With --join, the algorithm has the place.
         steps, positions = zip(
             *self.communicator.allgather((self.num_steps, _as_json(position))), strict=True
         )
@@ -302,7 +311,7 @@ class Run:
                 **_fixed_settings(self.settings),
                 "steps_by_rank": list(steps),
                 "batches_by_rank": list(positions),  # They outlive the disk of a rank's state.
-                **({"shared_batches": self.shared_order.gather_state()} if self.shared_order else {}),
+                **({"shared_batches": order.gather_state()} if order else {}),
                 "wall_seconds": self.wall_seconds,
                 "milestones": self.milestones.state_dict(),
                 "data": self.data_description,
@@ -411,6 +420,8 @@ class Run:
         """Returns to the saved place in the data."""
         facts, rank, state = loaded.facts, self.communicator.rank, loaded.own_state or loaded.surviving_state
         had_shared = "shared_batches" in facts
+        if self._worker.live is not None:
+            return
         if self.shared_order is not None:
             num_repeated = self.shared_order.restore(facts.get("shared_batches"), facts["samples"])
             if num_repeated and rank == 0:
@@ -419,7 +430,7 @@ class Run:
                     num_repeated,
                     self.workload.sample_noun,
                 )
-        elif state is not None and not had_shared:
+        elif state is not None and not had_shared and state["batches"]:  # It is empty after --join.
             is_lost = loaded.own_state is None and rank in loaded.lost_ranks
             position = (
                 dict(enumerate(facts.get("batches_by_rank", ()))).get(rank) if is_lost else state["batches"]

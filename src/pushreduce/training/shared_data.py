@@ -48,25 +48,24 @@ class SharedOrder:
 
     def count_used(self) -> None:
         """Records that the model has been trained on the next batch."""
-        self._drawn.popleft()
+        self._worker.batch_queue.mark_used(self._drawn.popleft())
         self._num_used += 1
 
     def has_batch_before(self, samples: int) -> bool:
         """Returns whether this rank has a batch left that begins before that many samples of the stream."""
-        end = self._number_at(samples)
-        return self._drawn[0] < end if self._drawn else self._worker.await_batch(before=end)
+        end = self.number_at(samples)
+        return min(self._drawn, default=end) < end or self._worker.await_batch(before=end)
 
     def may_get_batch_before(self, samples: int) -> bool:
         """Does the same without waiting for a deal, and returns True if that deal could bring such a batch."""
-        return (self._drawn[0] if self._drawn else self._worker.batch_queue.next_number) < self._number_at(
-            samples
-        )
+        end, queue = self.number_at(samples), self._worker.batch_queue
+        return min([*self._drawn, queue.next_number]) < end or queue.awaits_deal(end)
 
     def _place_of(self, number: int) -> int:
         beyond = number - len(self._places_left)
         return self._places_left[number] if beyond < 0 else self._next_place + beyond
 
-    def _number_at(self, samples: int) -> int:
+    def number_at(self, samples: int) -> int:
         """Returns the first number whose batch begins at or after `samples`."""
         place = -int((self._samples_at_origin - samples + 0.5) // self._samples_per_batch)
         return bisect_left(self._places_left, place) + max(place - self._next_place, 0)

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from pushreduce.algorithms.auto.candidates import is_lean
+from pushreduce.algorithms.auto.choice import whitens_at
 from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
 from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.communication.interface.communicator import Communicator
@@ -28,7 +29,7 @@ def init_chooser(
 
 
 def suits_rate(self: Any, learning_rate: float) -> bool:
-    return bool(self._whitens_at(learning_rate) == self._whitens_at(self.learning_rate))
+    return whitens_at(self._optimizer, learning_rate) == whitens_at(self._optimizer, self.learning_rate)
 
 
 def fits(self: Any, candidate: Any, parameters: Sequence[torch.nn.Parameter]) -> bool:

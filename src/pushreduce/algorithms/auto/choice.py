@@ -198,7 +198,7 @@ class Chooser:
             self._obstacle = "a GPU has no room for the sum of its host's gradients"
         hosts = None if self._obstacle else self._split
         offloads = spare_copies < _MAX_EXTRA_COPIES + (hosts is not None)
-        whitens = any(communicator.allgather(self._whitens_at(self.learning_rate)))
+        whitens = any(communicator.allgather(whitens_at(self._optimizer, self.learning_rate)))
         if self._link is not None and (hosts, offloads, whitens) == (
             self._hosts,
             self._offloads,
@@ -217,12 +217,6 @@ class Chooser:
         self._seconds_per_element = measure_arithmetic(
             communicator, num_elements, candidates[0], device, place
         )
-
-    def _whitens_at(self, learning_rate: float) -> bool:
-        is_adam = all(
-            any("Adam" in base.__name__ for base in type(each).__mro__) for each in parts_of(self._optimizer)
-        )
-        return whitening_helps(is_adam, learning_rate)
 
     def placed(self, settings: dict[str, Any]) -> dict[str, Any]:
         """Returns the settings of an earlier choice, adapted to the memory that the last measurement has found."""
@@ -346,6 +340,12 @@ class Chooser:
         if self._obstacle:
             text += f". Every rank sends its own messages instead of one per host, because {self._obstacle}"
         return text
+
+
+def whitens_at(optimizer: torch.optim.Optimizer, learning_rate: float) -> bool:
+    """Returns whether the outer step should whiten for an optimizer with this peak rate."""
+    is_adam = all(any("Adam" in base.__name__ for base in type(each).__mro__) for each in parts_of(optimizer))
+    return whitening_helps(is_adam, learning_rate)
 
 
 def peak_rate(optimizer: torch.optim.Optimizer, earlier: float = 0.0) -> float:

@@ -47,10 +47,17 @@ class BatchQueue:
         """The number that `draw` will return, or a lower bound for it if the queue is empty."""
         return self.numbers[0] if self.numbers else self.end
 
+    def awaits_deal(self, before: float) -> bool:
+        """Returns whether this rank has no number below `before`, but may still be dealt one."""
+        return not self.numbers and self.end < before
+
     def draw(self) -> int:
         self._num_drawn += 1
         self._lowest = self.numbers[0] + 1
         return self.numbers.popleft()
+
+    def mark_used(self, number: int) -> None:
+        """Records that the current step trains on a batch. Only a job whose hosts may be lost needs to know."""
 
     def pass_over(self, end: float) -> None:
         """Records that this rank has no further batch below `end`, and that its caller has acted on that."""

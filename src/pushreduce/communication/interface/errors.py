@@ -19,6 +19,10 @@ class NoLockedVectorsError(UsageError):
     """An algorithm needs to lock other ranks' memory, which the job's backend cannot do."""
 
 
+class JoinError(UsageError):
+    """A host cannot take part in a job whose hosts come and go. It is raised on the host's first rank only."""
+
+
 class RankEndedError(RuntimeError):
     """This rank is waiting for a rank that has already exited."""
 

@@ -81,6 +81,8 @@ class Account:
         self._num_copied = 0
         self.bytes_copied: Callable[[], int] = lambda: 0
         """Returns the bytes of the files that a background thread has sent. They count as those of checkpoints."""
+        self.bytes_by_process: Callable[[], int] | None = None
+        """Returns the bytes that a child process has sent to the other hosts. They replace those of the sockets."""
 
     def begin(self, phase: Phase) -> None:
         """Sets the phase that applies outside `during`."""
@@ -105,7 +107,9 @@ class Account:
 
     def _book(self) -> None:
         before = sum(self._bytes_by_socket.values())
-        if self._is_real:
+        if self.bytes_by_process is not None:
+            self._bytes_by_socket["process"] = self.bytes_by_process()
+        elif self._is_real:
             self._bytes_by_socket |= bytes_delivered(to_other_hosts=self._has_other_hosts)
         num_bytes, phase = sum(self._bytes_by_socket.values()) - before, self._phases[-1]
         num_copied = min(self.bytes_copied() - self._num_copied, num_bytes)

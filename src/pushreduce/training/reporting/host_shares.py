@@ -5,13 +5,16 @@ from __future__ import annotations
 import socket
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import TypedDict
+
+from typing_extensions import NotRequired, TypedDict
 
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.reporting.pending_losses import StepFacts
 
 _MAX_LISTED = 8
+STATES = ("lost", "joining", "paused", "training")
+"""TensorBoard shows a state by its index."""
 
 
 class HostShare(TypedDict):
@@ -22,6 +25,8 @@ class HostShare(TypedDict):
     share_of_samples: float
     blocked_share: float
     """The share of its busiest rank's time that was spent waiting for other ranks."""
+    state: NotRequired[str]
+    """One of `STATES`, if the hosts come and go."""
 
 
 class HostShares:
@@ -65,13 +70,17 @@ class HostShares:
         ]
 
 
-def describe_hosts(hosts: Sequence[HostShare], sample_noun: str) -> list[str]:
+def describe_hosts(hosts: Sequence[HostShare], sample_noun: str, labels: Sequence[str] = ()) -> list[str]:
     """Returns a line for each host. Of many hosts, it lists the slowest and the fastest."""
     if len(hosts) > _MAX_LISTED:
         hosts = [extreme(hosts, key=lambda each: each["samples_per_second"]) for extreme in (min, max)]
-    return [
-        f"  host {each['host']}: {each['samples_per_second']:,.{2 * (each['samples_per_second'] < 100)}f} "
-        f"{sample_noun}/s, {100 * each['share_of_samples']:.0f} % of the work, "
-        f"blocked {100 * each['blocked_share']:.0f} %"
-        for each in hosts
-    ]
+    lines = []
+    for each in hosts:
+        speed, parts = each["samples_per_second"], [each["state"]] if "state" in each else []
+        is_training = parts in ([], ["training"])
+        parts += [f"{speed:,.{2 * (speed < 100)}f} {sample_noun}/s"] * is_training
+        parts += [f"{100 * each['share_of_samples']:.0f} % of the work"]
+        parts += [f"blocked {100 * each['blocked_share']:.0f} %"] * is_training
+        label = f" ({labels[each['host']]})" if each["host"] < len(labels) else ""
+        lines.append(f"  host {each['host']}{label}: {', '.join(parts)}")
+    return lines

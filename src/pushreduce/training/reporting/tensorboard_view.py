@@ -22,6 +22,7 @@ import numpy as np
 from pushreduce.algorithms.base.spec import Quantity
 from pushreduce.settings.atomic_file import atomic_file
 from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
+from pushreduce.training.reporting.host_shares import STATES, HostShare
 from pushreduce.training.reporting.metrics import Record, RunMetadata
 from pushreduce.training.reporting.migrations import hyperparameters_with_old_keys, tensorboard_tags
 from pushreduce.training.reporting.summary import PHASES
@@ -167,19 +168,24 @@ class TensorBoardView:
             },
             samples,
         )
-        for host in record.get("hosts", ()):
-            values = {
-                f"{self._run_metadata.sample_noun} per second": host["samples_per_second"],
-                "percent of the work": 100 * host["share_of_samples"],
-                "percent of the time blocked": 100 * host["blocked_share"],
-            }
-            self._add(
-                {f"hosts/{title}, host {host['host']}": value for title, value in values.items()}, samples
-            )
+        self.hosts(record.get("hosts", ()), samples)
         headline = record[self._run_metadata.headline.name]
         self._add({tags.headline_by_time: headline}, _milliseconds(record))
         for quantity in self._run_metadata.shows:
             self._show_quantity(quantity, record["shown"][quantity.name], samples)
+
+    def hosts(self, hosts: Sequence[HostShare], samples: int) -> None:
+        """Writes each host's speed, share of the work, waiting and state."""
+        for host in hosts:
+            values = {
+                f"{self._run_metadata.sample_noun} per second": host["samples_per_second"],
+                "percent of the work": 100 * host["share_of_samples"],
+                "percent of the time blocked": 100 * host["blocked_share"],
+                "state, 0 lost to 3 training": STATES.index(host["state"]) if "state" in host else None,
+            }
+            self._add(
+                {f"hosts/{title}, host {host['host']}": value for title, value in values.items()}, samples
+            )
 
     def checkpoint(self, record: Record) -> None:
         """Writes how long training paused for a checkpoint."""

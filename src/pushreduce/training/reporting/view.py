@@ -10,7 +10,7 @@ import math
 import sys
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import Any, TextIO
 
@@ -19,7 +19,7 @@ from tqdm import tqdm
 from pushreduce import algorithms
 from pushreduce.settings.format_version import FORMAT_KEY
 from pushreduce.training.reporting.append_only_file import OnFailure
-from pushreduce.training.reporting.host_shares import describe_hosts
+from pushreduce.training.reporting.host_shares import HostShare, describe_hosts
 from pushreduce.training.reporting.metrics import Record, RunMetadata
 from pushreduce.training.reporting.summary import PHASES
 from pushreduce.training.reporting.tensorboard_view import TensorBoardView
@@ -54,6 +54,8 @@ class RunView:
         on_failure: OnFailure | None = None,
     ) -> None:
         self._settings, self._run_metadata = settings, run_metadata
+        self.host_labels: Sequence[str] = ()
+        """The hosts' names, if they come and go. The records have only their numbers."""
         self._recent_rates: deque[float] = deque(maxlen=_NUM_RECENT_STEPS)
         self._has_outer_step = algorithms.spec(settings.algorithm).has_outer_step(settings.of_algorithm)
         self._may_warn = not self._has_outer_step
@@ -88,8 +90,7 @@ class RunView:
             math.nan if loss is None else loss,
             f", consensus distance {distance:.3g} updates" if is_telling else "",
         )
-        for line in describe_hosts(record.get("hosts", ()), self._run_metadata.sample_noun):
-            logger.info("%s", line)
+        self._list_hosts(record.get("hosts", ()))
         if decay * distance > CONSENSUS_DISTANCE_LIMIT and self._may_warn:
             self._may_warn = False
             logger.warning(
@@ -101,6 +102,16 @@ class RunView:
         self._tensorboard.evaluation(record)
         if samples is not None:
             self._tensorboard.samples(samples, record["samples"])
+
+    def hosts(self, hosts: Sequence[HostShare], samples: int, *, on_terminal: bool) -> None:
+        """Displays the hosts between two evaluations."""
+        self._tensorboard.hosts(hosts, samples)
+        if on_terminal:
+            self._list_hosts(hosts)
+
+    def _list_hosts(self, hosts: Sequence[HostShare]) -> None:
+        for line in describe_hosts(hosts, self._run_metadata.sample_noun, self.host_labels):
+            logger.info("%s", line)
 
     def checkpoint(self, record: dict[str, Any]) -> None:
         """Displays how long training paused for a checkpoint."""

@@ -131,6 +131,7 @@ class Request:
         self.run_dir = self.unresumed.run_dir
         if given["auto_resume"] and self.run_dir is None:
             raise SettingsError("--auto-resume needs the directory of the run: add --run-dir")
+        self.may_resume |= self.unresumed.join is not None and self.run_dir is not None
         if file is not None:
             # None stands for a default that the run has chosen and saved at its first start.
             self._from_file = {name: value for name, value in leaves(base) if value is not None}

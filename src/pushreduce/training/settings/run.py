@@ -41,6 +41,10 @@ class Settings(Section):
     """Record every event of the algorithm, for `pushreduce replay`."""
     evaluate: str | None = None
     """Evaluate this model file and exit. Give the model.pt of a run, whose settings are saved next to it."""
+    join: str | None = field(default=None, kw_only=True)
+    """Train with hosts that come and go, of which this lists a few, as in node0,node1,node2. Start the same command on
+    each host by itself, at any time, with the job's secret in PUSHREDUCE_SECRET. It needs --algorithm auto.
+    """
     data: DataSettings = field(default_factory=DataSettings)
     optimizer: OptimizerSettings = field(default_factory=OptimizerSettings)
     training: TrainingSettings = field(default_factory=TrainingSettings)
@@ -79,6 +83,8 @@ class Settings(Section):
     def check(self) -> None:
         if (own := self.of_algorithm) is not None:
             own.check()  # Only this object has both the algorithm's own settings and the shared ones.
+        if self.join is not None:
+            self._check_join()
         if self.resume and self.run_dir is None:
             raise SettingsError("--resume needs the directory of the run: add --run-dir")
         if self.resume and self.trace:
@@ -101,6 +107,18 @@ class Settings(Section):
             raise SettingsError(
                 f"--warmup-epochs {self.optimizer.warmup_epochs} is longer than the run of {self.training.epochs} "
                 "epochs: shorten it or raise --epochs"
+            )
+
+    def _check_join(self) -> None:
+        if self.algorithm != algorithms.AUTO and getattr(self.of_algorithm, "pace", None) != "own":
+            raise SettingsError("hosts can --join only Local SGD at their own pace: add --algorithm auto")
+        if not self.may_share_data:
+            raise SettingsError(
+                "with --join, any host may get any batch: remove --shards, --shard-proportions and --trace"
+            )
+        if self.optimizer.ema_decay is not None:
+            raise SettingsError(
+                "a host that joins late would lack the moving average: remove --ema-decay or --join"
             )
 
 

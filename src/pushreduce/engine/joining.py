@@ -1,0 +1,57 @@
+"""Checks and completes the arguments of a `DistributedOptimizer` that joins a job whose hosts come and go."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+import torch
+
+from pushreduce import algorithms
+from pushreduce.algorithms.auto.choice import peak_rate, whitens_at
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.collectives.coordinator import Coordinator
+from pushreduce.engine.guards.worker import GuardedWorker, workers_of
+from pushreduce.engine.keywords import check_automatic
+from pushreduce.engine.membership.host import automatic_candidate
+
+
+def settings_for(
+    algorithm: str, given: dict[str, Any], optimizer: torch.optim.Optimizer
+) -> tuple[str, dict[str, Any]]:
+    """Returns the name and the keywords of the algorithm."""
+    if algorithm not in (algorithms.AUTO, "localsgd") or given.get("pace", "own") != "own":
+        raise UsageError(
+            'hosts can join only Local SGD at their own pace: pass algorithm="auto", and no pace'
+        )
+    if algorithm != algorithms.AUTO:
+        return algorithm, given | {"pace": "own"}
+    check_automatic(given, "host")
+    # A host that has loaded a late checkpoint must make the same choice as a new one.
+    rate = peak_rate(optimizer, float(optimizer.defaults.get("lr") or 0.0))
+    candidate = automatic_candidate(whitens=whitens_at(optimizer, rate))
+    return candidate.algorithm, dict(candidate.settings)
+
+
+def refuse_second(coordinator: Coordinator, *, is_rebuilt: bool) -> None:
+    """Raises UsageError unless this is the only algorithm of the process that joins."""
+    if is_rebuilt:
+        raise UsageError(
+            "with join, the trainable parameters cannot change, because the other hosts would not follow: make all of "
+            "them trainable at the start, and hold some still with a learning rate of 0"
+        )
+    if any(each.live for each in workers_of(coordinator)):
+        raise UsageError(
+            "only one DistributedOptimizer of a process can join: pass it a list of all optimizers"
+        )
+
+
+def warn_of_same_data(worker: GuardedWorker) -> None:
+    """Call it after a step. A sampler that goes by the rank gives every host the same batches."""
+    leader = worker.live.leader if worker.live else None
+    if leader is not None and not worker.has_sampler and leader.stats.messages == 0:
+        warnings.warn(
+            "every host has a rank 0, so all may train on the same batches: draw them from a SharedBatchSampler, or "
+            "give each host its own data",
+            stacklevel=1,
+        )

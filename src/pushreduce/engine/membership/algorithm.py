@@ -1,0 +1,466 @@
+"""Local SGD among hosts that come and go, as the first rank of a host sees it.
+
+The rank keeps a copy b of the part of its weights x that the shared weights y account for. After a step, it does this:
+
+    x <- x + y - b,  b <- y        on the fragments that a round has changed
+    offer x - b,     b <- x        on the next fragment, if the last offer has been accepted
+
+Neither waits for another host. The rank waits only after `max_staleness` steps without an accepted offer.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict
+from statistics import fmean, median_low
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from typing_extensions import Unpack
+
+from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+from pushreduce.algorithms.base.differing import checksums_of, is_plain
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
+from pushreduce.algorithms.base.waiting import Waits
+from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.communication.interface.broadcast import digest_of
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import JoinError
+from pushreduce.communication.interface.host_network import HostNetwork
+from pushreduce.communication.runtime.health import outage, shutdown
+from pushreduce.engine.membership.ledger import Ledger, Row, Version
+from pushreduce.engine.membership.members import bytes_of, fill
+from pushreduce.engine.membership.rounds import Handover, Offer, Rounds
+from pushreduce.engine.membership.shared_model import SharedModel, parts_of
+
+_POLL_SECONDS, _SECONDS_BEFORE_NOTICE = 0.1, 15.0
+_NUM_TIMED_STEPS, _NUM_STEPS_OF_SHARE = 5, 50
+
+
+class Data(NamedTuple):
+    """The batches that the hosts share out. They are numbered from 0 through all epochs."""
+
+    description: str
+    """It says what a number stands for, and must be the same on all hosts."""
+    end: int
+    """The number of batches in the whole run."""
+    first_after: Callable[[int], int]
+    """Takes the samples of a state that has no ledger, and returns the number of the next batch."""
+
+
+class _Step(NamedTuple):
+    number: int
+    num_samples: int
+    batches: Sequence[int]
+
+
+class LiveLocalSGD(Algorithm):
+    """The worker of one host. It joins the others at its first step or `finish()`, so that a state can be loaded first.
+
+    Args:
+        communicator: it has only this rank.
+        time_limit_seconds: how long the host waits while it is in no membership, or 0 for no limit.
+    """
+
+    has_own_pace = True
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        communicator: Communicator,
+        settings: LocalSGDSettings,
+        network: HostNetwork,
+        *,
+        time_limit_seconds: float = 0,
+        **shared: Unpack[Shared],
+    ) -> None:
+        super().__init__(model, optimizer, communicator, **shared)
+        self.settings, self._network, self._clock = settings, network, network.clock
+        self._time_limit_seconds = time_limit_seconds
+        self.job: dict[str, str] = {}
+        """Further values that all hosts must have in common. Set it and `data` before the host joins."""
+        self.data: Data | None = None
+        self.announce: Callable[[str], object] = lambda line: shutdown.say(f"pushreduce: {line}")
+        self.must_stop: Callable[[], bool] = lambda: False
+        """Ends any wait for the other hosts."""
+        self.has_joined = self.has_all_batches = False
+        """The second says that the host has trained on its last batch of the run."""
+        flat, self._parts = self.parameters, parts_of(self, settings)
+        self._base = torch.empty(flat.num_elements, dtype=flat.payload_dtype, device="cpu")  # b
+        self._change = self._base.new_empty(max(each.num_elements for each in self._parts))
+        narrow = torch.bfloat16 if flat.payload_dtype == torch.float32 else flat.payload_dtype
+        first = SharedModel(
+            torch.empty_like(self._base), torch.zeros_like(self._base, dtype=narrow), Ledger(Version(""))
+        )
+        self._handover = Handover(first, Row(network.label))
+        self._saved_data: str | None = None
+        self.rounds = Rounds(
+            network,
+            self._handover,
+            self._parts,
+            settings,
+            outage_seconds=outage.given_seconds() or outage.DEFAULT_SECONDS,
+            record=self._record,
+        )
+        self.generation = 0
+        self.batches: frozenset[int] = frozenset()
+        """The batches that this host holds, including those whose steps are still being sent."""
+        self.end_of_deals, self.has_last_deal = 0, False
+        """The first batch that no host has been dealt, and whether no other host has a batch of the run left."""
+        self.used_batches: list[int] = []
+        """The caller adds those of the coming step."""
+        self.num_batches_wanted = 0
+        """The caller sets how many the host wants beyond `batches`."""
+        self._unsettled: deque[_Step] = deque()
+        self._sent_at_step, self._next_part, self._num_offered = [0] * len(self._parts), 0, 0
+        self._recent: deque[tuple[float, float, int]] = deque(maxlen=_NUM_STEPS_OF_SHARE)
+        """The seconds of work, the seconds of waiting and the samples of the last steps."""
+        self._step_began_at, self._waited_seconds, self._seconds_alone = self._clock.now(), 0.0, 0.0
+
+    @property
+    def ledger(self) -> Ledger:
+        return self._handover.model.ledger
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the parameters are those of the job."""
+        return self._handover.is_ready and self.generation == self._handover.generation
+
+    @property
+    def reserve_steps(self) -> float:
+        """The number of steps for which this host should have batches."""
+        seconds = self._handover.own.step_seconds
+        return 2 + min(
+            self._handover.reserve_seconds / seconds if seconds else 0, 4 * self.settings.max_staleness
+        )
+
+    # -- joining ---------------------------------------------------------------------------------------------------
+
+    def _join(self) -> None:
+        if self.has_joined:
+            return
+        self.has_joined, handover, data = True, self._handover, self.data
+        model, samples = handover.model, self.progress.agreed_samples
+        if not model.ledger.version.tag:
+            self.parameters.copy_to(model.weights)
+        if not model.ledger.version.tag or self._saved_data != (data and data.description):
+            if model.ledger.version.tag:
+                self.announce(
+                    "the batches differ from those of the saved run, so some samples of this epoch may repeat"
+                )
+            first = data.first_after(samples) if data else 0
+            tag = f"{digest_of(model.weights).hex()} {digest_of(model.momentum).hex()} {samples} {first}"
+            model.ledger = Ledger(Version(tag, samples), next_batch=first)
+        handover.buffers, handover.visited_at = self._read_buffers(), self._clock.now()
+        self._network.start({**self.job, **self._describe()}, self.rounds.run)
+
+    def _describe(self) -> dict[str, str]:
+        trained, local = self.parameters.parameters, rank_local_tensors(self.model)
+        layout = [(*each.shape, *each.stride(), str(each.dtype)) for each in (*trained, *self._buffers())]
+        frozen = set(self.model.parameters()) - {*trained, *local}
+        checksums = checksums_of(
+            each for each in self.model.parameters() if each in frozen and is_plain(each)
+        )
+        decaying = [[index, *each.decaying] for index, each in enumerate(self._parts)]
+        chosen = {name: str(each) for name, each in asdict(self.settings).items() if name != "offload"}
+        return {
+            "the number of trainable weights": str(self.parameters.num_elements),
+            "the checksum of the model's shapes and types": _short_hash(layout),
+            "the checksum of the frozen weights": _short_hash(checksums),
+            "the checksum of the list of matrices with weight decay": _short_hash(decaying),
+            **{f"the algorithm's {name}": each for name, each in chosen.items()},
+            "the data": self.data.description if self.data else "not shared out",
+            "the number of batches": str(self.data and self.data.end),
+        }
+
+    def _buffers(self) -> list[torch.Tensor]:
+        saved, local = self.model.state_dict().keys(), rank_local_tensors(self.model)
+        return [
+            each
+            for name, each in self.model.named_buffers()
+            if name in saved and each not in local and is_plain(each)
+        ]
+
+    def _read_buffers(self) -> bytes:
+        return b"".join(
+            bytes_of(each.detach().to("cpu", copy=True).contiguous().view(-1)) for each in self._buffers()
+        )
+
+    def _write_buffers(self, data: bytes) -> None:
+        first = 0
+        for each in self._buffers():
+            values = torch.empty(each.numel(), dtype=each.dtype, device="cpu")
+            fill(values, data[first : first + values.nbytes])
+            each.data.copy_(values.view(each.shape))
+            first += values.nbytes
+
+    # -- steps -----------------------------------------------------------------------------------------------------
+
+    def _step(self, num_samples: int) -> None:
+        if not self.is_ready:  # The gradient is that of other weights.
+            self._wait_until(lambda: self.is_ready)
+            return
+        self._local_update()
+        self._record("step", step=self._num_steps, num_samples=num_samples, learning_rate=self._learning_rate)
+        self._num_steps += 1
+        self._keep(num_samples)
+        self._time_step(num_samples)
+        self._visit(is_stepping=True)
+        limit = self.settings.max_staleness
+        if self._num_steps - self._num_offered >= limit:
+            self._wait_until(lambda: self._num_steps - self._num_offered < limit)
+
+    def _skip_step(self) -> None:
+        """Waits for a moment, because the caller has run out of batches and would otherwise spin."""
+        self._keep(0)
+        before, polls = self.batches, iter([False])
+        self._wait_until(lambda: self.batches != before or next(polls, True))
+
+    def _keep(self, num_samples: int) -> None:
+        if num_samples or self.used_batches:
+            self._unsettled.append(_Step(self._num_steps, num_samples, self.used_batches))
+            self.used_batches = []
+
+    def _time_step(self, num_samples: int) -> None:
+        now, waited, self._waited_seconds = self._clock.now(), self._waited_seconds, 0.0
+        self._recent.append((max(now - self._step_began_at - waited, 1e-9), waited, num_samples))
+        self._step_began_at = now
+        working, waiting, samples = zip(*self._recent, strict=True)
+        seconds = median_low(working[-_NUM_TIMED_STEPS:])
+        self._handover.own = self._handover.own._replace(
+            step_seconds=seconds,
+            samples_per_second=fmean(samples) / seconds,
+            blocked_share=sum(waiting) / (sum(working) + sum(waiting)),
+        )
+
+    def _wait_until(self, condition: Callable[[], bool]) -> None:
+        """Keeps exchanging with the background thread until `condition` holds, or the run must stop."""
+        with self._timed("communication_seconds"):
+            self._join()
+        start = self._clock.now()
+        while True:
+            self.rounds.applied.clear()
+            self._visit(is_stepping=False)
+            self._stop_wanted = self._stop_wanted or self.must_stop()
+            self.progress.stop_requested = self._stop_wanted
+            if self._stop_wanted or condition():
+                break
+            before = self._clock.now()
+            with self._timed("blocked_seconds"):
+                self.rounds.applied.wait(_POLL_SECONDS)
+            self._count_time_alone(min(self._clock.now() - before, 1.0))  # A longer time was spent suspended.
+        self._waited_seconds += self._clock.now() - start
+
+    def _count_time_alone(self, seconds: float) -> None:
+        roster, before = self.rounds.roster, self._seconds_alone
+        self._seconds_alone = 0.0 if roster.mesh is not None else before + seconds
+        if before < _SECONDS_BEFORE_NOTICE <= self._seconds_alone:
+            self.announce(f"this host is waiting, because {roster.obstacle()}")
+        if 0 < self._time_limit_seconds < self._seconds_alone:
+            raise JoinError(
+                f"this host has waited for {self._time_limit_seconds:g} s, because {roster.obstacle()}"
+            )
+
+    def _visit(self, *, is_stepping: bool) -> None:
+        """Takes what the background thread has finished, and offers it the next change."""
+        handover, lines = self._handover, self.rounds.report.lines
+        while lines:
+            self.announce(lines.popleft())
+        if self._network.refusal:
+            raise JoinError(self._network.refusal)
+        if handover.error is not None:
+            raise handover.error
+        handover.visited_at, self.progress.stop_requested = self._clock.now(), self._stop_wanted
+        self.stats.bytes_sent = self.rounds.bytes_sent
+        if not handover.lock.acquire(
+            blocking=not is_stepping
+        ):  # The outer step of a large model takes a while.
+            return
+        try:
+            with self._timed("communication_seconds"), torch.no_grad():
+                if self.generation != handover.generation:
+                    self._restart()
+                if handover.is_ready:
+                    self._exchange(is_stepping=is_stepping)
+            handover.is_stepping = is_stepping
+        finally:
+            handover.lock.release()
+        self._network.news.set()
+
+    def _restart(self) -> None:
+        handover = self._handover
+        self.generation, self.batches, self.used_batches = handover.generation, frozenset(), []
+        self.end_of_deals, self.has_last_deal = 0, False
+        self._unsettled.clear()
+        self._sent_at_step, self._num_offered = [self._num_steps] * len(self._parts), self._num_steps
+        self._next_part = self.ledger.round % len(self._parts)
+        if handover.is_ready:
+            self.parameters.copy_from(self._base.copy_(handover.model.weights))
+            self._write_buffers(handover.buffers)
+            handover.changed_parts.clear()
+            self._record("adopt", tag=self.ledger.version.tag)
+
+    def _exchange(self, *, is_stepping: bool) -> None:
+        handover, flat = self._handover, self.parameters
+        for index in sorted(handover.changed_parts - {handover.offer.part if handover.offer else -1}):
+            elements = self._parts[index].elements
+            base, weights = self._base[elements], handover.model.weights[elements]
+            flat.add_(torch.sub(weights, base, out=base), elements.start)
+            base.copy_(weights)
+            handover.changed_parts.remove(index)
+            self._record("follow", tag=self.ledger.version.tag, part=index)
+        interval = self.settings.local_steps // len(self._parts) if is_stepping else 0
+        if handover.offer is None and self._unsettled and self._num_steps - self._num_offered >= interval:
+            handover.offer = self._offer()
+        self.batches = frozenset(self.ledger.held.get(self._network.name, ()))
+        self.end_of_deals, end = self.ledger.next_batch, self.data.end if self.data else 0
+        self.has_last_deal = self.end_of_deals >= end and not self.ledger.others_hold_any(
+            self._network.name, end
+        )
+        is_done = self.has_all_batches and not self._unsettled and handover.offer is None
+        offered = handover.offer.counts["settled_samples"] if handover.offer else 0
+        own_samples = offered + sum(each.num_samples for each in self._unsettled)
+        handover.own = handover.own._replace(
+            num_batches=0 if self.has_all_batches else len(self.batches) + self.num_batches_wanted,
+            unsettled_samples=own_samples,
+            is_done=is_done,
+        )
+        self._estimate_progress(own_samples)
+
+    def _offer(self) -> Offer:
+        index, self._next_part = self._next_part, (self._next_part + 1) % len(self._parts)
+        part, since, change = self._parts[index], self._sent_at_step[index], None
+        counts: dict[str, Any] = {
+            "num_steps": self._num_steps - since,
+            "num_samples": sum(each.num_samples for each in self._unsettled if each.number > since),
+        }
+        if self._num_steps > since:
+            change, base = self._change[: part.num_elements], self._base[part.elements]
+            change.copy_(base)
+            self.parameters.copy_to(base, part.elements.start)
+            if (
+                not torch.sub(base, change, out=change).sum().isfinite()
+            ):  # It must never reach the other hosts.
+                self._refuse_non_finite(self._num_steps)
+        self._sent_at_step[index] = self._num_offered = self._num_steps
+        settled = []
+        while self._unsettled and self._unsettled[0].number <= min(self._sent_at_step):
+            settled.append(self._unsettled.popleft())
+        counts["settled_samples"] = sum(each.num_samples for each in settled)
+        counts["settled_batches"] = [batch for each in settled for batch in each.batches]
+        counts["unsettled_samples"] = sum(each.num_samples for each in self._unsettled)
+        if index == 0 and (buffers := self._read_buffers()):
+            if len(buffers) != len(self._handover.buffers):
+                raise JoinError(
+                    "a buffer of the model has changed its size: register it with persistent=False"
+                )
+            self._handover.buffers = buffers
+        self._record("offer", part=index, first=part.elements.start, end=part.elements.stop, **counts)
+        self.stats.messages += change is not None
+        return Offer(index, change, counts)
+
+    def _estimate_progress(self, own_samples: int) -> None:
+        progress, rows = self.progress, self._handover.rows
+        reported = rows[self._network.name].unsettled_samples if self._network.name in rows else 0
+        progress.agreed_samples = self.ledger.version.samples + sum(
+            row.unsettled_samples for row in rows.values()
+        )
+        progress.own_samples = max(own_samples - reported, 0)
+        own, others = self._handover.own, (row for name, row in rows.items() if name != self._network.name)
+        speed_of_others = sum(row.samples_per_second for row in others if not row.is_absent)
+        progress.share = (
+            own.samples_per_second / (own.samples_per_second + speed_of_others) if own.step_seconds else 1.0
+        )
+
+    # -- finishing -------------------------------------------------------------------------------------------------
+
+    def _finish(self) -> Waits[None]:
+        """Waits for the other hosts only at the end of the run, where they all get the same weights."""
+        handover = self._handover
+
+        def is_finished() -> bool:
+            if self.has_all_batches:
+                rows = [row for row in handover.rows.values() if row.num_fetched is None]
+                return self.is_ready and bool(rows) and all(row.is_done or row.is_absent for row in rows)
+            has_sent_all = not self._unsettled and handover.offer is None
+            return self.is_ready and (self.data is not None or has_sent_all)
+
+        self._keep(0)
+        self._wait_until(is_finished)
+        self._visit(is_stepping=False)
+        self._step_began_at, self._waited_seconds = self._clock.now(), 0.0
+        if self.is_ready and handover.own.is_done:
+            with handover.lock:
+                self.parameters.copy_from(self._base.copy_(handover.model.weights))
+                handover.changed_parts.clear()
+        yield from ()
+
+    @contextmanager
+    def _parameters_averaged(self) -> Iterator[None]:
+        own = self.parameters.host_copies()
+        with self._handover.lock:
+            self.parameters.copy_from(self._handover.model.weights)
+        try:
+            yield
+        finally:
+            for buffer, values in zip(self.parameters.buffers, own, strict=True):
+                buffer.copy_(values)
+
+    def close(self) -> None:
+        super().close()
+        self.rounds.is_closing = True
+        self._network.news.set()
+        self._network.close()
+
+    # -- state -----------------------------------------------------------------------------------------------------
+
+    def _state(self) -> dict[str, Any]:
+        """Returns the shared model, with the keys of `LocalSGD`. The batches of unsent steps are open in its ledger."""
+        with self._handover.lock:
+            model = self._handover.model
+            if not self.has_joined and not model.ledger.version.tag:
+                self.parameters.copy_to(model.weights)
+            return {
+                "round": model.ledger.round,
+                "num_averaged_steps": 0,
+                "outer": self.settings.outer,
+                "outer_weights": model.weights.clone(),
+                "outer_momentum": model.momentum.clone(),
+                "ledger": json.dumps([model.ledger, self.data and self.data.description]),
+            }
+
+    def _restore(self, state: Mapping[str, Any]) -> None:
+        self.begin_from(dict(state))
+        if "ledger" in state:
+            model = self._handover.model
+            ledger, self._saved_data = json.loads(state["ledger"])
+            model.ledger = Ledger.from_list(ledger)
+            model.weights.copy_(state["outer_weights"])
+
+    def common_state(self) -> dict[str, torch.Tensor]:
+        return {f"{self.settings.outer}_momentum": self._handover.model.momentum}
+
+    def begin_at(self, samples: int) -> None:
+        if self.has_joined:
+            raise JoinError(
+                "the weights or the optimizer's state were replaced after this host had joined, which the other hosts "
+                "would take for a step: load them before the first batch, step or consensus()"
+            )
+        super().begin_at(samples)
+        self._handover.model.ledger = Ledger(Version(""))
+        self._handover.model.momentum.zero_()
+
+    def begin_from(self, state: dict[str, Any]) -> None:
+        super().begin_from(state)
+        momentum = self._handover.model.momentum
+        if state["outer"] == self.settings.outer and len(state["outer_momentum"]) == len(momentum):
+            momentum.copy_(state["outer_momentum"])
+
+
+def _short_hash(value: object) -> str:
+    return digest_of(torch.frombuffer(bytearray(repr(value).encode()), dtype=torch.uint8)).hex()[:12]

@@ -1,0 +1,164 @@
+"""The ranks of a host that may come and go. They form one worker, and divide its batches among them."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.auto.candidates import Candidate, streaming
+from pushreduce.algorithms.base.algorithm import Shared
+from pushreduce.algorithms.base.batch_queue import BatchQueue, Claimant
+from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.interface.host_network import HostNetwork
+from pushreduce.communication.runtime.accounting import account_of
+from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.torch_distributed.communicator import time_limit_seconds
+from pushreduce.communication.torch_distributed.live.network import LiveNetwork
+from pushreduce.engine.host_worker import HostWorker
+from pushreduce.engine.membership.algorithm import Data, LiveLocalSGD
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+T = TypeVar("T")
+
+
+def automatic_candidate(*, whitens: bool) -> Candidate:
+    """Returns the choice of `auto`. It needs no measurement, because a round lasts as long as the link needs."""
+    return streaming(4, 1, 4, False, whitens=whitens).with_settings(pace="own")
+
+
+class LiveQueue(BatchQueue):
+    """One rank's batches. Those of a lost host arrive late, so a new number may be below one that was drawn."""
+
+    def __init__(self) -> None:
+        super().__init__(0, 1)
+        self.numbers, self.end = deque(), 0
+        self.end_of_run = math.inf
+        self.is_complete = self.has_ended = False
+        """Whether no other host has a batch of the run left, and whether this rank has had its last one."""
+        self.used: list[int] = []
+
+    def awaits_deal(self, before: float) -> bool:
+        if self.numbers and self.numbers[0] < before:
+            return False
+        if before == math.inf:
+            return True
+        return not self.is_complete if before >= self.end_of_run else super().awaits_deal(before)
+
+    def mark_used(self, number: int) -> None:
+        self.used.append(number)
+
+    def pass_over(self, end: float) -> None:
+        self.has_ended = end >= self.end_of_run and self.is_complete
+
+    def deal_again(self, ranks: Communicator) -> None:
+        """Does nothing, because no host waits for another in a drain."""
+
+
+class _Deal(NamedTuple):
+    is_void: bool
+    """Whether the ranks must give up the batches that they have."""
+    batches: list[int]
+    end: int
+    is_complete: bool
+    reserve_steps: float
+
+
+class LiveHost(HostWorker):
+    """One rank of a host. The constructor is collective among the host's ranks.
+
+    Args:
+        communicator: the ranks of this host.
+        hosts: the user's list of hosts, or a function that returns the network.
+
+    Raises:
+        ValueError: on all ranks, if they are on several hosts, or if the settings, the list or the secret do not suit.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        communicator: Communicator,
+        settings: object,
+        hosts: str | Callable[[], HostNetwork],
+        **shared: Unpack[Shared],
+    ) -> None:
+        if max(communicator.allgather(communicator.local_size < communicator.size)):
+            raise UsageError(
+                "hosts that join a job are started one by one, but these ranks are on several: start each host by "
+                "itself, with torchrun --standalone"
+            )
+        if not isinstance(settings, LocalSGDSettings) or settings.pace != "own":
+            raise UsageError("hosts can join only Local SGD at its own pace: choose the algorithm auto")
+        self.leader: LiveLocalSGD | None = None
+        """The algorithm, on the host's first rank."""
+
+        def build(alone: Communicator) -> LiveLocalSGD:
+            network = LiveNetwork(hosts) if isinstance(hosts, str) else hosts()
+            self.leader = leader = LiveLocalSGD(
+                model, optimizer, alone, settings, network, time_limit_seconds=time_limit_seconds(), **shared
+            )
+            if communicator.is_real:
+                shutdown.before_shut_down(leader.close, first=True)
+            return leader
+
+        super().__init__(model, optimizer, communicator, build, **shared)
+        self.settings, self.queue = settings, LiveQueue()
+        self.has_joined = False
+        self._generation, self._reserve_steps, self._num_dealt = 0, 2.0, 0
+        self._dealt: frozenset[int] = frozenset()
+        rounds = self.leader.rounds if self.leader else None
+        account_of(communicator).bytes_by_process = lambda: rounds.bytes_sent if rounds else 0
+
+    def share_out(self, data: Data, job: Mapping[str, str]) -> None:
+        """Makes the rounds deal batches. All ranks call it before the host joins. See `HostNetwork.start` for `job`."""
+        assert not self.has_joined
+        self.queue.end_of_run = data.end
+        if self.leader is not None:
+            self.leader.data, self.leader.job = data, dict(job)
+
+    def deal_batches_to(self, claimant: Claimant) -> None:
+        assert claimant is self.queue
+
+    def _take_round(self, num_samples: int, *, finishing: bool = False) -> bool:
+        self.has_joined, queue, leader = True, self.queue, self.leader
+        if queue.end_of_run == math.inf:
+            return super()._take_round(num_samples, finishing=finishing)
+        own, queue.used = (
+            (queue.used, queue.num_wanted(self._reserve_steps), finishing and queue.has_ended),
+            [],
+        )
+        used, wanted, have_ended = zip(*self._among_ranks(own), strict=True)
+        if leader is not None:
+            leader.used_batches += [each for its in used for each in its]
+            leader.num_batches_wanted = len(wanted) * max(wanted)
+            leader.has_all_batches = all(have_ended)
+        all_finishing = super()._take_round(num_samples, finishing=finishing)
+        self._receive(self._among_ranks(self._deal(leader) if leader else None)[0])
+        return all_finishing
+
+    def _among_ranks(self, value: T) -> list[T]:
+        return self.communicator.allgather(value) if self.communicator.size > 1 else [value]
+
+    def _deal(self, leader: LiveLocalSGD) -> _Deal:
+        is_void, self._generation = leader.generation != self._generation, leader.generation
+        new, self._dealt = leader.batches - (frozenset() if is_void else self._dealt), leader.batches
+        return _Deal(is_void, sorted(new), leader.end_of_deals, leader.has_last_deal, leader.reserve_steps)
+
+    def _receive(self, deal: _Deal | None) -> None:
+        assert deal is not None
+        queue, ranks = self.queue, self.communicator
+        own = deal.batches[(ranks.rank - self._num_dealt) % ranks.size :: ranks.size]
+        self._num_dealt += len(deal.batches)
+        if deal.is_void or own:
+            queue.numbers = deque(sorted([*(() if deal.is_void else queue.numbers), *own]))
+        queue.end, queue.is_complete, self._reserve_steps = deal.end, deal.is_complete, deal.reserve_steps

@@ -1,0 +1,85 @@
+"""The part of `pushreduce train --join` that lies outside the engine: what hosts compare, and what the user sees."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+
+from pushreduce.engine.membership.algorithm import Data
+from pushreduce.engine.membership.host import LiveHost
+from pushreduce.settings.section import documented_option, leaves
+from pushreduce.training.reporting.host_shares import HostShare
+from pushreduce.training.reporting.view import RunView
+from pushreduce.training.settings.run import Settings
+from pushreduce.training.shared_data import SharedOrder
+from pushreduce.workloads.interface import Workload
+
+logger = logging.getLogger(__name__)
+
+_OF_HOST = {"data_dir", "download", "num_loader_workers", "model", "accumulation_steps"}
+"""Hosts may differ in these. The model may be a path, so its weights are compared instead."""
+_CHART_SECONDS = 5.0
+
+
+def share_out(host: LiveHost, settings: Settings, workload: Workload, order: SharedOrder) -> None:
+    """Tells the host which batches the run has, and what the other hosts must have in common with it."""
+    sections = [settings.data, settings.optimizer, *filter(None, [settings.of_workload])]
+    values = [("seed", settings.seed), ("epochs", settings.training.epochs)]
+    values += [each for section in sections for each in leaves(section) if each[0] not in _OF_HOST]
+    job = {documented_option(settings, name): str(value) for name, value in values}
+    job |= {f"the {subject}": str(value) for subject, value in workload.describe_data().items()}
+    noun, num_samples = workload.sample_noun, workload.num_train_samples
+    description = (
+        f"{num_samples} {noun} in batches of {workload.batch_size_per_rank} with seed {settings.seed}"
+    )
+    end = order.number_at(max(1, round(settings.training.epochs * num_samples)))
+    host.share_out(Data(description, end, order.number_at), job)
+
+
+class LiveHosts:
+    """Shows the hosts between evaluations, and takes the place of `HostShares` in them."""
+
+    def __init__(self, host: LiveHost, must_stop: Callable[[], bool]) -> None:
+        self._leader = host.leader
+        if self._leader is not None:
+            self._leader.announce, self._leader.must_stop = logger.info, must_stop
+        self._samples_before: dict[int, int] = {}
+        self._shown_states: list[str] = []
+        self._charted_at = -math.inf
+
+    def gather(self) -> list[HostShare]:
+        """Returns the hosts' figures since the last call. Only the first rank knows them."""
+        shares = self._shares()
+        if self._leader is not None:
+            self._samples_before = dict(
+                enumerate(each.num_samples for each in self._leader.rounds.report.hosts)
+            )
+        return shares
+
+    def labels(self) -> list[str]:
+        return [each.label for each in self._leader.rounds.report.hosts] if self._leader else []
+
+    def _shares(self) -> list[HostShare]:
+        hosts = self._leader.rounds.report.hosts if self._leader else []
+        samples = [max(each.num_samples - self._samples_before.get(i, 0), 0) for i, each in enumerate(hosts)]
+        return [
+            HostShare(
+                host=index,
+                samples_per_second=each.samples_per_second,
+                share_of_samples=samples[index] / (sum(samples) or 1),
+                blocked_share=each.blocked_share,
+                state=each.state,
+            )
+            for index, each in enumerate(hosts)
+        ]
+
+    def show(self, view: RunView, samples: int, now: float) -> None:
+        """Charts the hosts every few seconds, and lists them when a state has changed. Call it after a step."""
+        assert self._leader is not None
+        states = [str(each.state) for each in self._leader.rounds.report.hosts]
+        has_changed = states != self._shown_states
+        if has_changed or now >= self._charted_at + _CHART_SECONDS:
+            view.host_labels = self.labels()
+            view.hosts(self._shares(), samples, on_terminal=has_changed and bool(self._shown_states))
+            self._shown_states, self._charted_at = states, now

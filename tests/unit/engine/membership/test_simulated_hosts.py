@@ -1,0 +1,289 @@
+"""Hosts that are killed, suspended, cut off and started again, on the simulated cluster and against the oracle."""
+
+import random
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from live_oracle import Oracle
+
+from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.communication.interface.errors import JoinError
+from pushreduce.communication.simulated.host_network import SimulatedHosts
+from pushreduce.engine.membership import rounds
+from pushreduce.engine.membership.algorithm import Data
+from pushreduce.engine.membership.host import LiveHost
+from pushreduce.engine.worker import Worker
+
+SHAPES, RATE, DECAY, SAMPLES = [(6, 4), (6,), (3, 6)], 0.05, 0.1, 8
+SIZE = sum(int(np.prod(each)) for each in SHAPES)
+INITIAL = np.random.default_rng(0).normal(size=SIZE)
+WHITENED = LocalSGDSettings(
+    outer="whitened",
+    outer_lr=0.8,
+    local_steps=3,
+    num_fragments=3,
+    delay_steps=1,
+    pace="own",
+    max_staleness=32,
+)
+
+
+@pytest.fixture(autouse=True)
+def fetch_in_several_rounds(monkeypatch):
+    monkeypatch.setattr(rounds, "_MIN_PIECE_BYTES", 0)
+    monkeypatch.setattr(rounds, "_MESSAGES_PER_PIECE", 1)
+
+
+def gradient(x, batch):
+    values = np.linspace(0.5, 2, SIZE) * (x - np.random.default_rng(batch).normal(size=SIZE))
+    values[4:8] = 0  # This row only decays.
+    return values
+
+
+def update(x, batch):
+    return x - RATE * (gradient(x, batch) + DECAY * x)
+
+
+@dataclass
+class Start:
+    label: str
+    at: float = 0.0
+    step_seconds: float = 0.25
+    pause: tuple[int, float] = (-1, 0.0)
+    """After this step, training stands still for that long."""
+
+
+@dataclass
+class Job:
+    starts: list
+    num_batches: int = 300
+    settings: LocalSGDSettings = WHITENED
+    seed: int = 0
+    listed: str = "abc"
+    events: list = field(default_factory=list)
+    lines: list = field(default_factory=list)
+    step_times: dict = field(default_factory=dict)
+
+    def __post_init__(self):
+        self.world = SimulatedHosts([each.label for each in self.starts], list(self.listed), seed=self.seed)
+        self.hosts = self.world.hosts
+
+    def at(self, time, action, *arguments, **keywords):
+        self.world.scheduler.at(time, partial(action, *arguments, **keywords))
+
+    def train(self, communicator, network):
+        start = self.starts[self.hosts.index(network)]
+        network.sleep(start.at)
+        parts = np.split(INITIAL.copy(), np.cumsum([np.prod(each) for each in SHAPES])[:-1])
+        model = torch.nn.ParameterList(
+            torch.tensor(x.reshape(shape)) for x, shape in zip(parts, SHAPES, strict=True)
+        )
+        optimizer = torch.optim.SGD(model.parameters(), RATE, weight_decay=DECAY)
+
+        def record(event):
+            self.events.append((network.name, event))
+
+        host = LiveHost(model, optimizer, communicator, self.settings, lambda: network, recorder=record)
+        host.leader.announce = lambda line: self.lines.append((start.label, line))
+        worker, times = Worker([], lambda _: host), self.step_times.setdefault(network.name, [])
+        host.share_out(Data("", self.num_batches, lambda _: 0), {})
+        (x,) = host.parameters.buffers
+        while worker.await_batch(before=self.num_batches):
+            worker.batch_queue.mark_used(batch := worker.batch_queue.draw())
+            values = torch.tensor(gradient(x.numpy(), batch)).split([each.numel() for each in model])
+            for parameter, its in zip(model, values, strict=True):
+                parameter.grad = its.view_as(parameter)
+            network.sleep(start.step_seconds + start.pause[1] * (len(times) == start.pause[0]))
+            record({"event": "batch", "batch": batch})
+            worker.step(SAMPLES)
+            times.append(network.now())
+            assert network.now() < 3000, "the job does not end"
+        with worker.consensus():
+            result = x.numpy().copy(), host.progress.samples
+        worker.close()
+        return result
+
+    def run(self, tolerance=1e-9):
+        """Runs the job, and checks every host that reaches the end against the oracle."""
+        results = zip(self.hosts, self.world.run(self.train), strict=True)
+        self.results = {host.name: each for host, each in results if each is not None}
+        self.oracle = oracle = Oracle(INITIAL, update, SHAPES, self.settings, 3).replay(self.events)
+        assert self.results
+        for name, (weights, samples) in self.results.items():
+            version = oracle.hosts[name].version
+            np.testing.assert_allclose(weights, version.y, atol=tolerance, rtol=0)
+            assert oracle.whole_steps(version) == list(range(self.num_batches))
+            assert samples == SAMPLES * self.num_batches
+        return self
+
+    def assert_one_model(self):
+        first, *others = (weights for weights, _ in self.results.values())
+        assert all(np.array_equal(first, each) for each in others)
+
+    def restarts_of(self, index):
+        name = self.hosts[index].name
+        return sum(host == name and event["event"] == "adopt" for host, event in self.events) - 1
+
+    def longest_stop_of(self, index):
+        times = self.step_times[self.hosts[index].name]
+        return np.diff(times).max() - self.starts[index].step_seconds
+
+
+def three(*speeds, **keywords):
+    return Job(
+        [Start(label, step_seconds=0.25 / each) for label, each in zip("abc", speeds, strict=True)],
+        **keywords,
+    )
+
+
+@pytest.mark.parametrize("outer", ["whitened", "nesterov"])
+def test_undisturbed_hosts_share_the_work_by_their_speeds(outer):
+    job = three(1, 1 / 2, 1 / 4, settings=replace(WHITENED, outer=outer, low_memory=True)).run()
+    job.assert_one_model()
+    steps = [len(job.step_times[each.name]) for each in job.hosts]
+    assert steps == pytest.approx([300 * each / 7 for each in (4, 2, 1)], abs=6)
+    assert [job.restarts_of(index) for index in range(3)] == [0, 0, 0]
+
+
+def test_compressed_rounds_stay_near_the_oracle_and_reach_a_joiner_exactly():
+    settings = replace(WHITENED, outer="nesterov", low_memory=True, compression="8bit")
+    job = Job([Start("a"), Start("b"), Start("c", at=20)], settings=settings).run(tolerance=0.01)
+    job.assert_one_model()
+    weights, _ = job.results[job.hosts[2].name]
+    exact = job.oracle.hosts[job.hosts[2].name].version.y
+    assert not np.array_equal(weights, exact)
+    np.testing.assert_allclose(weights[4:8], exact[4:8], atol=1e-4, rtol=0)  # The decay is sent exactly.
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+@pytest.mark.parametrize("lost", range(3))
+def test_the_others_keep_their_steps_whichever_host_dies(lost, is_silent):
+    job = three(1, 1, 1 / 2)
+    job.at(15, job.world.kill, job.hosts[lost], is_silent=is_silent)
+    job.run().assert_one_model()
+    for index in {0, 1, 2} - {lost}:
+        assert job.restarts_of(index) == 0
+        assert job.longest_stop_of(index) < 2  # These are virtual seconds.
+
+
+def test_a_fast_host_that_returns_from_a_partition_does_not_replace_the_majoritys_model():
+    job = three(4, 1, 1, num_batches=800)
+    job.at(10, job.world.cut, "a", 15)
+    job.run().assert_one_model()
+    assert [job.restarts_of(index) for index in range(3)] == [1, 0, 0]
+    assert (
+        "a",
+        "this host drops the steps that the others lack, and fetches the model from the other hosts",
+    ) in job.lines
+
+
+@pytest.mark.parametrize("sleeper", range(2))
+def test_of_two_hosts_the_one_that_has_slept_gives_way(sleeper):
+    job = Job([Start("a"), Start("b")], listed="ab")
+    job.at(10, job.world.suspend, job.hosts[sleeper], 15)
+    job.run().assert_one_model()
+    assert (job.restarts_of(sleeper), job.restarts_of(1 - sleeper)) == (1, 0)
+
+
+def test_of_two_hosts_that_were_cut_apart_the_faster_keeps_its_steps():
+    job = Job([Start("a", step_seconds=0.5), Start("b")], listed="ab")
+    job.at(10, job.world.cut, "a", 15)
+    job.run().assert_one_model()
+    assert (job.restarts_of(0), job.restarts_of(1)) == (1, 0)
+
+
+def test_a_short_outage_costs_no_step():
+    job = three(1, 1, 1, num_batches=600)
+    job.at(35, job.world.cut, "b", 2.5)
+    job.run()
+    assert sum(map(len, job.step_times.values())) == 600
+
+
+def test_a_host_without_a_model_that_is_cut_off_does_not_start_a_job_of_its_own():
+    job = Job([Start("a"), Start("b"), Start("c", at=12, step_seconds=0.01)], num_batches=600)
+    job.at(11, job.world.cut, "c", 30)
+    job.run().assert_one_model()
+    assert min(job.step_times[job.hosts[2].name]) > 41
+    assert (job.restarts_of(0), job.restarts_of(1)) == (0, 0)
+
+
+def test_joiners_whose_only_source_dies_do_not_start_from_scratch(monkeypatch):
+    monkeypatch.setenv("PUSHREDUCE_TIME_LIMIT_SECONDS", "40")
+    job = Job([Start("a"), Start("b"), Start("b", at=20), Start("c", at=20)], num_batches=2000)
+    job.at(15, job.world.kill, job.hosts[1], is_silent=False)
+    fetch = rounds.Rounds._pass_pieces
+
+    def kill_source(self, members, rows):
+        fetch(self, members, rows)
+        if sum(row.num_fetched is not None for row in rows) == 2:
+            job.world.kill(job.hosts[0], is_silent=False)
+
+    monkeypatch.setattr(rounds.Rounds, "_pass_pieces", kill_source)
+    with pytest.raises(JoinError, match="the hosts that have the model are gone"):
+        job.run()
+    assert not job.step_times[job.hosts[2].name] + job.step_times[job.hosts[3].name]
+
+
+def test_a_host_that_pauses_holds_nobody_up_and_loses_its_batches_in_the_end(monkeypatch):
+    monkeypatch.setenv("PUSHREDUCE_OUTAGE_SECONDS", "20")
+    job = Job([Start("a"), Start("b", pause=(30, 40.0))], listed="ab").run()
+    job.assert_one_model()
+    assert job.longest_stop_of(0) < 2
+
+
+def test_two_hosts_that_cannot_reach_each_other_do_not_stop_the_third():
+    job = three(1, 1, 1, num_batches=600)
+    job.at(10, job.world.cut, "a", 20, "b")
+    job.run().assert_one_model()
+    assert job.longest_stop_of(2) < 2
+
+
+def test_a_host_whose_weights_have_drifted_fetches_them_again(monkeypatch):
+    job, apply = three(1, 1, 1), rounds.Rounds._apply
+
+    def damage(self, pending):
+        apply(self, pending)
+        if pending.ledger.round == 30 and self._network.name == list(pending.rows)[-1]:
+            self._handover.model.weights.add_(0.1)
+
+    monkeypatch.setattr(rounds.Rounds, "_apply", damage)
+    results = job.world.run(job.train)
+    assert all(np.array_equal(results[0][0], weights) for weights, _ in results)
+    assert sum(job.restarts_of(index) for index in range(3)) == 1
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(3), *(pytest.param(each, marks=pytest.mark.slow) for each in range(3, 40))]
+)
+def test_random_schedules_equal_the_oracle(seed):
+    """Events come faster than the hosts recover, so they also hit rounds, fetches and changes of the membership."""
+    chance = random.Random(seed)
+    labels = "abcde"[: chance.randint(2, 5)]
+    starts = [Start(each, chance.uniform(0, 1), chance.choice([0.1, 0.25, 0.6])) for each in labels]
+    latest, actions, now = dict(zip(labels, range(5), strict=False)), [], 8.0
+    keeper = chance.choice(labels)  # A job needs one host that is never killed.
+    for _ in range(12):
+        now += chance.expovariate(0.5)
+        label, seconds = chance.choice(labels), chance.expovariate(0.25)
+        match chance.choice(["kill", "suspend", "cut", "split", "link"]):
+            case "kill" if label != keeper:
+                actions.append((now, "kill", latest[label], {"is_silent": chance.random() < 0.5}))
+                latest[label] = len(starts)
+                starts.append(Start(label, now + seconds, chance.choice([0.1, 0.25, 0.6])))
+            case "suspend":
+                actions.append((now, "suspend", latest[label], {"seconds": seconds}))
+            case "split":
+                actions.append((now, "cut", chance.sample(labels, len(labels) // 2), {"seconds": seconds}))
+            case "link":
+                actions.append((now, "cut", label, {"seconds": seconds, "others": chance.choice(labels)}))
+            case _:
+                actions.append((now, "cut", label, {"seconds": seconds}))
+    speed = sum(1 / min(each.step_seconds for each in starts if each.label == label) for label in labels)
+    job = Job(starts, num_batches=round((now + 25) * speed), seed=seed, listed=labels)
+    for time, kind, whom, keywords in actions:
+        job.at(time, getattr(job.world, kind), whom if kind == "cut" else job.hosts[whom], **keywords)
+    job.run().assert_one_model()
+    assert len(job.results) == len(labels)

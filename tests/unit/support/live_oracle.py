@@ -1,0 +1,120 @@
+"""Replays the events of hosts that come and go in float64 NumPy. It shares no code with `engine/membership`.
+
+Every round makes a new version of the weights y and the momentum u from an earlier one, so the versions form a tree.
+"""
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from pushreduce.algorithms.localsgd.oracle import _whitened
+
+
+@dataclass
+class Version:
+    y: np.ndarray
+    u: np.ndarray
+    parent: "Version | None" = None
+    offers: list = field(default_factory=list)
+
+    def history(self):
+        versions, each = [], self
+        while each is not None:
+            versions.append(each)
+            each = each.parent
+        return versions[::-1]
+
+
+@dataclass
+class Offer:
+    host: str
+    elements: slice
+    change: np.ndarray
+    steps: list
+    """The serial number, the samples and the batch of each step in the change."""
+
+
+@dataclass
+class Host:
+    x: np.ndarray | None = None
+    base: np.ndarray | None = None
+    offer: Offer | None = None
+    unsent: dict = field(default_factory=dict)
+    version: Version | None = None
+
+
+class Oracle:
+    """`update(x, batch)` is a local step, and `shapes` are those of the parameters."""
+
+    def __init__(self, initial, update, shapes, settings, num_parts):
+        self.initial, self.update, self.shapes, self.settings = initial, update, shapes, settings
+        self.num_parts, self.hosts, self.versions = num_parts, defaultdict(Host), {}
+        self.sent, self.elements = defaultdict(list), {}
+
+    def version(self, tag):
+        if tag not in self.versions:  # No round has made it.
+            self.versions[tag] = Version(self.initial.copy(), np.zeros_like(self.initial))
+        return self.versions[tag]
+
+    def replay(self, events):
+        for serial, (name, event) in enumerate(events):
+            host = self.hosts[name]
+            match event:
+                case {"event": "restart", "tag": tag}:
+                    host.offer, host.version = None, self.version(tag)
+                case {"event": "adopt", "tag": tag}:
+                    host.x, host.base = self.version(tag).y.copy(), self.version(tag).y.copy()
+                    host.unsent = {part: [] for part in range(self.num_parts)}
+                case {"event": "batch", "batch": batch}:
+                    latest = batch
+                case {"event": "step", "num_samples": num_samples}:
+                    host.x = self.update(host.x, latest)
+                    for steps in host.unsent.values():
+                        steps.append((serial, num_samples, latest))
+                case {"event": "offer", "part": part, "first": first, "end": end}:
+                    self.elements[part] = own = slice(first, end)
+                    host.offer = Offer(name, own, host.x[own] - host.base[own], host.unsent[part])
+                    host.base[own], host.unsent[part] = host.x[own], []
+                case {"event": "send", "token": token, "round": number, "has_offer": True}:
+                    self.sent[f"{token} {number}"].append(host.offer)
+                case {"event": "round", "tag": tag, "after": after}:
+                    if tag not in self.versions:
+                        self.versions[tag] = self.outer_step(self.version(after), self.sent[tag])
+                    assert self.versions[tag].parent is self.versions[after], (
+                        "two hosts disagree about a round"
+                    )
+                    host.version = self.versions[tag]
+                case {"event": "follow", "tag": tag, "part": part}:
+                    own, y = self.elements[part], self.versions[tag].y
+                    host.x[own] += y[own] - host.base[own]
+                    host.base[own] = y[own]
+        return self
+
+    def outer_step(self, before, offers):
+        after = Version(before.y.copy(), before.u.copy(), before, [each for each in offers if each.steps])
+        if not (offers := after.offers):
+            return after
+        own, d = offers[0].elements, np.zeros_like(before.y)
+        assert all(each.elements == own for each in offers)
+        samples = [sum(num_samples for _, num_samples, _ in each.steps) for each in offers]
+        mean_step = sum(
+            count * each.change / len(each.steps) for count, each in zip(samples, offers, strict=True)
+        )
+        d[own] = -mean_step / sum(samples) * max(len(each.steps) for each in offers)
+        first = 0
+        for shape in self.shapes:
+            low, high = max(first, own.start), min(first + int(np.prod(shape)), own.stop)
+            if low < high and len(shape) == 2 and self.settings.outer == "whitened":
+                matrix = d[low:high].reshape(-1, shape[1])
+                matrix[:] = _whitened(matrix)
+            first += int(np.prod(shape))
+        after.u[own] = self.settings.outer_momentum * after.u[own] + d[own]
+        after.y[own] -= self.settings.outer_lr * (d[own] + self.settings.outer_momentum * after.u[own])
+        return after
+
+    def whole_steps(self, version):
+        """Returns the batch of every step that all fragments of a version contain."""
+        counts = Counter(step for each in version.history() for offer in each.offers for step in offer.steps)
+        assert max(counts.values()) <= self.num_parts, "a change was applied twice"
+        return sorted(batch for (_, _, batch), count in counts.items() if count == self.num_parts)
