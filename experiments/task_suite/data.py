@@ -34,6 +34,10 @@ def prepare_language_model() -> None:
     _run_commands(["documentation", "language_model"])
 
 
+def prepare_fashion_mnist() -> None:
+    _run_commands(["fashion-mnist"])
+
+
 def manual_pages(min_bytes: int) -> Iterator[Path]:
     """Yields random short pages of scikit-learn's documentation, until they have this size together."""
     _run_commands(["documentation"])
