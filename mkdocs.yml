@@ -14,6 +14,7 @@ nav:
       - Fine-tuning: docs/fine_tuning.md
       - Automatic choice: docs/automatic_choice.md
       - Unequal hosts: docs/unequal_hosts.md
+      - Hosts that come and go: docs/joining.md
       - Algorithms: docs/algorithms.md
       - Compression: docs/compression.md
       - GPUs: docs/gpus.md

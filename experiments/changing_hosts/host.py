@@ -127,7 +127,8 @@ def serve_lighthouse() -> None:
     os.environ["RUST_LOG"] = "error"
     from torchft.coordination import LighthouseServer
 
-    server = LighthouseServer(f"[::]:{LIGHTHOUSE_PORT}", 1, join_timeout_ms=2000, heartbeat_timeout_ms=1000)
+    # A host that returns is out of phase, so the others must wait for it for longer than a period.
+    server = LighthouseServer(f"[::]:{LIGHTHOUSE_PORT}", 1, join_timeout_ms=10_000, heartbeat_timeout_ms=1000)
     say(kind="ready", address=server.address())
     time.sleep(24 * 3600)
 

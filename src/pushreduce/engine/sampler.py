@@ -97,7 +97,7 @@ class SharedBatchSampler(Sampler[list[int]]):
         if self._epochs is None or self._epochs < 1:
             raise UsageError("with join, SharedBatchSampler must know where the run ends: pass epochs=N")
         if host.has_joined:
-            raise UsageError("with join, create the SharedBatchSampler before the first step or consensus()")
+            raise UsageError("with join, create the SharedBatchSampler before the first step")
         order = f"shuffled with seed {self._seed}" if self._shuffle else "in order"
         description, first = (
             f"{self._num_samples} samples in batches of {self._batch_size}, {order}",

@@ -19,6 +19,7 @@ from pushreduce import algorithms
 from pushreduce.algorithms.auto.candidates import too_many_workers
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.engine.membership.algorithm import memory_model_sizes
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.section import leaves, option
 from pushreduce.training import launchers
@@ -114,10 +115,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         workload.sample_noun,
     )
     if settings.join is not None:
-        logger.info(
-            "this host joins %s. The other hosts' work is in the sample counts, but not in the times",
-            settings.join,
-        )
+        logger.info("this host joins %s, and its sample counts are those of all hosts", settings.join)
     elif run.communicator.size == 1:
         logger.info("this rank trains alone")
     payload, memory = model_sizes(settings, run.algorithm)
@@ -198,7 +196,8 @@ def model_sizes(settings: Settings, algorithm: Algorithm) -> tuple[float, float]
     )
     shapes = [each.shape for each in algorithm.parameters.parameters]
     has_average = settings.optimizer.ema_decay is not None
-    return spec.payload_model_sizes(own, shapes), spec.memory_model_sizes(own) + has_average
+    memory = spec.memory_model_sizes(own) if settings.join is None else memory_model_sizes(own)
+    return spec.payload_model_sizes(own, shapes), memory + has_average
 
 
 def emulated_host_notes(settings: Settings, by_rank: list[dict[str, Any]]) -> list[str]:
@@ -256,7 +255,7 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
         dataset=settings.data.dataset,
         model=settings.data.model,
         num_ranks=num_ranks,
-        num_workers=run.algorithm.progress.size,
+        num_workers=run.num_workers,
         payload_model_sizes=payload,
         memory_model_sizes=memory,
         ema_decay=settings.optimizer.ema_decay,

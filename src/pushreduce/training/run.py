@@ -182,6 +182,12 @@ class Run:
     def algorithm(self, algorithm: Algorithm) -> None:
         self._worker.algorithm = algorithm
 
+    @property
+    def num_workers(self) -> int:
+        """With --join, it counts every host that has taken part, and is right on rank 0 only."""
+        leader = self._worker.live.leader if self._worker.live else None
+        return len(leader.ledger.labels) if leader else self.algorithm.progress.size
+
     def _open_checkpoints(self) -> Checkpoints:
         directory, replica = self.run_directory.checkpoints, self.run_directory.replica
         keep, workers = self.settings.training.keep_checkpoints, self.algorithm.worker_of_rank

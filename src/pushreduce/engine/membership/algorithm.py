@@ -11,6 +11,7 @@ Neither waits for another host. The rank waits only after `max_staleness` steps 
 from __future__ import annotations
 
 import json
+import math
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -59,7 +60,7 @@ class _Step(NamedTuple):
 
 
 class LiveLocalSGD(Algorithm):
-    """The worker of one host. It joins the others at its first step or `finish()`, so that a state can be loaded first.
+    """The worker of one host. It joins the others at its first step, so that a state can be loaded first.
 
     Args:
         communicator: it has only this rank.
@@ -134,10 +135,12 @@ class LiveLocalSGD(Algorithm):
     @property
     def reserve_steps(self) -> float:
         """The number of steps for which this host should have batches."""
-        seconds = self._handover.own.step_seconds
-        return 2 + min(
-            self._handover.reserve_seconds / seconds if seconds else 0, 4 * self.settings.max_staleness
-        )
+        handover, (needed, spare) = self._handover, self._handover.reserve_seconds
+        if seconds := handover.own.step_seconds:
+            return 1 + min((needed + spare) / seconds, 4 * self.settings.max_staleness)
+        # A new host must neither run out if it is fast, nor hold up the end of the run if it is slow.
+        known = [row.step_seconds for row in handover.rows.values() if row.step_seconds] or [math.inf]
+        return 3 + max(needed / min(known), (needed + spare) / max(known))
 
     # -- joining ---------------------------------------------------------------------------------------------------
 
@@ -390,6 +393,8 @@ class LiveLocalSGD(Algorithm):
             has_sent_all = not self._unsettled and handover.offer is None
             return self.is_ready and (self.data is not None or has_sent_all)
 
+        if not self.has_joined:
+            return
         self._keep(0)
         self._wait_until(is_finished)
         self._visit(is_stepping=False)
@@ -404,7 +409,8 @@ class LiveLocalSGD(Algorithm):
     def _parameters_averaged(self) -> Iterator[None]:
         own = self.parameters.host_copies()
         with self._handover.lock:
-            self.parameters.copy_from(self._handover.model.weights)
+            if self.ledger.version.tag:
+                self.parameters.copy_from(self._handover.model.weights)
         try:
             yield
         finally:
@@ -449,7 +455,7 @@ class LiveLocalSGD(Algorithm):
         if self.has_joined:
             raise JoinError(
                 "the weights or the optimizer's state were replaced after this host had joined, which the other hosts "
-                "would take for a step: load them before the first batch, step or consensus()"
+                "would take for a step: load them before the first batch or step"
             )
         super().begin_at(samples)
         self._handover.model.ledger = Ledger(Version(""))
@@ -460,6 +466,11 @@ class LiveLocalSGD(Algorithm):
         momentum = self._handover.model.momentum
         if state["outer"] == self.settings.outer and len(state["outer_momentum"]) == len(momentum):
             momentum.copy_(state["outer_momentum"])
+
+
+def memory_model_sizes(settings: LocalSGDSettings) -> float:
+    """Returns the host memory of y, u, b and three buffers for a fragment, in sizes of the float32 weights."""
+    return 2.5 + 3 / settings.num_fragments
 
 
 def _short_hash(value: object) -> str:

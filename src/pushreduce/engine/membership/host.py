@@ -130,7 +130,8 @@ class LiveHost(HostWorker):
         assert claimant is self.queue
 
     def _take_round(self, num_samples: int, *, finishing: bool = False) -> bool:
-        self.has_joined, queue, leader = True, self.queue, self.leader
+        self.has_joined |= not finishing
+        queue, leader = self.queue, self.leader
         if queue.end_of_run == math.inf:
             return super()._take_round(num_samples, finishing=finishing)
         own, queue.used = (

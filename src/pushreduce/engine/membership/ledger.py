@@ -17,6 +17,8 @@ class Row(NamedTuple):
     label: str
     num_fetched: int | None = None
     """The number of weights that a joiner has received. It is None for a host that holds the model."""
+    piece_bytes: int = 0
+    """How much of the model a joiner asks for in this round."""
     num_steps: int = 0
     num_samples: int = 0
     """These two describe the change that the host sends in this round."""

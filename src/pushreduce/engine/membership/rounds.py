@@ -32,8 +32,8 @@ from pushreduce.engine.membership.roster import Roster
 from pushreduce.engine.membership.shared_model import Part, SharedModel, have_drifted
 
 _POLL_SECONDS, _IDLE_SECONDS, _LATE_SECONDS = 0.5, 0.05, 0.25
-_MIN_PIECE_BYTES, _MESSAGES_PER_PIECE = 1 << 20, 2
-"""A joiner's piece is as large as two messages, so that it needs the same number of rounds for any model."""
+_PIECE_BYTES, _MESSAGES_PER_PIECE = (1 << 19, 1 << 28), 2
+"""A joiner's piece is at least as large as two messages, which limits the rounds that a large model needs."""
 _RESERVE_ROUNDS, _RESERVE_SHARE = 3, 0.25
 """The hosts' reserve of batches is that of `localsgd/own_pace.py`."""
 _PATIENCE_SECONDS = 1.0, 30.0
@@ -70,7 +70,8 @@ class Handover:
     """Whether an offer can be expected soon."""
     rows: Mapping[str, Row] = field(default_factory=dict)
     """Those of the last round that was applied."""
-    reserve_seconds: float = 0.0
+    reserve_seconds: tuple[float, float] = (0.0, 0.0)
+    """The time for which a host needs batches until more arrive, and the further time in case of an outage."""
     error: BaseException | None = None
     lock: Any = field(default_factory=threading.Lock)
 
@@ -118,6 +119,7 @@ class Rounds:
         """The job's model while this host fetches it. Its own stays whole until the copy is complete."""
         self._num_fetched = 0
         self._fetched_buffers = b""
+        self._piece_bytes = max(_PIECE_BYTES[0], _MESSAGES_PER_PIECE * parts[0].message_bytes)
         self._pending: _Pending | None = None
         self._minority_since: float | None = None
         self._round_seconds: deque[float] = deque([0.0], maxlen=5)
@@ -177,9 +179,9 @@ class Rounds:
         claim = Claim(own, pending.ledger.version if pending and is_own_pending else None)
         labels, claims = zip(*members.allgather((self._network.label, claim)), strict=True)
         best, holders = elect([Claim(Version(*each), later and Version(*later)) for each, later in claims])
-        self.report.enter(
-            members.membership, labels, is_minority=not best.has_majority(len(holders)) and best.quorum > 0
-        )
+        if not self._handover.own.is_done:  # At the end of the run, all hosts leave.
+            is_minority = best.quorum > 0 and not best.has_majority(len(holders))
+            self.report.enter(members.membership, labels, is_minority=is_minority)
         if pending is not None and pending.ledger.version == best:
             self._apply(pending)
         self._pending = None
@@ -264,7 +266,7 @@ class Rounds:
     def _own_row(self, part: Part, offer: Offer | None) -> Row:
         handover, since, is_switching = self._handover, self._minority_since, self.roster.can_switch
         if self._copy is not None:
-            return Row(self._network.label, num_fetched=self._num_fetched, is_switching=is_switching)
+            return Row(self._network.label, self._num_fetched, self._piece_bytes, is_switching=is_switching)
         row = handover.own._replace(
             fingerprint=part.fingerprint(handover.model),
             is_absent=offer is None and self._is_absent(),
@@ -281,10 +283,11 @@ class Rounds:
         """Sends each joiner the next piece of the model as it is before this round. The holders take turns."""
         model, buffers = self._followed, self._handover.buffers
         holders = [rank for rank, row in enumerate(rows) if row.num_fetched is None]
-        num_bytes = max(_MIN_PIECE_BYTES, _MESSAGES_PER_PIECE * self._parts[0].message_bytes)
-        length, total = num_bytes // model.bytes_per_weight, len(model.weights)
+        start, total = self._clock.now(), len(model.weights)
         pieces = {
-            rank: slice(row.num_fetched, min(row.num_fetched + length, total))
+            rank: slice(
+                row.num_fetched, min(row.num_fetched + row.piece_bytes // model.bytes_per_weight, total)
+            )
             for rank, row in enumerate(rows)
             if row.num_fetched is not None
         }
@@ -301,6 +304,9 @@ class Rounds:
             routes, lambda rank: model.read(pieces[rank]) + buffers * (pieces[rank].stop == total)
         )
         if (piece := pieces.get(members.rank)) is not None:
+            # The rounds follow the slowest host's steps, so a fast link has time for more.
+            if self._clock.now() - start < max(row.step_seconds for row in rows) / 2:
+                self._piece_bytes = max(self._piece_bytes, min(2 * self._piece_bytes, _PIECE_BYTES[1]))
             model.write(piece, memoryview(data)[: sizes[members.rank]])
             self._num_fetched, self._fetched_buffers = piece.stop, data[sizes[members.rank] :]
 
@@ -343,7 +349,8 @@ class Rounds:
             sum(row.samples_per_second for row in rows.values()) or math.inf
         )
         spare = min(self._settings.max_staleness * fastest, _RESERVE_SHARE * seconds_so_far)
-        self._handover.reserve_seconds = _RESERVE_ROUNDS * median_low(self._round_seconds) + spare
+        round_seconds = max(median_low(self._round_seconds), *(row.step_seconds for row in rows.values()))
+        self._handover.reserve_seconds = _RESERVE_ROUNDS * round_seconds, spare
         self._network.patience_seconds = min(max(spare / 2, _PATIENCE_SECONDS[0]), _PATIENCE_SECONDS[1])
 
 

@@ -33,7 +33,7 @@ WHITENED = LocalSGDSettings(
 
 @pytest.fixture(autouse=True)
 def fetch_in_several_rounds(monkeypatch):
-    monkeypatch.setattr(rounds, "_MIN_PIECE_BYTES", 0)
+    monkeypatch.setattr(rounds, "_PIECE_BYTES", (0, 0))
     monkeypatch.setattr(rounds, "_MESSAGES_PER_PIECE", 1)
 
 

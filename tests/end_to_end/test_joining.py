@@ -1,0 +1,192 @@
+"""Hosts that join a job with the same command. They are processes of this machine, with a port each."""
+
+import json
+import re
+import signal
+import socket
+import sys
+from contextlib import ExitStack
+
+import psutil
+import pytest
+import torch
+from launch import ROOT, TRAIN, python, start_command
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+from pushreduce.training.reporting.metrics import read_records
+
+SECRET, NUM_IMAGES = "a secret for tests", 1433
+ENDLESS = "--epochs", "1000"
+
+
+class Hosts:
+    def __init__(self, folder, stack):
+        self.folder, self._stack, self._num_started = folder, stack, 0
+        with socket.create_server(("127.0.0.1", 0)) as a, socket.create_server(("127.0.0.1", 0)) as b:
+            self.listed = ",".join(f"localhost:{each.getsockname()[1]}" for each in (a, b))
+
+    def start(self, command, **variables):
+        self._num_started += 1
+        env = {"PYTHONPATH": str(ROOT / "src"), "PUSHREDUCE_SECRET": SECRET, "PUSHREDUCE_BACKEND": "torch"}
+        log = self.folder / f"{self._num_started}.log"
+        return self._stack.enter_context(
+            start_command(command, log=log, cwd=self.folder, env=env | variables)
+        )
+
+    def train(self, name, *options, num_ranks=1, **variables):
+        common = "--algorithm auto --optimizer adamw --base-lr 0.004 --emulated-step-seconds 0.05".split()
+        program = [str(TRAIN), *common, "--join", self.listed, "--run-dir", name, *options]
+        return self.start([*launcher(num_ranks), *program], **variables)
+
+
+def launcher(num_ranks):
+    return (
+        [sys.executable]
+        if num_ranks == 1
+        else ["torchrun", "--standalone", "--nproc-per-node", str(num_ranks)]
+    )
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with ExitStack() as stack:
+        yield Hosts(tmp_path, stack)
+
+
+def until_shown(job, text, count=1):
+    job.wait_until(lambda: job.output.count(text) >= count)
+
+
+def process_of(job):
+    (process,) = job.rank_processes().values()
+    return process
+
+
+def stop(*jobs):
+    for job in jobs:
+        process_of(job).terminate()
+    for job in jobs:
+        finished = job.finish()
+        assert finished.exit_code == 128 + signal.SIGTERM, finished.output
+
+
+def evaluations(folder):
+    return [each for each in read_records(folder / "metrics.rank0.jsonl") if each["kind"] == "evaluation"]
+
+
+def assert_same_model(jobs, folders, num_samples):
+    for job in jobs:
+        finished = job.finish()
+        assert finished.exit_code == 0, finished.output
+    first, *others = (torch.load(each / "model.pt") for each in folders)
+    for other in others:
+        torch.testing.assert_close(other, first, rtol=0, atol=0)
+    for folder in folders:
+        assert num_samples <= evaluations(folder)[-1]["samples"] < num_samples + 32
+        assert evaluations(folder)[-1]["validation_loss"] < 0.2
+
+
+@pytest.mark.parametrize("num_ranks", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_the_manuals_script_gives_all_hosts_one_model_from_every_sample(hosts, num_ranks):
+    page = (ROOT / "docs" / "joining.md").read_text()
+    (script,) = re.findall(r"<!-- tested: join -->\n```python\n(.*?)```", page, flags=re.DOTALL)
+    (hosts.folder / "script.py").write_text(script)
+    commands = (
+        python("script.py"),
+        python("script.py") if num_ranks == 1 else [*launcher(num_ranks), "script.py"],
+    )
+    losses = []
+    for job in [hosts.start([*each, hosts.listed]) for each in commands]:
+        finished = job.finish()
+        assert finished.exit_code == 0, finished.output
+        assert "trains alone" not in finished.output
+        assert "arning" not in finished.output.replace("learning", "")
+        losses += re.findall(rf"After {20 * 1797} samples, the loss is ([\d.]+)\.", finished.output)
+    assert losses[0] == losses[1]
+    assert float(losses[0]) < 0.3
+
+
+@pytest.mark.slow
+def test_the_hosts_are_replaced_one_after_the_other(hosts):
+    options = "--epochs", "60", "--evaluate-every-epochs", "2", "--checkpoint-every-epochs", "2"
+    a, b = hosts.train("a", *options), hosts.train("b", *options)
+    until_shown(a, "validation loss", 2)
+    (child,) = process_of(a).children()
+    process_of(a).kill()
+    until_shown(b, ": lost, ")
+    assert not psutil.wait_procs([child], 30)[1] or child.status() == psutil.STATUS_ZOMBIE
+    process_of(b).suspend()  # The run must not end while the others start.
+    a, c = hosts.train("a", *options), hosts.train("c", *options, num_ranks=2)
+    until_shown(c, "this host joins")
+    process_of(b).resume()
+    until_shown(a, "has received the model")
+    until_shown(c, "has received the model")
+    process_of(b).kill()
+    assert_same_model([a, c], [hosts.folder / "a", hosts.folder / "c"], 60 * NUM_IMAGES)
+    assert "resumed at epoch" in a.output
+    assert "drops the steps" not in b.output
+    shown = evaluations(hosts.folder / "c")[-1]["hosts"]
+    assert sorted(each["state"] for each in shown) == ["lost", "training", "training"]
+    assert "localhost" not in json.dumps(shown)
+    charts = EventAccumulator(str(hosts.folder / "c" / "tensorboard")).Reload()
+    states = [
+        charts.Scalars(f"hosts/state, 0 lost to 3 training, host {each}")[-1].value for each in range(3)
+    ]
+    assert sorted(states) == [0, 3, 3]
+    assert all(
+        SECRET.encode() not in each.read_bytes() for each in (hosts.folder / "c").rglob("*") if each.is_file()
+    )
+
+
+@pytest.mark.slow
+def test_a_host_that_differs_is_refused_and_the_job_does_not_notice(hosts):
+    jobs = [hosts.train(name, *ENDLESS) for name in "ab"]
+    until_shown(jobs[0], "membership 1")
+    cases = [
+        ((), {"PUSHREDUCE_SECRET": "another secret for tests"}, "has another secret: set PUSHREDUCE_SECRET"),
+        (("--base-lr", "0.003"), {}, "--base-lr is 0.004 there and 0.003 here"),
+        (("--dataset", "synthetic"), {}, "--dataset is digits there and synthetic here"),
+        (("--model", "mlp"), {}, "the number of trainable weights is"),
+    ]
+    for number, (options, variables, message) in enumerate(cases):
+        finished = hosts.train(f"other{number}", *ENDLESS, *options, **variables).finish()
+        assert finished.exit_code == 2, finished.output
+        assert message in finished.output.strip().splitlines()[-1]
+        assert "membership" not in finished.output
+    assert all("membership 2" not in job.output for job in jobs)
+    stop(*jobs)
+
+
+@pytest.mark.slow
+def test_a_job_whose_hosts_have_all_stopped_resumes_with_every_batch_once(hosts):
+    jobs = [hosts.train(name, *ENDLESS) for name in "ab"]
+    until_shown(jobs[0], "validation loss")
+    stop(*jobs)
+    epochs = round(evaluations(hosts.folder / "a")[-1]["epoch"]) + 6
+    jobs = [hosts.train(name, "--epochs", str(epochs)) for name in "ab"]
+    assert_same_model(jobs, [hosts.folder / name for name in "ab"], epochs * NUM_IMAGES)
+    alone = hosts.start(
+        python(str(TRAIN), "--run-dir", "a", "--resume", "--join", "None", "--epochs", str(epochs + 1))
+    )
+    assert alone.finish().exit_code == 0, alone.output
+    assert evaluations(hosts.folder / "a")[-1]["validation_loss"] < 0.2
+
+
+@pytest.mark.slow
+def test_a_host_outlives_its_child_process(hosts):
+    jobs = [hosts.train(name, *ENDLESS) for name in "ab"]
+    until_shown(jobs[0], "validation loss")
+    process_of(jobs[0]).children()[0].kill()
+    until_shown(jobs[1], "goes on without")
+    jobs[1].wait_until(lambda: len(re.findall(r"membership \d+ has \S+ and localhost", jobs[1].output)) == 2)
+    stop(*jobs)
+
+
+@pytest.mark.slow
+def test_a_host_that_waits_alone_can_be_stopped_and_gives_up_in_the_end(hosts):
+    job = hosts.train("a")
+    until_shown(job, "this host is waiting, because there is no answer from localhost:")
+    stop(job)
+    finished = hosts.train("a", PUSHREDUCE_TIME_LIMIT_SECONDS="2").finish()
+    assert finished.exit_code == 2
+    assert "has waited for 2 s" in finished.output.strip().splitlines()[-1]

@@ -1,0 +1,168 @@
+"""`DistributedOptimizer(join=...)` on simulated hosts: saved states, buffers, and what it refuses."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+
+from pushreduce import DistributedOptimizer, SharedBatchSampler
+from pushreduce.communication.simulated.host_network import SimulatedHosts
+from pushreduce.engine.membership import host
+from pushreduce.training.settings.command_line import parse
+
+DATA = torch.randn(200, 4, generator=torch.Generator().manual_seed(0)) + 3
+
+
+@pytest.fixture
+def on_hosts(monkeypatch):
+    def run(script, labels="ab"):
+        world = SimulatedHosts(list(labels), list(labels[:2]))
+        monkeypatch.setattr(host, "LiveNetwork", lambda _: world.hosts[world.scheduler.running_rank()])
+        return world.run(script)
+
+    return run
+
+
+def wrap(communicator, **keywords):
+    model = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 4))
+    plain = torch.optim.AdamW(model.parameters(), 0.01)
+    return model, DistributedOptimizer(
+        plain, model, **{"algorithm": "auto", "join": "a,b"} | keywords, communicator=communicator
+    )
+
+
+def train_epoch(model, optimizer, sampler, clock):
+    used = []
+    for indices in sampler:
+        optimizer.zero_grad()
+        model(DATA[indices]).square().mean().backward()
+        clock.sleep(0.25)
+        optimizer.step(num_samples=len(indices))
+        used += indices
+    return used
+
+
+def test_a_late_host_skips_the_past_epochs_and_gets_the_weights_and_the_buffers(on_hosts):
+    def script(communicator, network):
+        network.sleep(8.0 * (network.label == "c"))
+        model, optimizer = wrap(communicator)
+        sampler, used = SharedBatchSampler(DATA, 8, optimizer, epochs=8), []
+        for epoch in range(8):
+            used.append(train_epoch(model, optimizer, sampler, network))
+            with optimizer.consensus():
+                if epoch == 0:
+                    first_mean = model[0].running_mean.clone()
+                weights = model[1].weight.clone()
+        assert optimizer.global_samples == 8 * len(DATA) == sum(each.num_samples for each in optimizer.hosts)
+        optimizer.close()
+        return used, weights, first_mean
+
+    used, weights, means = zip(*on_hosts(script, "abc"), strict=True)
+    for by_host in zip(*used, strict=True):
+        assert sorted(each for own in by_host for each in own) == list(range(len(DATA)))
+    assert not used[2][0]
+    assert used[2][-1]
+    assert all(torch.equal(weights[0], each) for each in weights)
+    assert means[2].min() > 2
+
+
+@pytest.mark.parametrize("inside_consensus", [False, True])
+def test_hosts_resume_from_the_only_checkpoint_among_them(on_hosts, inside_consensus):
+    def first(communicator, network):
+        model, optimizer = wrap(communicator)
+        train_epoch(model, optimizer, SharedBatchSampler(DATA, 8, optimizer, epochs=1), network)
+        with optimizer.consensus():
+            saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+        saved = saved if inside_consensus else copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+        optimizer.close()
+        return saved
+
+    weights, state = on_hosts(first)[0]
+
+    def second(communicator, network):
+        model, optimizer = wrap(communicator)
+        if has_saved := network.label == "b":
+            model.load_state_dict(weights)
+            optimizer.load_state_dict(state)
+        sampler = SharedBatchSampler(DATA, 8, optimizer, first_epoch=int(has_saved), epochs=2)
+        assert optimizer.part_keeper.worker.await_batch()
+        with optimizer.consensus():
+            (momentum,) = optimizer.algorithm.common_state().values()
+            assert torch.equal(model[1].weight, weights["1.weight"]) or not has_saved
+            assert momentum.any()
+        used = [each for _ in range(has_saved, 2) for each in train_epoch(model, optimizer, sampler, network)]
+        optimizer.finish()
+        assert optimizer.global_samples == 2 * len(DATA)
+        optimizer.close()
+        return used
+
+    assert sorted(each for own in on_hosts(second) for each in own) == list(range(len(DATA)))
+
+
+def step(model, optimizer):
+    model(DATA).sum().backward()
+    optimizer.step()
+
+
+def load_late(model, optimizer):
+    step(model, optimizer)
+    model.load_state_dict({name: torch.ones_like(each) for name, each in model.state_dict().items()})
+    step(model, optimizer)
+
+
+def add_parameter(model, optimizer):
+    model.append(nn.Linear(4, 4))
+    optimizer.add_param_group({"params": model[2].parameters()})
+    step(model, optimizer)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        (load_late, "replaced after this host had joined"),
+        (add_parameter, "trainable parameters cannot change"),
+        (lambda _, optimizer: SharedBatchSampler(DATA, 8, optimizer), "pass epochs=N"),
+        (
+            lambda model, optimizer: (
+                step(model, optimizer),
+                SharedBatchSampler(DATA, 8, optimizer, epochs=1),
+            ),
+            "before the first",
+        ),
+        (lambda _, optimizer: wrap(optimizer.communicator), "only one DistributedOptimizer"),
+        (lambda _, optimizer: wrap(optimizer.communicator, algorithm="lasgd"), 'pass algorithm="auto"'),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:every host has a rank 0")
+def test_what_the_other_hosts_could_not_follow_is_refused(on_hosts, mistake, message):
+    with pytest.raises(ValueError, match=message):
+        on_hosts(lambda communicator, _: mistake(*wrap(communicator)), "a")
+
+
+def test_a_script_without_the_sampler_is_warned_and_all_its_steps_arrive(on_hosts):
+    def script(communicator, network):
+        model, optimizer = wrap(communicator)
+        for _ in range(11):  # The first gradient is that of the weights from before joining.
+            network.sleep(0.25)
+            step(model, optimizer)
+        optimizer.finish()
+        own = next(each.num_samples for each in optimizer.hosts if each.label == network.label)
+        optimizer.close()
+        return own
+
+    with pytest.warns(UserWarning, match="all may train on the same batches"):
+        assert on_hosts(script) == [10, 10]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("", "add --algorithm auto"),
+        ("--algorithm auto --ema-decay 0.9", "moving average"),
+        ("--algorithm auto --shards dirichlet", "any batch"),
+    ],
+)
+def test_train_refuses_what_cannot_work_with_join(options, message):
+    with pytest.raises(ValueError, match=message):
+        parse(["--join", "a,b", *options.split()])
