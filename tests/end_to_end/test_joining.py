@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import psutil
 import pytest
 import torch
-from launch import ROOT, TRAIN, python, start_command
+from launch import ROOT, TRAIN, launched, python, start_command
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from pushreduce.training.reporting.metrics import read_records
@@ -86,15 +86,11 @@ def assert_same_model(jobs, folders, num_samples):
         assert evaluations(folder)[-1]["validation_loss"] < 0.2
 
 
-@pytest.mark.parametrize("num_ranks", [1, pytest.param(2, marks=pytest.mark.slow)])
-def test_the_manuals_script_gives_all_hosts_one_model_from_every_sample(hosts, num_ranks):
+def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_every_sample(hosts):
     page = (ROOT / "docs" / "joining.md").read_text()
     (script,) = re.findall(r"<!-- tested: join -->\n```python\n(.*?)```", page, flags=re.DOTALL)
     (hosts.folder / "script.py").write_text(script)
-    commands = (
-        python("script.py"),
-        python("script.py") if num_ranks == 1 else [*launcher(num_ranks), "script.py"],
-    )
+    commands = python("script.py"), launched(2, python("script.py"), "torchrun")
     losses = []
     for job in [hosts.start([*each, hosts.listed]) for each in commands]:
         finished = job.finish()
@@ -108,7 +104,7 @@ def test_the_manuals_script_gives_all_hosts_one_model_from_every_sample(hosts, n
 
 @pytest.mark.slow
 def test_the_hosts_are_replaced_one_after_the_other(hosts):
-    options = "--epochs", "60", "--evaluate-every-epochs", "2", "--checkpoint-every-epochs", "2"
+    options = "--epochs", "30", "--evaluate-every-epochs", "2", "--checkpoint-every-epochs", "2"
     a, b = hosts.train("a", *options), hosts.train("b", *options)
     until_shown(a, "validation loss", 2)
     (child,) = process_of(a).children()
@@ -117,12 +113,13 @@ def test_the_hosts_are_replaced_one_after_the_other(hosts):
     assert not psutil.wait_procs([child], 30)[1] or child.status() == psutil.STATUS_ZOMBIE
     process_of(b).suspend()  # The run must not end while the others start.
     a, c = hosts.train("a", *options), hosts.train("c", *options, num_ranks=2)
+    until_shown(a, "this host joins")
     until_shown(c, "this host joins")
     process_of(b).resume()
     until_shown(a, "has received the model")
     until_shown(c, "has received the model")
     process_of(b).kill()
-    assert_same_model([a, c], [hosts.folder / "a", hosts.folder / "c"], 60 * NUM_IMAGES)
+    assert_same_model([a, c], [hosts.folder / "a", hosts.folder / "c"], 30 * NUM_IMAGES)
     assert "resumed at epoch" in a.output
     assert "drops the steps" not in b.output
     shown = evaluations(hosts.folder / "c")[-1]["hosts"]

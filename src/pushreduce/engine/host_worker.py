@@ -202,16 +202,21 @@ class HostWorker(Algorithm):
     def _take_round(self, num_samples: int, *, finishing: bool = False) -> bool:
         """Takes one step of the host, or finishes if all its ranks are finishing. Returns whether they are."""
         counters = ControlCounters(num_samples, int(finishing), int(self._stop_wanted))
-        if self._host.size > 1:  # A single rank's gradient is already the exact mean.
+        if self._host.size > 1:
             self._rounds_begun[self._host.rank] += 1 if finishing else 2
-            if self._claims is not None:
-                self._claims.publish_need()
+        self._publish_needs(finishing=finishing)
+        if self._host.size > 1:  # A single rank's gradient is already the exact mean.
             counters = self._add_up(counters)
         all_finishing = counters.finishing == self._host.size
         if self._inner is not None:
             self._lead(self._inner, counters, num_samples, all_finishing=all_finishing)
         self._follow()
         return all_finishing
+
+    def _publish_needs(self, *, finishing: bool) -> None:
+        """Tells the leader which batches this rank needs. The host's other ranks know by now that a round has begun."""
+        if self._claims is not None:
+            self._claims.publish_need()
 
     def _add_up(self, own: ControlCounters) -> ControlCounters:
         """Sums the ranks' payloads in the exchange, and returns the sum of their control counters."""

@@ -131,9 +131,15 @@ class LiveHost(HostWorker):
 
     def _take_round(self, num_samples: int, *, finishing: bool = False) -> bool:
         self.has_joined |= not finishing
+        all_finishing = super()._take_round(num_samples, finishing=finishing)
+        if self.queue.end_of_run < math.inf:
+            self._receive(self._among_ranks(self._deal(self.leader) if self.leader else None)[0])
+        return all_finishing
+
+    def _publish_needs(self, *, finishing: bool) -> None:
         queue, leader = self.queue, self.leader
         if queue.end_of_run == math.inf:
-            return super()._take_round(num_samples, finishing=finishing)
+            return
         own, queue.used = (
             (queue.used, queue.num_wanted(self._reserve_steps), finishing and queue.has_ended),
             [],
@@ -141,11 +147,7 @@ class LiveHost(HostWorker):
         used, wanted, have_ended = zip(*self._among_ranks(own), strict=True)
         if leader is not None:
             leader.used_batches += [each for its in used for each in its]
-            leader.num_batches_wanted = len(wanted) * max(wanted)
-            leader.has_all_batches = all(have_ended)
-        all_finishing = super()._take_round(num_samples, finishing=finishing)
-        self._receive(self._among_ranks(self._deal(leader) if leader else None)[0])
-        return all_finishing
+            leader.num_batches_wanted, leader.has_all_batches = len(wanted) * max(wanted), all(have_ended)
 
     def _among_ranks(self, value: T) -> list[T]:
         return self.communicator.allgather(value) if self.communicator.size > 1 else [value]
