@@ -23,7 +23,7 @@ import pushreduce
 from experiments.harness.checkout import ROOT
 
 BATCH_SIZE, EPOCHS, PEAK_RATE = 32, 5, 2e-3
-LIGHTHOUSE_PORT, PERIOD_SECONDS = 29510, 6.4
+LIGHTHOUSE_PORT, PERIOD_SECONDS = 29510, 12.8
 MARK = "event: "
 
 
@@ -90,12 +90,16 @@ def with_torchft(task: Task, arguments: argparse.Namespace) -> None:
     from torchft import Manager, ProcessGroupGloo
     from torchft.local_sgd import DiLoCo
 
+    def heal(state: dict[str, Any]) -> None:
+        task.model.load_state_dict(state["model"])
+        task.optimizer.load_state_dict(state["optimizer"])
+
     name, period = socket.gethostname(), round(PERIOD_SECONDS / arguments.step_seconds)
     store = torch.distributed.TCPStore(name, 0, is_master=True, wait_for_workers=False)
     manager = Manager(
         pg=ProcessGroupGloo(timeout=timedelta(seconds=3)),
-        load_state_dict=lambda _: say(kind="healed"),  # DiLoCo registers the weights and the outer momentum.
-        state_dict=lambda: 0,
+        load_state_dict=heal,
+        state_dict=lambda: {"model": task.model.state_dict(), "optimizer": task.optimizer.state_dict()},
         min_replica_size=1,
         use_async_quorum=False,
         timeout=timedelta(seconds=10),
@@ -128,7 +132,7 @@ def serve_lighthouse() -> None:
     from torchft.coordination import LighthouseServer
 
     # A host that returns is out of phase, so the others must wait for it for longer than a period.
-    server = LighthouseServer(f"[::]:{LIGHTHOUSE_PORT}", 1, join_timeout_ms=10_000, heartbeat_timeout_ms=1000)
+    server = LighthouseServer(f"[::]:{LIGHTHOUSE_PORT}", 1, join_timeout_ms=15_000, heartbeat_timeout_ms=1000)
     say(kind="ready", address=server.address())
     time.sleep(24 * 3600)
 
