@@ -7,7 +7,7 @@ all parameters, in a dtype that is wide enough for averaging: float64 if any par
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate
 
@@ -18,6 +18,7 @@ from pushreduce import torch_private
 
 _PIECE_ELEMENTS = 1 << 20
 _STAGED_ELEMENTS = 1 << 22
+_Allocate = Callable[[int, torch.dtype], torch.Tensor]
 _handed_over: list[FlatParameters] = []
 
 
@@ -40,13 +41,15 @@ class FlatParameters:
 
     Args:
         parameters: for example, `model.parameters()`.
+        allocate: returns a buffer of a given length and dtype, whose values the parameters then take. By default, they
+            keep their own values in new buffers.
 
     Raises:
         ValueError: if no parameter is trainable, if the parameters are on several devices or on the meta device, if one
             is not floating point, or if two distinct parameters share memory.
     """
 
-    def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
+    def __init__(self, parameters: Iterable[nn.Parameter], *, allocate: _Allocate | None = None) -> None:
         self.parameters = list(dict.fromkeys(p for p in parameters if p.requires_grad))
         if not self.parameters:
             raise ValueError("the model has no trainable parameters: set requires_grad on some")
@@ -71,7 +74,7 @@ class FlatParameters:
         self._buffers: list[torch.Tensor] = (
             before.buffers
             if before
-            else [_alias([p for p in self.parameters if p.dtype == dtype]) for dtype in dtypes]
+            else [_alias([p for p in self.parameters if p.dtype == dtype], allocate) for dtype in dtypes]
         )
         self.num_elements = sum(buffer.numel() for buffer in self._buffers)
         self._is_borrowed = False  # Memory from `move_to` may be freed by its owner.
@@ -288,16 +291,21 @@ class FlatParameters:
             begin += buffer.numel()
 
 
-def _alias(parameters: list[nn.Parameter]) -> torch.Tensor:
+def _alias(parameters: list[nn.Parameter], allocate: _Allocate | None) -> torch.Tensor:
     """Moves parameters of one dtype into a new buffer and keeps their strides, including channels_last."""
-    first = parameters[0]
-    buffer = torch.empty(sum(p.numel() for p in parameters), dtype=first.dtype, device=first.device)
+    first, length = parameters[0], sum(p.numel() for p in parameters)
+    buffer = (
+        allocate(length, first.dtype)
+        if allocate
+        else torch.empty(length, dtype=first.dtype, device=first.device)
+    )
     offset = 0
     for parameter in parameters:
         # preserve_format gives a dense layout, which has the parameter's own strides if those are dense.
         layout = torch.empty_like(parameter, memory_format=torch.preserve_format, device="meta")
         view = _view(buffer, offset, layout)
-        view.copy_(parameter.data)
+        if allocate is None:
+            view.copy_(parameter.data)
         parameter.data = view
         offset += parameter.numel()
     return buffer
