@@ -38,6 +38,11 @@ def version_of(tensor: torch.Tensor | None) -> int:
     return 0 if tensor is None or tensor.is_inference() else tensor._version
 
 
+def is_view(tensor: torch.Tensor) -> bool:
+    """Returns whether autograd treats the tensor as a view of another one."""
+    return tensor._base is not None
+
+
 def shares_memory(tensor: torch.Tensor) -> bool:
     """Returns whether another tensor uses this one's storage."""
     # The two expected references are the tensor and the temporary storage object of this query.
@@ -106,6 +111,20 @@ def set_timeout(group: Any, timeout: timedelta) -> None:
 def name_of_group(group: Any) -> Any:
     """Returns the name under which torch.distributed has registered a process group."""
     return torch.distributed.distributed_c10d._world.pg_names[group]
+
+
+def new_group_with_store(ranks: list[int], backend: str, store: Any, description: str) -> Any:
+    """Works like `new_group`, but the members meet in their own store, so the default group need not have a real one.
+
+    Every rank must call it, each with the group that it belongs to.
+    """
+    c10d: Any = torch.distributed.distributed_c10d
+    name, own = c10d._process_group_name(ranks, use_hashed_name=False), ranks.index(c10d.get_rank())
+    group, _ = c10d._new_process_group_helper(
+        len(ranks), own, ranks, backend, store, name, timeout=c10d.default_pg_timeout, group_desc=description
+    )
+    c10d._world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(ranks)}
+    return group
 
 
 def completed_work(outputs: Sequence[torch.Tensor]) -> Any:

@@ -5,6 +5,8 @@ Importing the registry is cheap, because implementations, oracles and cost model
 
 from __future__ import annotations
 
+from typing import Any
+
 from pushreduce.algorithms import (
     adpsgd,
     allreduce,
@@ -65,3 +67,14 @@ def spec(name: str) -> AlgorithmSpec:
     if name not in _SPECS:
         raise ValueError(f"no algorithm is named {name}: choose one of {', '.join(_SPECS)}")
     return _SPECS[name]
+
+
+def problem_with_sharding(name: str, settings: Any) -> str:
+    """Returns why the algorithm, with these settings or its defaults, cannot train a sharded model, or ""."""
+    allows = spec(name).allows_sharding
+    if allows is None:
+        others = ", ".join(each.name for each in _SPECS.values() if each.allows_sharding)
+        return f"{name} cannot train a model that FSDP shards: choose {others} or {AUTO}"
+    if settings is not None and not allows(settings):
+        return "no rank of a sharded model has whole gradients to average: remove --allreduce-warmup-steps"
+    return ""

@@ -252,6 +252,15 @@ class HostWorker(Algorithm):
         """Copies the leader's parameters and progress to all ranks of its host."""
         if self._exchange is None:
             return
+        self._follow_progress()
+        with self._timed("communication_seconds"):
+            self._exchange.copy_from_leader(self.parameters.buffers)
+        with self._timed("blocked_seconds"):
+            num_bytes = sum(buffer.nbytes for buffer in self.parameters.buffers)
+            self._host.barrier(num_bytes)  # After this barrier, the leader may change its parameters again.
+
+    def _follow_progress(self) -> None:
+        """Waits for the leader, and takes over its progress and this rank's part of its batches."""
         progress = self.progress
         if self._inner is not None:
             own = (progress.agreed_samples, progress.own_samples, progress.stop_requested, progress.share)
@@ -264,11 +273,6 @@ class HostWorker(Algorithm):
             progress.stop_requested = bool(stop_requested)
         if self._claims is not None:
             self._claims.take_share()
-        with self._timed("communication_seconds"):
-            self._exchange.copy_from_leader(self.parameters.buffers)
-        with self._timed("blocked_seconds"):
-            num_bytes = sum(buffer.nbytes for buffer in self.parameters.buffers)
-            self._host.barrier(num_bytes)  # After this barrier, the leader may change its parameters again.
 
     @property
     def awaited(self) -> int | None:

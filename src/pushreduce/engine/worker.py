@@ -19,6 +19,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import NoLockedVectorsError
 from pushreduce.engine.host_worker import HostWorker
 from pushreduce.engine.membership.host import LiveHost
+from pushreduce.engine.sharding import is_sharded
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -184,7 +185,8 @@ def build_algorithm(
 
     Args:
         settings: the algorithm's own settings, or None for its defaults.
-        worker: "process" makes each rank a worker, and "host" makes all ranks of a host one worker.
+        worker: "process" makes each rank a worker, and "host" makes all ranks of a host one worker. A model that
+            FSDP2 has sharded implies "host".
         seed: the seed of the algorithm's random choices. It must be the same on all ranks.
         drop_in: whether to use the implementation for existing training loops, if the algorithm has a separate one.
         join: the list of hosts of a job whose hosts come and go. The ranks then are those of one host.
@@ -195,6 +197,10 @@ def build_algorithm(
     """
     if join is not None:
         return LiveHost(model, optimizer, communicator, settings, join, **shared)
+    if is_sharded(model):
+        from pushreduce.engine.sharding.host_worker import ShardedHostWorker
+
+        return ShardedHostWorker(name, model, optimizer, communicator, settings, seed=seed, **shared)
     implementation = load((drop_in and spec(name).drop_in) or spec(name).implementation)
 
     def build_among(workers: Communicator) -> Algorithm:

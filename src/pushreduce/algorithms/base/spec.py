@@ -71,6 +71,10 @@ class AlgorithmSpec:
     shows: tuple[Quantity, ...] = ()
     among_hosts: bool = True
     """Whether whole hosts may be its workers (`--worker host`)."""
+    allows_sharding: Callable[[Any], bool] | None = None
+    """Returns whether, with these settings, the ranks of each host may shard the model. The algorithm then gets only
+    the weights after each update, and no gradients. It is None if no settings allow that.
+    """
     is_baseline: bool = False
     """Whether the other algorithms are compared with this one. Exactly one algorithm is the baseline."""
     cost_model_of_settings: str | None = None

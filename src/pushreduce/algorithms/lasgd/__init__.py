@@ -11,6 +11,7 @@ SPEC = AlgorithmSpec(
     settings=LASGDSettings,
     defaults_of_run=lambda settings, *run: {"gradient_point": settings.point_for(*run)},
     oracle="pushreduce.algorithms.lasgd.oracle:replay",
+    allows_sharding=lambda _: True,
     cost_model="pushreduce.algorithms.lasgd.cost_model:VARIANTS",
     cost_model_of_settings="pushreduce.algorithms.lasgd.cost_model:variant_of",
     shows=(

@@ -28,6 +28,7 @@ SPEC = AlgorithmSpec(
     implementation="pushreduce.algorithms.localsgd.algorithm:LocalSGD",
     settings=LocalSGDSettings,
     oracle="pushreduce.algorithms.localsgd.oracle:replay",
+    allows_sharding=lambda settings: settings.averaged_steps == 0,
     cost_model="pushreduce.algorithms.localsgd.cost_model:VARIANTS",
     cost_model_of_settings="pushreduce.algorithms.localsgd.cost_model:variant_of",
     has_outer_step=lambda settings: (

@@ -23,7 +23,7 @@ def test_the_store_of_a_device_group_listens_only_on_loopback() -> None:
     host = SimpleNamespace(
         rank=0, size=1, shared=lambda size, dtype: torch.zeros(size, dtype=dtype), barrier=lambda: None
     )
-    store = host_memory._open_store(host)  # type: ignore[arg-type]
+    store = host_memory.open_store(host)  # type: ignore[arg-type]
     store.set("key", "value")
     assert store.get("key") == b"value"
     assert listening_addresses(store.port) == {"127.0.0.1"}

@@ -142,7 +142,7 @@ class HostDevices(DeviceGroup):
             )
         self._host, self._device = host, scratch.device
         try:
-            self._group = _new_group(kind, _open_store(host), host)
+            self._group = _new_group(kind, open_store(host), host)
             problem = self._self_test(scratch)
         except RuntimeError as error:
             problem = " ".join(str(error).split()) or type(error).__name__
@@ -181,7 +181,7 @@ class HostDevices(DeviceGroup):
         self._host.barrier()  # After this, no rank uses the first rank's store.
 
 
-def _open_store(host: HostGroup) -> dist.Store:
+def open_store(host: HostGroup) -> dist.Store:
     """Returns a store on a free local port, which the host's first rank passes to the others."""
     port = host.shared(1, torch.int64)
     if host.rank > 0:

@@ -1,0 +1,20 @@
+"""Lets the ranks of a host shard a model with FSDP2, while only the hosts exchange weights.
+
+`mesh.py` connects the ranks of a host, `shards.py` copies between their shards and the host's whole model, and
+`host_worker.py` runs an algorithm on that model. Those modules are imported on demand, because FSDP is slow to import.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from torch import nn
+
+HOST_GROUP = "pushreduce_host"
+"""The description of the process group behind a host's mesh."""
+
+
+def is_sharded(model: nn.Module) -> bool:
+    """Returns whether `fully_shard` has been applied to the model or to a part of it."""
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", None)
+    return kind is not None and any(isinstance(each, kind) for each in model.modules())

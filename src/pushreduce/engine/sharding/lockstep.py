@@ -1,0 +1,112 @@
+"""Checks that the ranks of a host do the same thing next, because FSDP would otherwise wait forever.
+
+Every forward pass of a sharded model is a collective call. So before each pass, step and drain, the ranks write what
+they are about to do into shared memory, and compare.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from enum import Enum
+
+import torch
+from torch import nn
+
+from pushreduce.communication.interface.communicator import HostGroup
+from pushreduce.communication.interface.errors import CoordinationError, RankEndedError
+from pushreduce.engine.uncompiled import uncompiled
+
+_MAX_VALUES = 2
+_RULE = (
+    "but FSDP needs the ranks of a host to make the same passes and steps: give them equally many batches, and move "
+    "calls of the model out of any `if rank == 0`"
+)
+
+
+class Activity(Enum):
+    """What a rank is about to do, in the words of an error message."""
+
+    FORWARD = "starts a forward pass"
+    STEP = "takes a step"
+    SKIP = "waits for batches"
+    DRAW = "draws a batch"
+    CALL = "makes a collective call, such as finish()"
+    DRAIN = "completes its communication"
+    RESTART = "loads a state"
+    LEAVE = "leaves consensus()"
+    IDLE = "has no forward pass left"
+
+
+_ACTIVITIES = list(Activity)
+
+
+class Lockstep:
+    """One rank's side of the comparison. The constructor is collective within the host.
+
+    Args:
+        roots: The outermost sharded modules, whose forward passes are watched.
+    """
+
+    def __init__(self, host: HostGroup, roots: Sequence[nn.Module]) -> None:
+        self._host, self.rank = host, host.rank
+        # Calls alternate between two tables, so that one barrier per call is enough.
+        self._tables = list(
+            host.shared(2 * host.size * (1 + _MAX_VALUES), torch.int64).view(2, host.size, -1)
+        )
+        self._is_filling_in = False
+        self.awaits_backward = False
+        """It is set by every forward pass that records a graph."""
+        self._hooks = [each.register_forward_pre_hook(self._before_forward, prepend=True) for each in roots]
+
+    def gather(self, activity: Activity, *values: int) -> list[list[int]]:
+        """Waits for the host's other ranks, and returns a list of all ranks' entries for each of the values.
+
+        Raises:
+            CoordinationError: On all ranks of the host, if they are about to do different things.
+        """
+        activities, columns = self._exchange(activity, values)
+        if other := next((rank for rank, each in enumerate(activities) if each != activities[0]), None):
+            raise CoordinationError(
+                f"local rank 0 {activities[0].value} while local rank {other} {activities[other].value}, {_RULE}"
+            )
+        return columns
+
+    def any(self, activity: Activity, is_true: bool) -> bool:
+        """Returns whether any rank of the host passes True. See `gather`."""
+        return any(self.gather(activity, is_true)[0])
+
+    def fill_in(self, forward: Callable[[], object]) -> None:
+        """Calls `forward` for each further pass of the host's other ranks, until they have all called this method."""
+        self._is_filling_in = True
+        try:
+            while Activity.FORWARD in self._exchange(Activity.IDLE, ())[0]:
+                forward()
+        finally:
+            self._is_filling_in = False
+
+    def close(self) -> None:
+        """Stops watching the forward passes."""
+        for hook in self._hooks:
+            hook.remove()
+
+    @uncompiled
+    def _before_forward(self, *_: object) -> None:
+        if not self._is_filling_in:
+            self.awaits_backward |= torch.is_grad_enabled()
+            self.gather(Activity.FORWARD)
+
+    def _exchange(self, activity: Activity, values: Sequence[int]) -> tuple[list[Activity], list[list[int]]]:
+        self._tables.reverse()
+        table, own = self._tables[0].numpy(), [_ACTIVITIES.index(activity), *values]
+        table[self._host.rank, : len(own)] = own
+        try:
+            self._host.barrier()
+        except RankEndedError as error:
+            raise CoordinationError(
+                f"local rank {self.rank} {activity.value} while another rank has ended, {_RULE}"
+            ) from error
+        codes, *columns = table[:, : len(own)].T.tolist()
+        activities = [_ACTIVITIES[each] for each in codes]
+        if activity is Activity.FORWARD:  # An idle rank is about to fill in.
+            activities = [activity if each is Activity.IDLE else each for each in activities]
+        return activities, columns

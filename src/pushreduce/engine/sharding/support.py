@@ -1,0 +1,83 @@
+"""Refuses the sharded models, optimizers and settings that would train wrongly."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.tensor import DTensor, Shard
+
+from pushreduce.algorithms import problem_with_sharding
+from pushreduce.algorithms.base.differing import checksums_of
+from pushreduce.algorithms.base.rank_local import IGNORED, rank_local_tensors
+from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
+from pushreduce.communication.interface.agreement import agree
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.sharding import HOST_GROUP
+from pushreduce.engine.sharding.shards import reshard
+
+
+def check_sharded(
+    name: str, settings: Any, model: nn.Module, optimizer: torch.optim.Optimizer, communicator: Communicator
+) -> None:
+    """Raises UsageError on all ranks unless the named algorithm can train this sharded model. It is collective."""
+    reshard(model)
+
+    def check() -> None:
+        if problem := problem_with_sharding(name, settings):
+            raise UsageError(problem)
+        _check_model(model)
+        _check_optimizer(model, optimizer)
+
+    agree(communicator, check)
+    frozen = {name: each for name, each in model.named_parameters() if not each.requires_grad}
+    # Only one of them is gathered at a time.
+    own = checksums_of(each.full_tensor() if isinstance(each, DTensor) else each for each in frozen.values())
+    for frozen_name, *checksums in zip(frozen, *communicator.allgather(own), strict=True):
+        if len(set(checksums)) > 1:
+            raise UsageError(
+                f"the frozen parameter '{frozen_name}' differs between ranks, and those of a sharded model are never "
+                "sent: load the same weights on all ranks, or build the model with the same seed"
+            )
+
+
+def _check_model(model: nn.Module) -> None:
+    for name, each in model.named_parameters():
+        if each.is_meta:
+            raise UsageError(
+                f"parameter '{name}' is on the meta device: call to_empty() and initialise it first"
+            )
+        if isinstance(each, DTensor):
+            is_plain_shard = [type(placement) for placement in each.placements] == [Shard]
+            if not is_plain_shard or each.device_mesh.get_group().group_desc != HOST_GROUP:
+                raise UsageError(
+                    f"parameter '{name}' is not sharded over the mesh of its host alone: call fully_shard(module, "
+                    "mesh=pushreduce.host_mesh()), without tensor parallelism"
+                )
+        elif each.requires_grad:
+            raise UsageError(
+                f"parameter '{name}' is not sharded, so the ranks of a host would not average its gradient: call "
+                "fully_shard on the whole model last, without ignored_params"
+            )
+    if rank_local_tensors(model):
+        raise UsageError(f"a sharded model cannot keep tensors apart on each rank: remove {IGNORED}")
+    if any(isinstance(each, nn.SyncBatchNorm) for each in model.modules()):
+        raise UsageError(
+            "SyncBatchNorm is not supported in a sharded model: use plain BatchNorm or GroupNorm"
+        )
+
+
+def _check_optimizer(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    for each in parts_of(optimizer):
+        if type(each).__module__.split(".")[:2] != ["torch", "optim"]:
+            raise UsageError(
+                f"{type(each).__name__} may keep its own copy of the shards, which would undo the averages between "
+                "hosts: use an optimizer of torch.optim with a sharded model"
+            )
+    if not set(parameters_of(optimizer)) <= set(model.parameters()):
+        raise UsageError(
+            "the optimizer has parameters that the sharded model does not have: create it after fully_shard and before "
+            "the first forward pass, from the model's parameters"
+        )
