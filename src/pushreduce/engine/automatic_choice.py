@@ -20,6 +20,7 @@ from torch import nn
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import Choice, Chooser
+from pushreduce.algorithms.auto.sharded_choice import ShardedChooser
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
@@ -31,6 +32,7 @@ from pushreduce.engine.guards.backward_hook import BackwardHook
 from pushreduce.engine.guards.rank_local import without_local
 from pushreduce.engine.guards.restart import broadcast_optimizer_state
 from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.step_timer import StepTimer
 
 _ASSUMED_STEP_SECONDS = 1.0
@@ -53,7 +55,7 @@ def choose_by_trial(
         passes: Yields functions that each run one forward and backward pass on a batch that is already loaded.
         pace: See `Chooser`.
     """
-    chooser, device = Chooser(communicator, model, optimizer, pace=pace), next(model.parameters()).device
+    chooser, device = _chooser_for(communicator, model, optimizer, pace), next(model.parameters()).device
 
     def seconds_of(action: Callable[[], object]) -> float:
         start = communicator.clock.now()
@@ -71,7 +73,8 @@ def choose_by_trial(
 
     def is_long(pass_seconds: float) -> bool:
         """A long pass dominates the step, and a CPU needs no update to show its peak memory."""
-        return device.type == "cpu" and pass_seconds > _LONG_PASS_SECONDS
+        # The ranks that share a model must make equally many passes, whatever their clocks say.
+        return device.type == "cpu" and pass_seconds > _LONG_PASS_SECONDS and not is_sharded(model)
 
     def time_first_step() -> float:
         return passes_per_step * seconds if is_long(seconds := time_pass()) else 0.0
@@ -106,6 +109,15 @@ def choose_by_trial(
     optimizer.state.clear()
     chooser.measure(has_trained=True)
     return chooser.with_warning(choose(seconds_by_rank), seconds_by_rank)
+
+
+def _chooser_for(
+    communicator: Communicator,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    pace: Literal["equal", "own", "any"],
+) -> Chooser:
+    return (ShardedChooser if is_sharded(model) else Chooser)(communicator, model, optimizer, pace=pace)
 
 
 @contextmanager
@@ -157,7 +169,7 @@ class AutomaticChoice:
         self._pace = pace
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
         with account_of(communicator).during("measurement"):
-            self._chooser = Chooser(communicator, model, optimizer, pace=pace)
+            self._chooser = _chooser_for(communicator, model, optimizer, pace)
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
         self._passes: _PassCounter | None = None

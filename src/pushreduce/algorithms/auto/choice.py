@@ -136,6 +136,8 @@ class Chooser:
         pace: "own" if every worker must take its own pace, "equal" if none may, and "any" if the caller can do both.
     """
 
+    _can_all_reduce, _for_one_worker = True, ALL_REDUCE
+
     def __init__(
         self,
         communicator: Communicator,
@@ -170,6 +172,14 @@ class Chooser:
     def _num_workers(self) -> int:
         return max(self._hosts.host_of_rank) + 1 if self._hosts else self._communicator.size
 
+    @property
+    def _device(self) -> torch.device:
+        """The device of the weights that the algorithm works on."""
+        return self._parameters[0].device
+
+    def _obstacle_within(self, hosts: HostSplit) -> str:
+        return obstacle_within_hosts(self._communicator, hosts, self._parameters)
+
     def measure_new_model(self) -> None:
         """Starts afresh with the parameters that are trainable now, but remembers the peak rate. It is collective."""
         self._parameters = [each for each in self._model.parameters() if each.requires_grad]
@@ -177,7 +187,7 @@ class Chooser:
         if self._has_large_hosts and not self._communicator.can_split_by_host:
             self._lasting_obstacle = 'the script has not called init(worker="host")'
         elif self._split is not None and self._parameters:
-            self._lasting_obstacle = obstacle_within_hosts(self._communicator, self._split, self._parameters)
+            self._lasting_obstacle = self._obstacle_within(self._split)
         self.measure(has_trained=False)
 
     def measure(self, *, has_trained: bool) -> None:
@@ -189,7 +199,7 @@ class Chooser:
         self.learning_rate = max(self._communicator.allgather(peak_rate(self._optimizer, self.learning_rate)))
         if self._communicator.size == 1 or not self._parameters:
             return
-        communicator, device = self._communicator, self._parameters[0].device
+        communicator, device = self._communicator, self._device
         num_elements = sum(each.numel() for each in self._parameters)
         room = spare_bytes(device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
         spare_copies = min(communicator.allgather(room)) / (4 * num_elements)
@@ -248,7 +258,7 @@ class Chooser:
             ValueError: if the workers must take their own pace, but the optimizer may not work that way.
         """
         if self._link is None:
-            return _choice(ALL_REDUCE, "there is only one worker")
+            return _choice(self._for_one_worker, "there is only one worker")
         parameters = self._parameters if parameters is None else parameters
         num_elements = sum(each.numel() for each in parameters)
         arithmetic_seconds = self._seconds_per_element * num_elements
@@ -258,7 +268,8 @@ class Chooser:
         facts = f"an all-reduce takes {_duration(seconds)}{repeats} and a step {steps}"
         job = num_elements, self._num_workers, step_seconds, arithmetic_seconds, num_passes
         candidates = all_streaming(offload=self._offloads, whitens=self._whitens, speed_ratio=speeds.ratio)
-        decision = decide(self._link, candidates, *job, speeds=speeds, may_all_reduce=self._pace != "own")
+        may_all_reduce = self._can_all_reduce and self._pace != "own"
+        decision = decide(self._link, candidates, *job, speeds=speeds, may_all_reduce=may_all_reduce)
         candidate = self._for_this_job(decision.candidate)
         unknown = [type(each).__name__ for each in parts_of(self._optimizer) if not _is_local(type(each))]
         if unknown and self._pace == "own":
@@ -266,7 +277,7 @@ class Chooser:
                 f'{unknown[0]} may need averaged gradients, which pace="own" rules out: remove pace, or if it does not '
                 f"communicate, pass the settings of `{candidate.options}` as keywords and compare the loss"
             )
-        if unknown and candidate is not ALL_REDUCE:
+        if unknown and candidate is not ALL_REDUCE and self._can_all_reduce:
             because = (
                 f"{unknown[0]} may need averaged gradients, although {facts}: if it does not communicate, try "
                 f"`{candidate.options}` and compare the loss"
