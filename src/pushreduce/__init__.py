@@ -6,6 +6,7 @@ below are imported on first use, so `import pushreduce` is fast and does not sta
 - `init`, `rank`, `size`, `local_rank` and `local_size` start the ranks and identify this process.
 - `DistributedOptimizer` wraps a torch optimizer and synchronises the model with the algorithm that you choose.
 - `SharedBatchSampler` shares out the data among ranks that train at their own pace.
+- `host_mesh` returns the device mesh over which the ranks of a host can shard a model with FSDP2.
 - `mean` averages a number or a tensor over all ranks, for example a loss that you want to log.
 - `time_and_traffic` splits the process's time and traffic among start-up, training, evaluation and other phases.
 - `allreduce`, `allgather`, `broadcast`, `barrier` and their variants are collective calls with Horovod's names.
@@ -38,7 +39,16 @@ from pushreduce._compat import importer as _importer
 
 if TYPE_CHECKING:
     from pushreduce.engine.optimizer import DistributedOptimizer
-    from pushreduce.engine.process import init, local_rank, local_size, mean, rank, size, time_and_traffic
+    from pushreduce.engine.process import (
+        host_mesh,
+        init,
+        local_rank,
+        local_size,
+        mean,
+        rank,
+        size,
+        time_and_traffic,
+    )
     from pushreduce.engine.sampler import SharedBatchSampler
     from pushreduce.integrations.horovod_style import (
         Average,
@@ -72,6 +82,7 @@ __all__ = [
     "broadcast_object",
     "broadcast_optimizer_state",
     "broadcast_parameters",
+    "host_mesh",
     "init",
     "local_rank",
     "local_size",

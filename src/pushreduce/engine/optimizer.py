@@ -27,8 +27,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine import joining, process, trainers
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.engine.guards.parameters import layout_of, refuse_sharded
-from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.guards.parameters import layout_of
 from pushreduce.engine.keywords import (
     check_automatic,
     keyword_spelling,
@@ -38,6 +37,7 @@ from pushreduce.engine.keywords import (
 from pushreduce.engine.membership.report import HostState
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import STATE_KEY, PartKeeper, is_own, keeping_own, outline_of, split
+from pushreduce.engine.sharded_worker import refuse_unsupported_sharding, worker_class_for
 from pushreduce.engine.step_timer import EqualStepsNotice
 from pushreduce.engine.uncompiled import uncompiled, uncompiled_context
 from pushreduce.engine.worker import build_algorithm
@@ -70,7 +70,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     Args:
         optimizer: A torch optimizer over parameters of `model`, or a list of optimizers with disjoint parameters.
-        model: The model whose trainable parameters are synchronised. Do not wrap it in DDP.
+        model: The model whose trainable parameters are synchronised. Do not wrap it in DDP. It may be sharded
+            with `fully_shard` over `host_mesh()`, which makes each host one worker.
         algorithm: The name of the algorithm, as for `pushreduce train --algorithm`. "auto" measures the link and
             the first steps, and prints which algorithm and settings it has chosen.
         samples_per_step: The number of samples that a step counts as if `step` is not given `num_samples`. With the
@@ -98,7 +99,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     Raises:
         ValueError: On all ranks, if a setting is invalid, if the arguments or models differ between ranks, if the
-            model is sharded, or if the algorithm does not support the model or the optimizer.
+            model is sharded in another way, or if the algorithm does not support the model or the optimizer.
     """
 
     @refusing_named_parameters
@@ -140,7 +141,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 raise ValueError(f"samples_per_step is {samples_per_step}: it must be at least 1")
             if is_automatic:
                 check_automatic(settings, worker)
-            refuse_sharded(model, *parts_of(wrapped))
+            refuse_unsupported_sharding(coordinator, model, wrapped)
             layout = hashlib.sha256(repr(layout_of(model, wrapped)).encode()).digest()
             return (
                 (layout, any(each.device.type != "cpu" for each in parameters_of(wrapped))),
@@ -216,7 +217,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 automatic.at_drain()
 
         with keeping_own(model, wrapped, all(are_own)):
-            self._worker = GuardedWorker(coordinator, model, wrapped, build)
+            self._worker = worker_class_for(model)(coordinator, model, wrapped, build)
             self._worker.at_drain = at_drain
             self.part_keeper = PartKeeper(self._worker, algorithm, automatic)
             if outlines[0]:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
+from functools import cache
 from typing import TYPE_CHECKING, Literal, TypeVar
 
 import torch
 
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import connection, launch
 from pushreduce.communication.runtime.accounting import Costs, account_of
 from pushreduce.communication.runtime.health import shutdown
@@ -20,6 +22,8 @@ from pushreduce.engine.guards import ddp
 from pushreduce.engine.uncompiled import uncompiled
 
 if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
     N = TypeVar("N", float, torch.Tensor)
 
 _KEEP_THE_CALL = "call torch.distributed.init_process_group(...) before pushreduce.init() in every process"
@@ -134,6 +138,31 @@ def local_rank() -> int:
 def local_size() -> int:
     """Returns the number of ranks on this host. Call `init()` first."""
     return own_communicator().local_size
+
+
+def host_mesh(device_type: str | None = None) -> DeviceMesh:
+    """Returns the device mesh of this host's ranks, for `fully_shard(module, mesh=...)`.
+
+    All ranks must call it, after `init(worker="host")` and after choosing their GPU. Hosts may have different numbers
+    of ranks. Further calls return the same mesh.
+
+    Args:
+        device_type: "cuda" or "cpu". If it is None, "cuda" is taken if torch finds a GPU.
+
+    Raises:
+        ValueError: On all ranks, if `init` has started no process group, or if the ranks' device types differ.
+    """
+    return _host_mesh(device_type or ("cuda" if torch.cuda.is_available() else "cpu"))
+
+
+@cache
+def _host_mesh(device_type: str) -> DeviceMesh:
+    from pushreduce.engine.sharding.mesh import new_host_mesh
+
+    coordinator_of(own_communicator()).meet("host_mesh()")
+    if not torch.distributed.is_initialized():
+        raise UsageError("host_mesh() needs a default process group: remove process_group=False from init()")
+    return new_host_mesh(own_communicator(), device_type)
 
 
 @uncompiled

@@ -27,6 +27,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
 from pushreduce.engine import trainers
 from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.engine.sharded_worker import refuse_in_trainer
 
 _SHARDING = {"FSDP": "FSDP", "DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM"}
 _LAUNCHER_VARIABLES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE", "WORLD_SIZE", "LOCAL_RANK")
@@ -90,6 +91,7 @@ def _problem_of(accelerator: Any, num_ranks: int) -> str | None:
 def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
     for each in (*arguments, *keywords.values()):
         if (optimizer := distributed_optimizer_in(each)) is not None:
+            refuse_in_trainer(optimizer.part_keeper.worker)
             check_accelerator(self, optimizer.communicator.size)
     return original(self, *arguments, **keywords)
 
@@ -97,6 +99,7 @@ def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: A
 def _check_in_backward(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
     """Covers an optimizer that is wrapped after `prepare()`, which the accelerator therefore never sees."""
     for optimizer in _open_optimizers():
+        refuse_in_trainer(optimizer.part_keeper.worker)
         problem = _problem_of(self, optimizer.communicator.size)
         if problem and (not self._models or _trains_a_model_of(optimizer, self)):
             raise UsageError(problem)

@@ -38,6 +38,7 @@ from pushreduce.communication.runtime.launch import SIZE_OF_SRUN, SIZE_OF_TORCHR
 from pushreduce.engine import process
 from pushreduce.engine.guards.unfreezing import move_to_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.engine.sharded_worker import refuse_in_trainer
 from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
 
 
@@ -215,6 +216,8 @@ class PushReduceStrategy(ParallelStrategy):
                 move_to_consensus(each.algorithm)
                 each.close()
         self._running = [each if each in self._running else self._wrap(each) for each in self.optimizers]
+        for each in self._running:
+            refuse_in_trainer(each.part_keeper.worker)
         self.optimizers = list(self._running)
         self._rendezvous = Rendezvous(process.own_communicator(), self._running, trainer.callbacks)
         self._let_lightning_unscale()

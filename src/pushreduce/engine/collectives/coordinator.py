@@ -19,7 +19,7 @@ import math
 import os
 import sys
 from collections import deque
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
@@ -181,6 +181,8 @@ class Coordinator:
         self.lock = self._algorithm_group.lock
         self.members: dict[int, Member] = {}
         """The members by algorithm number. They are held strongly, as ranks collect garbage at different times."""
+        self.before_call: Callable[[], object] = lambda: None
+        """Runs at the start of every call. It may raise if it knows that some rank will not make the call."""
         self._position = Position()
         self._activity: _Activity | None = None
         self._status, self._status_at, self._was_urgent = Status(), -math.inf, False
@@ -248,6 +250,7 @@ class Coordinator:
         Raises:
             CoordinationError: If the ranks make different calls, or if one rank never makes the call.
         """
+        self.before_call()
         data, deserialise = self.communicator.serialise(value), self.communicator.deserialise
         inline = data if len(data) <= _MAX_INLINE_BYTES else None
         is_direct = inline is None and self.direct is not None and len(data) <= _MAX_DIRECT_BYTES

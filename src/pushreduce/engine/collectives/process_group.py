@@ -26,6 +26,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import backend, launch
 from pushreduce.engine.collectives import tensors
 from pushreduce.engine.collectives.coordinator import Coordinator
+from pushreduce.engine.sharding import HOST_GROUP
 
 BACKEND = "pushreduce"
 _Tensors = Sequence[torch.Tensor]
@@ -156,7 +157,12 @@ def start(coordinator: Coordinator) -> None:
     original = dist.init_process_group
 
     def coordinate_torchs_own() -> None:
-        coordinate_calls(coordinator, lambda group: isinstance(group, ProcessGroupOverMPI))
+        coordinate_calls(
+            coordinator,
+            lambda group: (
+                isinstance(group, ProcessGroupOverMPI) or getattr(group, "group_desc", "") == HOST_GROUP
+            ),
+        )
 
     def start_ours() -> None:
         if not dist.is_initialized():

@@ -42,6 +42,11 @@ def refuse_sharded(model: nn.Module, *optimizers: torch.optim.Optimizer) -> None
     ]
     if any(hasattr(parameter, "ds_id") for parameter in parameters):  # ZeRO stage 3 marks plain parameters
         found.append("DeepSpeed")
+    if found and found[0] == "FSDP":
+        raise UsageError(
+            "the model uses FSDP in a way that is not supported: call fully_shard(module, mesh=pushreduce.host_mesh()) "
+            "yourself before you create the optimizer, or use the plain model"
+        )
     if found:
         raise UsageError(
             f"the model or its optimizer uses {found[0]}, but every rank must hold all parameters and their "

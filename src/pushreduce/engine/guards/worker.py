@@ -99,10 +99,7 @@ class GuardedWorker(Worker):
             if other is not self and not set(self.parameters).isdisjoint(other.parameters):
                 other._retire()
         algorithm = self.algorithm
-        with without_local(model, optimizer):
-            broadcast_optimizer_state(
-                algorithm.communicator, optimizer, always=algorithm.replicas_are_identical
-            )
+        self._share_optimizer_state()
         ddp.register(self, model)
         if coordinator.communicator.size > 1:
             has_layers = synchronise_batchnorm(model, coordinator, algorithm.parameters.device)
@@ -112,6 +109,16 @@ class GuardedWorker(Worker):
                     "algorithm is meant to avoid: plain BatchNorm or GroupNorm is faster",
                     stacklevel=3,
                 )
+
+    @property
+    def model(self) -> nn.Module:
+        """The script's model."""
+        return self._model
+
+    @property
+    def optimizer(self) -> torch.optim.Optimizer:
+        """The script's optimizer."""
+        return self._optimizer
 
     @property
     def has_loaded_state(self) -> bool:
@@ -139,6 +146,13 @@ class GuardedWorker(Worker):
             if own.isdisjoint(other.parameters):
                 of_others.update(other.parameters)
         return [each for each in self._model.parameters() if each.requires_grad and each not in of_others]
+
+    def _share_optimizer_state(self) -> None:
+        algorithm = self.algorithm
+        with without_local(self._model, self._optimizer):
+            broadcast_optimizer_state(
+                algorithm.communicator, self._optimizer, always=algorithm.replicas_are_identical
+            )
 
     def _give_up(self, unwanted: set[nn.Parameter]) -> None:
         # A state that was loaded before training is for the parameters that remain.
@@ -324,6 +338,10 @@ class GuardedWorker(Worker):
             if self._replaced is not None:
                 self._replaced.note_step()
                 self.held.after_step()
+
+    def draw_batch(self, batch_at: Callable[[int], list[int]], before: float) -> list[int]:
+        """Returns the samples of the batch that `await_batch(before)` has promised, given those of each number."""
+        return batch_at(self.batch_queue.draw())
 
     def average_gradients(self) -> None:
         """Averages the gradients now, if the algorithm can and has not done so yet."""

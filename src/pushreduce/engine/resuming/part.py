@@ -34,7 +34,7 @@ class PartKeeper:
     @property
     def optimizer(self) -> torch.optim.Optimizer:
         """The wrapped optimizer."""
-        return self.worker.algorithm.optimizer
+        return self.worker.optimizer
 
     @property
     def _name(self) -> str:
@@ -96,7 +96,7 @@ class PartKeeper:
             return {**part, "algorithm": None, "own": None}
         is_rebuilt = chosen[:2] != automatic.chosen[:2]
         with keeping_own(
-            algorithm.model, self.optimizer, is_rebuilt and is_own(part, algorithm.communicator)
+            self.worker.model, self.optimizer, is_rebuilt and is_own(part, algorithm.communicator)
         ):
             automatic.resume(self.worker, chosen, saved_state.places_of(part) or ())
         return part
