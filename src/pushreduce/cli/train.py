@@ -33,7 +33,8 @@ def main(argv: list[str] | None = None) -> None:
         compared = _to_compare(request)
         # The run may be on other hosts only. It is enough if one rank knows that hosts are its workers.
         saved = request.read_saved_run()
-        if settings.algorithm == algorithms.AUTO or (saved is not None and saved.load().worker == "host"):
+        needs_hosts = settings.algorithm == algorithms.AUTO or settings.training.fsdp
+        if needs_hosts or (saved is not None and saved.load().worker == "host"):
             settings = replace(settings, worker="host")
     except SettingsError as error:
         problem = str(error)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from itertools import islice
 
@@ -21,11 +21,14 @@ from pushreduce.algorithms.base.consensus_buffers import average_buffers
 from pushreduce.communication.interface.agreement import AgreedError, agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.moving_average import MovingAverage
+from pushreduce.training.rank_model import RankModel
 from pushreduce.workloads.batches import Batch
 from pushreduce.workloads.interface import Samples, Workload
 
 _REESTIMATION_BATCHES = 50
 _NUM_SHOWN_SAMPLES = 16
+_OwnPasses = Callable[[], AbstractContextManager[None]]
+"""See `RankModel.own_passes`."""
 
 
 class EvaluationStoppedError(AgreedError):
@@ -56,6 +59,7 @@ def evaluate(
     batch_norm: str,
     moving_average: MovingAverage | None = None,
     stop_wanted: Callable[[], bool] = lambda: False,
+    rank_model: RankModel | None = None,
 ) -> Evaluation:
     """Evaluates the consensus model, and each worker's model as it was before `algorithm.finish()`.
 
@@ -66,28 +70,27 @@ def evaluate(
         batch_norm: "mean" or "reestimate", as in the settings.
         moving_average: If given, it is evaluated instead of the consensus model.
         stop_wanted: Returns whether to stop. It is called between validation batches.
+        rank_model: This rank's part of the model, whose `copy_weights` has made `own`. By default it is the whole.
 
     Raises:
         AgreedError: A validation sample cannot be read.
         EvaluationStoppedError: `stop_wanted` returned True on some rank. The workers' models are unchanged.
     """
-    model, communicator = algorithm.model, algorithm.communicator
+    held = rank_model or RankModel(algorithm, workload)
+    model, communicator = held.module, algorithm.communicator
     with algorithm.consensus():
-        square = algorithm.parameters.squared_distance(own)
+        square = held.squared_distance(own)
         with nullcontext() if moving_average is None else moving_average.in_place():
             if batch_norm == "reestimate":
-                reestimate_batch_norm(model, workload, communicator)
-            measured, batch = score_together(model, workload, communicator, stop_wanted)
-            samples = None
+                reestimate_batch_norm(model, workload, communicator, held.own_passes)
+            measured, batch = score_together(model, workload, communicator, stop_wanted, held.own_passes)
             # A diverged model has no useful predictions, and sampling from its output distribution would fail.
-            if communicator.rank == 0 and batch is not None and math.isfinite(measured["validation_loss"]):
-                model.eval()
-                samples = workload.samples(model, batch, _NUM_SHOWN_SAMPLES)
-                model.train()
+            is_finite = math.isfinite(measured["validation_loss"])
+            samples = held.samples(batch, _NUM_SHOWN_SAMPLES) if is_finite else None
     is_scored = (
         communicator.size == 1 and square == 0 and moving_average is None and batch_norm != "reestimate"
     )
-    own_results = [measured] if is_scored else _own_results(algorithm, workload, own, stop_wanted)
+    own_results = [measured] if is_scored else _own_results(held, communicator, workload, own, stop_wanted)
     headline = workload.metrics[0].name
     squares = dict(zip(algorithm.worker_of_rank, communicator.allgather(square), strict=True))
     return Evaluation(
@@ -99,14 +102,23 @@ def evaluate(
 
 
 def _own_results(
-    algorithm: Algorithm, workload: Workload, own: Tensor, stop_wanted: Callable[[], bool]
+    held: RankModel,
+    communicator: Communicator,
+    workload: Workload,
+    own: Tensor,
+    stop_wanted: Callable[[], bool],
 ) -> list[dict[str, float]]:
     """Returns the metrics of each rank's `own` parameters on its part of the validation set. It is collective."""
-    algorithm.parameters.swap(own)
+
+    def score_own_part() -> dict[str, float]:
+        with held.own_passes():
+            return score(held.module, workload, stop_wanted)[0]
+
+    held.swap_weights(own)
     try:
-        sums = agree(algorithm.communicator, lambda: score(algorithm.model, workload, stop_wanted)[0])
+        sums = agree(communicator, score_own_part)
     finally:
-        algorithm.parameters.swap(own)
+        held.swap_weights(own)
     return [workload.measure(each) for each in sums]
 
 
@@ -115,6 +127,7 @@ def score_together(
     workload: Workload,
     communicator: Communicator,
     stop_wanted: Callable[[], bool] = lambda: False,
+    own_passes: _OwnPasses = nullcontext,
 ) -> tuple[dict[str, float], Batch | None]:
     """Evaluates a model that is the same on all ranks on the whole validation set. Call it on all ranks.
 
@@ -128,7 +141,8 @@ def score_together(
     first: list[Batch | None] = []
 
     def score_own_part() -> dict[str, float]:
-        sums, batch = score(model, workload, stop_wanted)
+        with own_passes():
+            sums, batch = score(model, workload, stop_wanted)
         first.append(batch)
         return sums
 
@@ -169,7 +183,9 @@ def score(
     return sums, first
 
 
-def reestimate_batch_norm(model: nn.Module, workload: Workload, communicator: Communicator) -> None:
+def reestimate_batch_norm(
+    model: nn.Module, workload: Workload, communicator: Communicator, own_passes: _OwnPasses = nullcontext
+) -> None:
     """Recomputes BatchNorm's running statistics from the first batches of every shard. Call it on all ranks.
 
     Raises:
@@ -178,5 +194,10 @@ def reestimate_batch_norm(model: nn.Module, workload: Workload, communicator: Co
     parameter = next(model.parameters())
     batches = islice(workload.train_batches(), _REESTIMATION_BATCHES)
     inputs = (batch.to(parameter.device, parameter.dtype).inputs for batch in batches)
-    agree(communicator, lambda: update_bn(inputs, model))
+
+    def update() -> None:
+        with own_passes():
+            update_bn(inputs, model)
+
+    agree(communicator, update)
     average_buffers(model, communicator)

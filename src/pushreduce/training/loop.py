@@ -152,7 +152,7 @@ class TrainingLoop(Run):
         """Takes steps until the next milestone or a stop request, and then completes all communication."""
         progress, step_started, self._own = self.algorithm.progress, time.monotonic(), None
         with self._counting_wall_time():
-            while not progress.stop_requested and self._has_step_left():
+            while not progress.stop_requested and self.rank_model.must_step(self._has_step_left()):
                 step_started = time.monotonic()
                 self._step()
                 if self._must_stop() or self._is_checkpoint_overdue():
@@ -296,10 +296,7 @@ class TrainingLoop(Run):
     def _own_parameters(self) -> torch.Tensor:
         """Returns a copy in host memory. On a CPU, it takes the place of the gradients."""
         self.optimizer.zero_grad()
-        flat = self.algorithm.parameters
-        own = torch.empty(flat.num_elements, dtype=flat.payload_dtype, device="cpu")
-        flat.copy_to(own)
-        return own
+        return self.rank_model.copy_weights()
 
     def _abort_if_diverged(self) -> None:
         """Aborts a diverged run before it is saved. No loss reveals a bad last step before a milestone."""
@@ -368,6 +365,7 @@ class TrainingLoop(Run):
             batch_norm=self.settings.training.batch_norm,
             moving_average=self.moving_average,
             stop_wanted=lambda: self.stop_signal() is not None,
+            rank_model=self.rank_model,
         )
         samples = self.algorithm.progress.samples
         record = self.record.evaluation(

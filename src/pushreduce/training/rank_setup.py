@@ -118,9 +118,15 @@ def run_rank(
         AgreedError: on all ranks, if the input is bad.
     """
     settings = replace(settings, data=workloads.resolve(settings.data))
-    model = build_on_all(communicator, lambda: initial_model(settings, workload, device))
+    first_device = torch.device("cpu") if settings.training.fsdp else device
+    model = build_on_all(communicator, lambda: initial_model(settings, workload, first_device))
     agree(communicator, lambda: check_batch_of_one(model, workload))
     agree(communicator, lambda: check_export_path(settings, workload))
+    if settings.training.fsdp:
+        from pushreduce.training.sharding import shard_model  # FSDP is slow to import.
+
+        shard_model(model, workload, communicator, device)
+        settings = replace(settings, worker="host")
     batch_size = workload.batch_size_per_rank
     settings = replace(settings, data=replace(settings.data, batch_size_per_rank=batch_size))
     choice = None

@@ -19,7 +19,6 @@ from torch import nn
 
 from pushreduce import algorithms, torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm, migrate_algorithm_state
-from pushreduce.algorithms.base.initial_model import broadcast_model
 from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.accounting import account_of
@@ -31,7 +30,6 @@ from pushreduce.training import joining
 from pushreduce.training.checkpointing.checkpoint import Checkpoints, LoadedCheckpoint, fingerprint
 from pushreduce.training.checkpointing.draft import CheckpointError
 from pushreduce.training.checkpointing.stop_limit import StopLimit
-from pushreduce.training.checkpointing.stored_once import sharing_memory
 from pushreduce.training.checkpointing.verified_files import copy_state, write_state
 from pushreduce.training.compute.device_batches import DeviceBatches
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
@@ -39,6 +37,7 @@ from pushreduce.training.evaluate import reestimate_batch_norm
 from pushreduce.training.milestones import Milestones
 from pushreduce.training.model import compile_model
 from pushreduce.training.moving_average import MovingAverage
+from pushreduce.training.rank_model import RankModel
 from pushreduce.training.replication.checkpoints import ReplicatedCheckpoints
 from pushreduce.training.replication.copy_policy import CopyPolicy
 from pushreduce.training.reporting.append_only_file import disk_failure_handler
@@ -124,6 +123,11 @@ class Run:
             join=settings.join,
         )
         self._worker = Worker(list(model.parameters()), lambda _: build())
+        self._sharded: RankModel | None = None
+        if settings.training.fsdp:
+            from pushreduce.training.sharding import ShardedRankModel  # FSDP is slow to import.
+
+            self._sharded = ShardedRankModel(self.algorithm, workload)
         self.moving_average: MovingAverage | None = None
         if settings.optimizer.ema_decay is not None:
             self.moving_average = MovingAverage(
@@ -201,6 +205,11 @@ class Run:
                 self.account.bytes_copied = lambda: exchange.bytes_sent
             return checkpoints
         return Checkpoints(directory, self.communicator, keep=keep, worker_of_rank=workers)
+
+    @property
+    def rank_model(self) -> RankModel:
+        """This rank's part of the model. `algorithm.model` is always the whole one."""
+        return self._sharded or RankModel(self.algorithm, self.workload)
 
     @cached_property
     def data_description(self) -> dict[str, int | str]:
@@ -293,7 +302,7 @@ class Run:
         """
         samples = self.algorithm.progress.samples
         with self._worker.consensus():
-            consensus = _weights(self.model) if self.checkpoints.writes_consensus else None
+            consensus = _weights(self.algorithm.model) if self.checkpoints.writes_consensus else None
         algorithm_state, position = self.algorithm.state_dict(), self.batches.state_dict()
         order = None if self._worker.live else self.shared_order  # With --join, the algorithm has the place.
         steps, positions = zip(
@@ -302,8 +311,7 @@ class Run:
         return self.checkpoints.save(
             self.num_steps,
             own_state={
-                "model": sharing_memory(self.model.state_dict(), self.algorithm.parameters, algorithm_state),
-                "optimizer": self.optimizer.state_dict(),
+                **self.rank_model.own_state(self.optimizer, algorithm_state),
                 "scaler": self.scaler.state_dict() if self.scaler else None,
                 "algorithm": algorithm_state,
                 "moving_average": self.moving_average.state_dict() if self.moving_average else None,
@@ -315,6 +323,7 @@ class Run:
             facts={
                 "samples": samples,
                 **_fixed_settings(self.settings),
+                **({"fsdp": True} if self._sharded else {}),
                 "steps_by_rank": list(steps),
                 "batches_by_rank": list(positions),  # They outlive the disk of a rank's state.
                 **({"shared_batches": order.gather_state()} if order else {}),
@@ -334,8 +343,13 @@ class Run:
         if loaded is None:
             return 0
         facts = loaded.facts
-        for name, asked in _fixed_settings(self.settings).items():
-            if (saved := facts[name]) != asked:
+        fixed = _fixed_settings(self.settings)
+        if (
+            loaded.consensus_state is None
+        ):  # Only the consensus model suits both a sharded run and a plain one.
+            fixed["fsdp"] = self.settings.training.fsdp
+        for name, asked in fixed.items():
+            if (saved := facts.get(name, False)) != asked:
                 given = (
                     f"{option(name)} {saved}"
                     if isinstance(saved, str)
@@ -353,8 +367,9 @@ class Run:
         self.num_steps = steps_by_rank.get(self.communicator.rank, 0)
         self._restore_position(loaded)
         if loaded.own_state is not None:
-            self._restore_own(loaded.own_state)
-        elif loaded.surviving_state is not None:
+            self._restore_own(self.rank_model.loadable(loaded.own_state, self.optimizer))
+        # One shard's optimizer state cannot stand in for another's.
+        elif loaded.surviving_state is not None and not (self._sharded or facts.get("fsdp")):
             self._restore_after_loss(loaded, loaded.surviving_state)
         else:
             if self.communicator.rank == 0:
@@ -375,9 +390,7 @@ class Run:
 
     def _load_consensus(self, loaded: LoadedCheckpoint) -> None:
         assert loaded.consensus_state is not None
-        self.model.load_state_dict(loaded.consensus_state)
-        # Each disk has its own copy, and different hardware may have rounded them differently.
-        broadcast_model(self.communicator, self.model)
+        self.rank_model.load_consensus(loaded.consensus_state)
 
     def _restore_own(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
@@ -456,7 +469,9 @@ class Run:
         average = self.moving_average
         with self._worker.consensus(), nullcontext() if average is None else average.in_place():
             if self.settings.training.batch_norm == "reestimate":
-                reestimate_batch_norm(self.model, self.workload, self.communicator)
+                reestimate_batch_norm(
+                    self.model, self.workload, self.communicator, self.rank_model.own_passes
+                )
             problems = agree(
                 self.communicator, self._write_model if self.checkpoints.writes_consensus else str
             )
@@ -468,11 +483,11 @@ class Run:
         path, rank = self.run_directory.model_pt, self.communicator.rank
         try:
             with atomic_file(path) as file:
-                write_state(file, _weights(self.model))
+                write_state(file, _weights(self.algorithm.model))
             if self.workload.exports and rank == 0:
                 path = self.run_directory.exported_model
                 with atomic_directory(path, replace=True) as directory:
-                    self.workload.export(self.model, directory)
+                    self.workload.export(self.algorithm.model, directory)
         except OSError as error:
             problem = f"rank {rank} " * (rank > 0) + f"cannot save {path} ({error.strerror})"
             if rank > 0 and self.settings.training.disk_failure == "warn":

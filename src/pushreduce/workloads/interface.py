@@ -65,6 +65,10 @@ class Workload(ABC):
     """What the user should know about the data, such as files that are not used. Each warning is one line."""
     exports: bool = False
     """Whether the final model is also saved with `export`."""
+    can_shard: bool = True
+    """Whether `--fsdp` works. `loss` and `score` must then use the weights only by calling the model, and each layer in
+    a list of modules must use its own only in its `forward`.
+    """
     is_full_fine_tuning: bool = False
     """Whether it trains all weights of a pretrained model."""
 

@@ -103,6 +103,8 @@ class Settings(Section):
             raise SettingsError(
                 "--emulated-step-seconds sleeps layer by layer, but a compiled model has no layers: add --no-compile"
             )
+        if self.training.fsdp:
+            self._check_sharding()
         if self.optimizer.warmup_epochs > self.training.epochs:
             raise SettingsError(
                 f"--warmup-epochs {self.optimizer.warmup_epochs} is longer than the run of {self.training.epochs} "
@@ -119,6 +121,22 @@ class Settings(Section):
         if self.optimizer.ema_decay is not None:
             raise SettingsError(
                 "a host that joins late would lack the moving average: remove --ema-decay or --join"
+
+    def _check_sharding(self) -> None:
+        if self.algorithm != algorithms.AUTO and (
+            problem := algorithms.problem_with_sharding(self.algorithm, self.of_algorithm)
+        ):
+            raise SettingsError(problem)
+        unsupported = {
+            "--ema-decay": self.optimizer.ema_decay is not None,
+            "--autocast float16": self.training.autocast == "float16",
+            "--channels-last": self.training.channels_last,
+            "--compile": self.training.compile,
+            "--trace": self.trace,
+        }
+        if given := [name for name, is_given in unsupported.items() if is_given]:
+            raise SettingsError(
+                f"{given[0]} does not work with the sharded model of --fsdp: remove one of them"
             )
 
 

@@ -53,6 +53,10 @@ class TrainingSettings(Section):
     compile: bool = False
     """Compile the model with torch.compile. This takes about a minute before the first step, and speeds up the steps.
     """
+    fsdp: bool = field(default=False, kw_only=True)
+    """Shard the model, its gradients and the optimizer state over the ranks of each host with FSDP2. Each host is then
+    one worker.
+    """
     profile_steps: int = 0
     """Profile this many steps of rank 0 after a warm-up. The trace in RUN_DIR/profile opens in Perfetto."""
     backend: Literal["auto", "mpi", "torch"] = "auto"

@@ -82,6 +82,7 @@ class Translation(Workload):
     """
 
     sample_noun = SPEC.sample_noun
+    can_shard = False  # The beam search, and the keys of the cross-attention, bypass `forward`.
     num_skipped = 0
 
     def __init__(
