@@ -15,6 +15,7 @@ nav:
       - Automatic choice: docs/automatic_choice.md
       - Unequal hosts: docs/unequal_hosts.md
       - Hosts that come and go: docs/joining.md
+      - Sharding with FSDP2: docs/sharding.md
       - Algorithms: docs/algorithms.md
       - Compression: docs/compression.md
       - GPUs: docs/gpus.md
