@@ -106,7 +106,7 @@ class HostWorker(Algorithm):
         **shared: Unpack[Shared],
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
-        self._algorithm_group.hosts = split = self._algorithm_group.hosts or communicator.split_by_host()
+        split = self._algorithm_group.split_by_host(communicator)
         self._host, self.worker_of_rank = split.host, split.host_of_rank
         self._inner: Algorithm | None = None  # Only the leader has one.
         self._exchange: HostExchange | None = None  # Only a host with several ranks has one.

@@ -107,15 +107,18 @@ class SharedBatchSampler(Sampler[list[int]]):
         self._offset = 0  # The hosts may have resumed from different epochs.
 
     def __iter__(self) -> Iterator[list[int]]:
-        epoch, queue, order_of = self._epoch, self._worker.batch_queue, lru_cache(2)(self._order_of)
+        epoch, order_of = self._epoch, lru_cache(2)(self._order_of)
         if self._epochs is not None and epoch >= self._epochs:
             raise UsageError(f"SharedBatchSampler has completed its {self._epochs} epochs: raise epochs")
-        while self._has_batch(before=(epoch + 1) * self.num_batches - self._offset):
-            queue.mark_used(number := queue.draw())
-            its_epoch, index = divmod(
-                self._offset + number, self.num_batches
-            )  # A lost host's batch may be older.
-            yield order_of(its_epoch)[index * self._batch_size :][: self._batch_size].tolist()
+
+        def batch_at(number: int) -> list[int]:
+            # A lost host's batch may be from an earlier epoch.
+            its_epoch, index = divmod(self._offset + number, self.num_batches)
+            return order_of(its_epoch)[index * self._batch_size :][: self._batch_size].tolist()
+
+        end = (epoch + 1) * self.num_batches - self._offset
+        while self._has_batch(before=end):
+            yield self._worker.draw_batch(batch_at, end)
         self._epoch = epoch + 1
 
     def _order_of(self, epoch: int) -> np.ndarray:

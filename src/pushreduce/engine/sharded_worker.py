@@ -101,9 +101,7 @@ class ShardedWorker(GuardedWorker):
     def await_batch(self, before: float = math.inf) -> bool:
         """Returns whether any rank of the host gets another batch. They all wait for a deal together."""
         queue, lockstep = self.batch_queue, self.algorithm.lockstep
-        while self.algorithm.has_own_pace and lockstep.any(
-            Activity.DRAW, not queue.numbers and queue.end < before
-        ):
+        while self.algorithm.has_own_pace and lockstep.any(Activity.DRAW, queue.awaits_deal(before)):
             self.step(None)
         return lockstep.any(Activity.DRAW, super().await_batch(before))
 

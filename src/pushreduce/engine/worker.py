@@ -196,6 +196,8 @@ def build_algorithm(
         ValueError: if no such algorithm is registered. See also `Algorithm` and `HostWorker`.
     """
     if join is not None:
+        if is_sharded(model):
+            raise ValueError("a host that shards the model cannot come and go: remove fully_shard or join")
         return LiveHost(model, optimizer, communicator, settings, join, **shared)
     if is_sharded(model):
         from pushreduce.engine.sharding.host_worker import ShardedHostWorker

@@ -162,10 +162,10 @@ class Chooser:
         self.measure_new_model()
 
     def _split_by_host(self) -> HostSplit | None:
-        communicator, group = self._communicator, group_of(self._communicator)
+        communicator = self._communicator
         if not (self._has_large_hosts and communicator.can_split_by_host):
             return None
-        group.hosts = hosts = group.hosts or communicator.split_by_host()
+        hosts = group_of(communicator).split_by_host(communicator)
         return hosts if 0 < max(hosts.host_of_rank) < communicator.size - 1 else None
 
     @property

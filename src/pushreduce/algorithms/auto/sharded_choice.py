@@ -17,9 +17,7 @@ class ShardedChooser(Chooser):
     _for_one_worker = Candidate("lasgd", {"worker": "host"})  # Alone, it only runs the optimizer.
 
     def _split_by_host(self) -> HostSplit:
-        group = group_of(self._communicator)
-        group.hosts = hosts = group.hosts or self._communicator.split_by_host()
-        return hosts
+        return group_of(self._communicator).split_by_host(self._communicator)
 
     @property
     def _device(self) -> torch.device:

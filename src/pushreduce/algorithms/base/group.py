@@ -62,6 +62,11 @@ class AlgorithmGroup:
         self.num_made += 1
         return self.num_made - 1
 
+    def split_by_host(self, communicator: Communicator) -> HostSplit:
+        """Returns `hosts`. The first call is collective."""
+        self.hosts = self.hosts or communicator.split_by_host()
+        return self.hosts
+
     def begin_step(self, member: Member) -> None:
         """Marks `member` as unfinished.
 

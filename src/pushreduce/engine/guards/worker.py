@@ -341,7 +341,8 @@ class GuardedWorker(Worker):
 
     def draw_batch(self, batch_at: Callable[[int], list[int]], before: float) -> list[int]:
         """Returns the samples of the batch that `await_batch(before)` has promised, given those of each number."""
-        return batch_at(self.batch_queue.draw())
+        self.batch_queue.mark_used(number := self.batch_queue.draw())
+        return batch_at(number)
 
     def average_gradients(self) -> None:
         """Averages the gradients now, if the algorithm can and has not done so yet."""

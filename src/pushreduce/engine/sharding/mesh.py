@@ -17,8 +17,7 @@ _BACKENDS = {"cpu": "gloo", "cuda": "cpu:gloo,cuda:nccl"}
 
 def hosts_of(communicator: Communicator) -> HostSplit:
     """Returns the assignment of ranks to hosts that the algorithms use too. The first call is collective."""
-    group = group_of(communicator)
-    group.hosts = hosts = group.hosts or communicator.split_by_host()
+    hosts = group_of(communicator).split_by_host(communicator)
     return hosts
 
 

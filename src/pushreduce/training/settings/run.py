@@ -121,6 +121,9 @@ class Settings(Section):
         if self.optimizer.ema_decay is not None:
             raise SettingsError(
                 "a host that joins late would lack the moving average: remove --ema-decay or --join"
+            )
+        if self.training.fsdp:
+            raise SettingsError("a host that shards the model cannot come and go: remove --fsdp or --join")
 
     def _check_sharding(self) -> None:
         if self.algorithm != algorithms.AUTO and (
