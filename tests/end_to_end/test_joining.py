@@ -170,6 +170,45 @@ def test_a_job_whose_hosts_have_all_stopped_resumes_with_every_batch_once(hosts)
 
 
 @pytest.mark.slow
+def test_a_checkpoint_by_time_in_the_last_step_does_not_cut_the_run_short(hosts):
+    options = (
+        "--join",
+        hosts.listed.partition(",")[0],
+        "--epochs",
+        "0.25",
+        "--checkpoint-every-minutes",
+        "0.00001",
+    )
+    finished = hosts.train("a", *options).finish()
+    assert finished.exit_code == 0, finished.output
+    assert evaluations(hosts.folder / "a")[-1]["samples"] == 384
+
+
+RANDOM_BUFFER = """
+import sys, torch, pushreduce
+
+pushreduce.init()
+model = torch.nn.Linear(4, 4)
+model.register_buffer("projection", torch.randn(1))
+optimizer = pushreduce.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, "auto", join=sys.argv[1])
+for _ in pushreduce.SharedBatchSampler(range(40), 1, optimizer, epochs=1):
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+optimizer.finish()
+sys.stdout.write(f"projection {model.projection.item()}\\n")
+"""
+
+
+@pytest.mark.slow
+def test_all_ranks_of_all_hosts_get_the_jobs_buffers(hosts):
+    (hosts.folder / "script.py").write_text(RANDOM_BUFFER)
+    jobs = [hosts.start([*launcher(2), "script.py", hosts.listed]) for _ in range(2)]
+    values = [each for job in jobs for each in re.findall(r"projection (\S+)", job.finish().output)]
+    assert values == values[:1] * 4
+    assert values
+
+
+@pytest.mark.slow
 def test_a_host_outlives_its_child_process(hosts):
     jobs = [hosts.train(name, *ENDLESS) for name in "ab"]
     until_shown(jobs[0], "validation loss")

@@ -127,6 +127,16 @@ class HostWorker(Algorithm):
         """The communicator of the hosts' leaders, who alone hold the `common_state`. It is None on other ranks."""
         return self._inner.communicator if self._inner else None
 
+    def gradients_in_exchange(self) -> list[torch.Tensor]:
+        """Returns the gradients that every round overwrites. A leader's stay views of the sum until they are None."""
+        if self._exchange is None:
+            return []
+        address = self._exchange.total.untyped_storage().data_ptr()
+        gradients = (each.grad for each in self.parameters.parameters if each.grad is not None)
+        return [
+            each for each in gradients if not each.is_sparse and each.untyped_storage().data_ptr() == address
+        ]
+
     def _make_exchange(self) -> None:
         """Creates the exchange for the gradients, the control counters and the leader's parameters."""
         if self._host.size > 1:

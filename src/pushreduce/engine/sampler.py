@@ -103,7 +103,12 @@ class SharedBatchSampler(Sampler[list[int]]):
             f"{self._num_samples} samples in batches of {self._batch_size}, {order}",
             self._offset,
         )
-        host.share_out(Data(description, self._epochs * self.num_batches, lambda _: first), {})
+        host.share_out(
+            Data(
+                description, self._epochs * self.num_batches, lambda _: first, self._epoch * self._num_samples
+            ),
+            {},
+        )
         self._offset = 0  # The hosts may have resumed from different epochs.
 
     def __iter__(self) -> Iterator[list[int]]:

@@ -80,11 +80,11 @@ class Worker:
         """
         queue, ranks = self.batch_queue, self.algorithm.communicator
         while queue.awaits_deal(before):
-            if self.live and self.live.progress.stop_requested and before < math.inf:
+            if self.live and self.live.is_stopping:
                 break  # The other hosts may never come.
             if self.algorithm.has_own_pace:
                 # The caller may be accumulating them.
-                with without_gradients([*self.parameters, *parameters_of(self.algorithm.optimizer)]):
+                with self._setting_gradients_aside(self.algorithm.optimizer):
                     self.step(None)
             else:
                 queue.receive(
@@ -94,6 +94,16 @@ class Worker:
         if not has_batch:
             queue.pass_over(before)
         return has_batch
+
+    @contextmanager
+    def _setting_gradients_aside(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
+        """Surrounds rounds in which this rank takes no step, so that they neither use nor change its gradients."""
+        lent = self.algorithm.gradients_in_exchange() if isinstance(self.algorithm, HostWorker) else []
+        values = [each.to("cpu", copy=True) for each in lent]
+        with without_gradients([*self.parameters, *parameters_of(optimizer)]):
+            yield
+        for gradient, before in zip(lent, values, strict=True):
+            gradient.copy_(before)
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:

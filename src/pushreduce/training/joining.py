@@ -18,7 +18,7 @@ from pushreduce.workloads.interface import Workload
 logger = logging.getLogger(__name__)
 
 _OF_HOST = {"data_dir", "download", "num_loader_workers", "model", "accumulation_steps"}
-"""Hosts may differ in these. The model may be a path, so its weights are compared instead."""
+"""Hosts may differ in these. The model may be a path, so its layers and frozen weights are compared instead."""
 _CHART_SECONDS = 5.0
 
 

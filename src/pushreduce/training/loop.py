@@ -91,7 +91,7 @@ class TrainingLoop(Run):
         self._stragglers = StragglerDetector(communicator)
         self._host_shares = HostShares(communicator, self.algorithm.stats)
         self._live_hosts = LiveHosts(live, self._must_stop) if (live := self._worker.live) else None
-        self._steps_at_milestone = self.num_steps
+        self._steps_at_milestone = -1 if settings.resume else 0  # A stop may have interrupted an evaluation.
         self.speed_up = SpeedUp(communicator)
         self._own: torch.Tensor | None = None
         """This worker's parameters from before a drain, until the evaluation that compares them with the consensus."""
@@ -173,6 +173,8 @@ class TrainingLoop(Run):
 
     def _is_at_milestone(self, *, is_timed: bool) -> bool:
         """Returns whether the ranks have reached the next milestone. All ranks call it after a drain."""
+        if self._worker.live is not None and self.milestones.is_last:
+            return all(self.communicator.allgather(self._worker.live.queue.has_ended))
         if self.shared_order is not None:
             return not any(
                 self.communicator.allgather(self.shared_order.may_get_batch_before(self.milestones.next))
@@ -350,7 +352,7 @@ class TrainingLoop(Run):
             self._pause_for_checkpoint(self.record)
 
     def _has_missed_milestone(self) -> bool:
-        """Returns whether the other hosts passed the milestone, and the one before, without this one."""
+        """Returns whether this host has had no batch since the last milestone, because it has joined after this one."""
         if self._live_hosts is None or self.milestones.is_last:
             return False
         before, self._steps_at_milestone = self._steps_at_milestone, self.num_steps

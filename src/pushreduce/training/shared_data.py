@@ -34,8 +34,8 @@ class SharedOrder:
 
     def request(self, position: int) -> Request:
         while len(self._drawn) <= position - self._num_used:
-            self._worker.await_batch()
-            self._drawn.append(self._worker.batch_queue.draw())
+            # A host that must stop while it waits for the others gets none. Its last step is not saved.
+            self._drawn.append(self._worker.batch_queue.draw() if self._worker.await_batch() else 0)
         place = self._place_of(self._drawn[position - self._num_used])
         return self._order.request(self._origin + place * self._order.stride)
 

@@ -98,10 +98,11 @@ class Oracle:
         own, d = offers[0].elements, np.zeros_like(before.y)
         assert all(each.elements == own for each in offers)
         samples = [sum(num_samples for _, num_samples, _ in each.steps) for each in offers]
-        mean_step = sum(
-            count * each.change / len(each.steps) for count, each in zip(samples, offers, strict=True)
+        steps = [len(each.steps) for each in offers]
+        mean_step = np.average(
+            [each.change / len(each.steps) for each in offers], 0, np.multiply(samples, steps)
         )
-        d[own] = -mean_step / sum(samples) * max(len(each.steps) for each in offers)
+        d[own] = -mean_step * max(steps)
         first = 0
         for shape in self.shapes:
             low, high = max(first, own.start), min(first + int(np.prod(shape)), own.stop)

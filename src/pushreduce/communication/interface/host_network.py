@@ -64,6 +64,8 @@ class HostNetwork(ABC):
     """It is set whenever `statuses()`, a mesh or a transfer has changed."""
     patience_seconds = 1.0
     """How long a host may be silent, beyond its usual delay, before `statuses` leaves it out."""
+    num_suspensions = 0
+    """How often this host has stood still for more than a moment, as a laptop or a virtual machine may."""
     refusal = ""
     """Why this host cannot take part, with the remedy, once that is known."""
 

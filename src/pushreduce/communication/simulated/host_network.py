@@ -94,6 +94,7 @@ class SimulatedHosts:
 
     def suspend(self, host: SimulatedNetwork, seconds: float) -> None:
         host.suspended_until = self.scheduler.now + seconds
+        host.num_suspensions += 1
         self.note_change()
         self.scheduler.at(host.suspended_until, self.note_change)
 

@@ -56,7 +56,7 @@ from pushreduce.engine.model_state.held_entries import HeldEntries
 from pushreduce.engine.model_state.masked_gradients import MaskedGradients
 from pushreduce.engine.model_state.merged_adapters import unmerged
 from pushreduce.engine.model_state.schedule_free import training_weights
-from pushreduce.engine.worker import Worker, unfrozen, without_gradients
+from pushreduce.engine.worker import Worker, unfrozen
 
 
 class GuardedWorker(Worker):
@@ -463,7 +463,7 @@ class GuardedWorker(Worker):
             {key: copy.deepcopy(each) for key, each in self._optimizer.state.items()} if keeps_state else None
         )
         with (
-            without_gradients([*self.parameters, *parameters_of(self._optimizer)]),
+            self._setting_gradients_aside(self._optimizer),
             self.known.earlier_groups(),
         ):
             yield

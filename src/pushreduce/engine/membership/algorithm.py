@@ -25,7 +25,7 @@ from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.differing import checksums_of, is_plain
-from pushreduce.algorithms.base.rank_local import rank_local_tensors
+from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.broadcast import digest_of
@@ -51,6 +51,8 @@ class Data(NamedTuple):
     """The number of batches in the whole run."""
     first_after: Callable[[int], int]
     """Takes the samples of a state that has no ledger, and returns the number of the next batch."""
+    samples_before: int = 0
+    """The samples of the completed epochs, for a script that has loaded only its weights."""
 
 
 class _Step(NamedTuple):
@@ -89,8 +91,8 @@ class LiveLocalSGD(Algorithm):
         self.announce: Callable[[str], object] = lambda line: shutdown.say(f"pushreduce: {line}")
         self.must_stop: Callable[[], bool] = lambda: False
         """Ends any wait for the other hosts."""
-        self.has_joined = self.has_all_batches = False
-        """The second says that the host has trained on its last batch of the run."""
+        self.is_stopping = self.has_joined = self.has_all_batches = False
+        """The last says that the host has trained on its last batch of the run."""
         flat, self._parts = self.parameters, parts_of(self, settings)
         self._base = torch.empty(flat.num_elements, dtype=flat.payload_dtype, device="cpu")  # b
         self._change = self._base.new_empty(max(each.num_elements for each in self._parts))
@@ -148,7 +150,7 @@ class LiveLocalSGD(Algorithm):
         if self.has_joined:
             return
         self.has_joined, handover, data = True, self._handover, self.data
-        model, samples = handover.model, self.progress.agreed_samples
+        model, samples = handover.model, self.progress.agreed_samples or (data.samples_before if data else 0)
         if not model.ledger.version.tag:
             self.parameters.copy_to(model.weights)
         if not model.ledger.version.tag or self._saved_data != (data and data.description):
@@ -164,7 +166,10 @@ class LiveLocalSGD(Algorithm):
 
     def _describe(self) -> dict[str, str]:
         trained, local = self.parameters.parameters, rank_local_tensors(self.model)
-        layout = [(*each.shape, *each.stride(), str(each.dtype)) for each in (*trained, *self._buffers())]
+        layout = [
+            (*each.shape, *each.stride(), str(each.dtype)) for each in (*trained, *shared_buffers(self.model))
+        ]
+        kinds = [type(each).__name__ for each in unwrapped(self.model).modules()]
         frozen = set(self.model.parameters()) - {*trained, *local}
         checksums = checksums_of(
             each for each in self.model.parameters() if each in frozen and is_plain(each)
@@ -173,7 +178,7 @@ class LiveLocalSGD(Algorithm):
         chosen = {name: str(each) for name, each in asdict(self.settings).items() if name != "offload"}
         return {
             "the number of trainable weights": str(self.parameters.num_elements),
-            "the checksum of the model's shapes and types": _short_hash(layout),
+            "the checksum of the model's layers, shapes and types": _short_hash([layout, kinds]),
             "the checksum of the frozen weights": _short_hash(checksums),
             "the checksum of the list of matrices with weight decay": _short_hash(decaying),
             **{f"the algorithm's {name}": each for name, each in chosen.items()},
@@ -181,22 +186,15 @@ class LiveLocalSGD(Algorithm):
             "the number of batches": str(self.data and self.data.end),
         }
 
-    def _buffers(self) -> list[torch.Tensor]:
-        saved, local = self.model.state_dict().keys(), rank_local_tensors(self.model)
-        return [
-            each
-            for name, each in self.model.named_buffers()
-            if name in saved and each not in local and is_plain(each)
-        ]
-
     def _read_buffers(self) -> bytes:
         return b"".join(
-            bytes_of(each.detach().to("cpu", copy=True).contiguous().view(-1)) for each in self._buffers()
+            bytes_of(each.detach().to("cpu", copy=True).contiguous().view(-1))
+            for each in shared_buffers(self.model)
         )
 
     def _write_buffers(self, data: bytes) -> None:
         first = 0
-        for each in self._buffers():
+        for each in shared_buffers(self.model):
             values = torch.empty(each.numel(), dtype=each.dtype, device="cpu")
             fill(values, data[first : first + values.nbytes])
             each.data.copy_(values.view(each.shape))
@@ -206,6 +204,7 @@ class LiveLocalSGD(Algorithm):
 
     def _step(self, num_samples: int) -> None:
         if not self.is_ready:  # The gradient is that of other weights.
+            self._time_step(num_samples)
             self._wait_until(lambda: self.is_ready)
             return
         self._local_update()
@@ -249,9 +248,9 @@ class LiveLocalSGD(Algorithm):
         while True:
             self.rounds.applied.clear()
             self._visit(is_stepping=False)
-            self._stop_wanted = self._stop_wanted or self.must_stop()
-            self.progress.stop_requested = self._stop_wanted
-            if self._stop_wanted or condition():
+            self.is_stopping = self.must_stop()
+            self.progress.stop_requested = self._stop_wanted = self._stop_wanted or self.is_stopping
+            if self.is_stopping or condition():
                 break
             before = self._clock.now()
             with self._timed("blocked_seconds"):
@@ -399,6 +398,7 @@ class LiveLocalSGD(Algorithm):
         self._wait_until(is_finished)
         self._visit(is_stepping=False)
         self._step_began_at, self._waited_seconds = self._clock.now(), 0.0
+        self.progress.agreed_samples, self.progress.own_samples = self.ledger.version.samples, 0
         if self.is_ready and handover.own.is_done:
             with handover.lock:
                 self.parameters.copy_from(self._base.copy_(handover.model.weights))
@@ -466,6 +466,14 @@ class LiveLocalSGD(Algorithm):
         momentum = self._handover.model.momentum
         if state["outer"] == self.settings.outer and len(state["outer_momentum"]) == len(momentum):
             momentum.copy_(state["outer_momentum"])
+
+
+def shared_buffers(model: nn.Module) -> list[torch.Tensor]:
+    """Returns the buffers that a joiner receives."""
+    saved, local = model.state_dict().keys(), rank_local_tensors(model)
+    return [
+        each for name, each in model.named_buffers() if name in saved and each not in local and is_plain(each)
+    ]
 
 
 def memory_model_sizes(settings: LocalSGDSettings) -> float:

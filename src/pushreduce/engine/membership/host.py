@@ -14,6 +14,7 @@ from pushreduce.algorithms.auto.candidates import Candidate, streaming
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.batch_queue import BatchQueue, Claimant
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.host_network import HostNetwork
@@ -22,7 +23,7 @@ from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed.communicator import time_limit_seconds
 from pushreduce.communication.torch_distributed.live.network import LiveNetwork
 from pushreduce.engine.host_worker import HostWorker
-from pushreduce.engine.membership.algorithm import Data, LiveLocalSGD
+from pushreduce.engine.membership.algorithm import Data, LiveLocalSGD, shared_buffers
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -65,11 +66,12 @@ class LiveQueue(BatchQueue):
 
 class _Deal(NamedTuple):
     is_void: bool
-    """Whether the ranks must give up the batches that they have."""
+    """Whether the host has started again from the job's model, so that the ranks' batches and buffers are outdated."""
     batches: list[int]
     end: int
     is_complete: bool
     reserve_steps: float
+    is_stopping: bool
 
 
 class LiveHost(HostWorker):
@@ -113,7 +115,8 @@ class LiveHost(HostWorker):
 
         super().__init__(model, optimizer, communicator, build, **shared)
         self.settings, self.queue = settings, LiveQueue()
-        self.has_joined = False
+        self.has_joined = self.is_stopping = False
+        """The second says that the run must stop, so that no rank may wait for the other hosts."""
         self._generation, self._reserve_steps, self._num_dealt = 0, 2.0, 0
         self._dealt: frozenset[int] = frozenset()
         rounds = self.leader.rounds if self.leader else None
@@ -132,8 +135,7 @@ class LiveHost(HostWorker):
     def _take_round(self, num_samples: int, *, finishing: bool = False) -> bool:
         self.has_joined |= not finishing
         all_finishing = super()._take_round(num_samples, finishing=finishing)
-        if self.queue.end_of_run < math.inf:
-            self._receive(self._among_ranks(self._deal(self.leader) if self.leader else None)[0])
+        self._receive(self._among_ranks(self._deal(self.leader) if self.leader else None)[0])
         return all_finishing
 
     def _publish_needs(self, *, finishing: bool) -> None:
@@ -155,11 +157,20 @@ class LiveHost(HostWorker):
     def _deal(self, leader: LiveLocalSGD) -> _Deal:
         is_void, self._generation = leader.generation != self._generation, leader.generation
         new, self._dealt = leader.batches - (frozenset() if is_void else self._dealt), leader.batches
-        return _Deal(is_void, sorted(new), leader.end_of_deals, leader.has_last_deal, leader.reserve_steps)
+        return _Deal(
+            is_void,
+            sorted(new),
+            leader.end_of_deals,
+            leader.has_last_deal,
+            leader.reserve_steps,
+            leader.is_stopping,
+        )
 
     def _receive(self, deal: _Deal | None) -> None:
         assert deal is not None
-        queue, ranks = self.queue, self.communicator
+        queue, ranks, self.is_stopping = self.queue, self.communicator, deal.is_stopping
+        if deal.is_void and ranks.size > 1:
+            broadcast_tensors(ranks, shared_buffers(self.model), self._name("buffers"))
         own = deal.batches[(ranks.rank - self._num_dealt) % ranks.size :: ranks.size]
         self._num_dealt += len(deal.batches)
         if deal.is_void or own:

@@ -38,6 +38,8 @@ class Row(NamedTuple):
     is_done: bool = False
     is_switching: bool = False
     """Whether the host is connected to the next membership."""
+    has_slept: bool = False
+    """Whether the host has been suspended since it last was in a majority. The others may have gone on without it."""
     has_waited: bool = False
     """Whether the host has been in a minority for as long as an outage may last."""
 
@@ -52,6 +54,12 @@ class Version(NamedTuple):
     """The number of hosts that held the model when they last were a majority. It is 0 before the first round."""
     secured_samples: int = 0
     """The samples that a majority is known to have had."""
+    origin: str = ""
+    """The tag of the first round, which all versions of one run have in common."""
+
+    def is_secure_with(self, holders: Sequence[Row]) -> bool:
+        """Returns whether no other hosts can have continued this version as a majority."""
+        return len(holders) >= self.quorum or self.has_majority(sum(not row.has_slept for row in holders))
 
     def has_majority(self, num_holders: int) -> bool:
         return 2 * num_holders > self.quorum > 0
@@ -77,15 +85,16 @@ class Ledger(NamedTuple):
         """Returns the ledger after a round, given the token of its membership and the rows by name."""
         before, holders = self.version, {name: row for name, row in rows.items() if row.num_fetched is None}
         samples = before.samples + sum(row.settled_samples for row in holders.values())
-        version = before._replace(tag=f"{token} {self.round}", samples=samples)
+        tag = f"{token} {self.round}"
+        version = before._replace(tag=tag, samples=samples, origin=before.origin or tag)
         has_waited = any(row.has_waited for row in holders.values())
-        if before.has_majority(len(holders)) or not before.quorum or has_waited:
+        if before.is_secure_with(list(holders.values())) or has_waited:
             version = version._replace(quorum=len(holders), secured_samples=before.samples)
         new = Counter(row.label for row in rows.values()) - Counter(self.labels)
         labels, by_host = [*self.labels, *new.elements()], [*self.samples_by_host, *[0] * new.total()]
         for index, row in rows_by_index(labels, holders).items():
             by_host[index] += row.settled_samples
-        present = {name: row for name, row in holders.items() if not row.is_absent}
+        present = {name: row for name, row in holders.items() if not (row.is_absent or row.is_done)}
         return Ledger(version, self.round + 1, *self._deal(present), labels, by_host)
 
     def _deal(self, rows: Mapping[str, Row]) -> tuple[int, dict[str, list[int]]]:
@@ -132,6 +141,9 @@ class Claim(NamedTuple):
     version: Version
     pending: Version | None
     """The result of a round whose messages the host has, without knowing whether all others have them."""
+    is_running: bool
+    """It is False if the version is that of a new host or of a checkpoint."""
+    has_slept: bool
 
 
 def elect(claims: Sequence[Claim]) -> tuple[Version, list[int]]:
@@ -141,19 +153,25 @@ def elect(claims: Sequence[Claim]) -> tuple[Version, list[int]]:
     round, it is pending on all the others, and they apply it too.
 
     Different histories are never mixed. One that has kept a majority wins over one that has not, even if a fast host
-    has added more samples to that one since they parted. Otherwise the one with the most samples wins.
+    has added more samples to that one since they parted. Otherwise the one with the most samples wins. Checkpoints and
+    hosts that have slept do not count towards a majority, and the checkpoint of another run never beats a running one.
     """
     applied = {claim.version.tag for claim in claims}
     pending_by_tag: dict[str, set[Version | None]] = {}
     for claim in claims:
         pending_by_tag.setdefault(claim.version.tag, set()).add(claim.pending)
     holders: dict[Version, list[int]] = {}
-    for index, (version, pending) in enumerate(claims):
+    for index, (version, pending, *_) in enumerate(claims):
         if pending is not None and (pending.tag in applied or len(pending_by_tag[version.tag]) == 1):
             version = pending
         holders.setdefault(version, []).append(index)
-    with_majority = [each for each, its in holders.items() if each.has_majority(len(its))]
+    origins = {each.origin for each, its in holders.items() if any(claims[index].is_running for index in its)}
+    rivals = [each for each in holders if each.origin in origins or not origins]
+    votes = [claim.is_running and not claim.has_slept for claim in claims]
+    with_majority = [
+        each for each in rivals if each.has_majority(sum(votes[index] for index in holders[each]))
+    ]
     bar = max((each.samples for each in with_majority), default=-1)
-    eligible = [each for each in holders if each in with_majority or each.secured_samples > bar]
-    best = max(eligible, key=lambda each: (each.samples, len(holders[each])))
+    eligible = [each for each in rivals if each in with_majority or each.secured_samples > bar]
+    best = max(eligible, key=lambda each: (each.samples, bool(each.origin), len(holders[each])))
     return best, holders[best]

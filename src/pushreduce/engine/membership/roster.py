@@ -51,6 +51,9 @@ class Status(NamedTuple):
     def precedence(self) -> tuple[bool, int, str]:
         return self.is_running, len(self.mates), self.mates[0]
 
+    def counts_on(self, name: str) -> bool:
+        return self.current is not None and name in self.current.hosts
+
     def has_accepted(self, membership: Membership) -> bool:
         return any(each and each.token == membership.token for each in (self.next, self.current))
 
@@ -80,7 +83,7 @@ class Roster:
 
     def switch(self) -> None:
         """Enters the next membership."""
-        self._abandon()
+        self.abandon()
         self.current, self.mesh, self._next, self._next_mesh = self._next, self._next_mesh, None, None
         self._is_wary = False
 
@@ -93,7 +96,7 @@ class Roster:
         self._friends = {name: each for name, each in statuses.items() if self._name in each.hears}
         mates = self._mates()
         if self.mesh is not None and not self._is_intact(mates):
-            self._abandon()
+            self.abandon()
         self._choose_next(self._status(statuses, mates))
         if self._next is not None and self._next_mesh is None and self._all_accept(self._next):
             self._next_mesh = self._network.connect(self._next.token, self._next.hosts)
@@ -125,11 +128,8 @@ class Roster:
             return (self._name,)
 
         def is_there(status: Status | None) -> bool:
-            if status is None:
-                return False
-            its = status.current
-            is_ahead = its is not None and its.number > current.number and self._name in its.hosts
-            return is_ahead or status.has_accepted(current)
+            # During a switch, some hosts may be a membership ahead of the others, or may never follow them.
+            return status is not None and (status.has_accepted(current) or status.counts_on(self._name))
 
         return tuple(
             each for each in current.hosts if each == self._name or is_there(self._friends.get(each))
@@ -138,14 +138,23 @@ class Roster:
     def _is_intact(self, mates: tuple[str, ...]) -> bool:
         assert self.current is not None
         assert self.mesh is not None
-        others = (self._friends[each] for each in mates if each != self._name)
-        is_reported = any(each.is_broken and each.current == self.current for each in others)
-        return mates == self.current.hosts and not (self.mesh.has_failed or is_reported)
+        current = self.current
 
-    def _abandon(self) -> None:
+        def takes_part(status: Status) -> bool:
+            if status.current == current:
+                return not status.is_broken
+            return status.next == current or (
+                status.current is not None and status.current.number > current.number
+            )
+
+        others = (self._friends[each] for each in mates if each != self._name)
+        return mates == current.hosts and not self.mesh.has_failed and all(map(takes_part, others))
+
+    def abandon(self) -> None:
+        """Gives up the current membership, so that it is repaired."""
         if self.mesh is not None:
             self.mesh.close()
-            self.mesh = None
+            self.mesh = self._seen = None
 
     # -- the next membership ---------------------------------------------------------------------------------------
 

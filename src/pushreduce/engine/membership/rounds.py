@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 import torch
 
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.communication.interface.errors import JoinError
 from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.engine.membership.ledger import Claim, Ledger, Row, Version, elect
 from pushreduce.engine.membership.members import Members, MembershipLostError
@@ -121,12 +122,17 @@ class Rounds:
         self._fetched_buffers = b""
         self._piece_bytes = max(_PIECE_BYTES[0], _MESSAGES_PER_PIECE * parts[0].message_bytes)
         self._pending: _Pending | None = None
+        self._num_harmless_suspensions = self._num_told_suspensions = 0
         self._minority_since: float | None = None
         self._round_seconds: deque[float] = deque([0.0], maxlen=5)
 
     @property
     def _followed(self) -> SharedModel:
         return self._copy or self._handover.model
+
+    @property
+    def _has_slept(self) -> bool:
+        return self._network.num_suspensions > self._num_harmless_suspensions
 
     def run(self) -> None:
         try:
@@ -176,9 +182,16 @@ class Rounds:
         members = Members(roster.current, self._network.name, roster.mesh, self._wait, self._count_bytes)
         own, pending = self._handover.model.ledger.version, self._pending
         is_own_pending = pending is not None and self._copy is None
-        claim = Claim(own, pending.ledger.version if pending and is_own_pending else None)
+        later = pending.ledger.version if pending and is_own_pending else None
+        claim = Claim(own, later, roster.is_running, self._has_slept)
         labels, claims = zip(*members.allgather((self._network.label, claim)), strict=True)
-        best, holders = elect([Claim(Version(*each), later and Version(*later)) for each, later in claims])
+        best, holders = elect([Claim(Version(*a), b and Version(*b), *flags) for a, b, *flags in claims])
+        if not roster.is_running and own.origin != best.origin and own.samples > best.samples:
+            raise JoinError(
+                f"this host has loaded a checkpoint with {own.samples:,} samples, but the other hosts are running "
+                f"another run with {best.samples:,}: to continue from the checkpoint, stop them and start this host "
+                "with them. To join them, start it without the checkpoint"
+            )
         if not self._handover.own.is_done:  # At the end of the run, all hosts leave.
             is_minority = best.quorum > 0 and not best.has_majority(len(holders))
             self.report.enter(members.membership, labels, is_minority=is_minority)
@@ -224,7 +237,7 @@ class Rounds:
             part, offer = self._parts[index], self._await_offer(index)
             rows = _without_drifted([Row(*each) for each in members.allgather(self._own_row(part, offer))])
             if all(row.is_switching for row in rows):
-                self._wait(lambda: self.roster.can_switch)
+                self.roster.abandon()  # If the next membership has failed meanwhile, this one is repaired.
                 return
             if rows[members.rank].num_fetched is not None and self._copy is None:
                 self._begin_fetching(self._handover.model.ledger)
@@ -265,12 +278,14 @@ class Rounds:
 
     def _own_row(self, part: Part, offer: Offer | None) -> Row:
         handover, since, is_switching = self._handover, self._minority_since, self.roster.can_switch
+        self._num_told_suspensions = self._network.num_suspensions
         if self._copy is not None:
             return Row(self._network.label, self._num_fetched, self._piece_bytes, is_switching=is_switching)
         row = handover.own._replace(
             fingerprint=part.fingerprint(handover.model),
             is_absent=offer is None and self._is_absent(),
             is_switching=is_switching,
+            has_slept=self._has_slept,
             has_waited=since is not None and self._clock.now() - since > self._outage_seconds,
         )
         if offer is not None:
@@ -330,8 +345,8 @@ class Rounds:
             )
             self.report.count(model.ledger, rows)
         self._plan_reserve(model.ledger, rows)
-        if before.has_majority(sum(row.num_fetched is None for row in rows.values())):
-            self._minority_since = None
+        if before.is_secure_with([row for row in rows.values() if row.num_fetched is None]):
+            self._minority_since, self._num_harmless_suspensions = None, self._num_told_suspensions
         elif self._minority_since is None:
             self._minority_since = self._clock.now()
         if self._copy is not None and self._num_fetched == len(model.weights):
@@ -355,11 +370,18 @@ class Rounds:
 
 
 def _without_drifted(rows: list[Row]) -> list[Row]:
-    """Turns the hosts whose weights differ from those of the first holder into joiners."""
-    first = next(row for row in rows if row.num_fetched is None)
-    return [
-        Row(row.label, num_fetched=0, is_switching=row.is_switching)
-        if row is not first and row.num_fetched is None and have_drifted(row.fingerprint, first.fingerprint)
-        else row
-        for row in rows
-    ]
+    """Turns the hosts whose weights differ from those of most holders into joiners."""
+    holders = [row for row in rows if row.num_fetched is None]
+
+    def drifted_from(reference: Row) -> list[Row]:
+        return [
+            row
+            for row in holders
+            if row is not reference and have_drifted(row.fingerprint, reference.fingerprint)
+        ]
+
+    if not drifted_from(holders[0]):
+        return rows
+    fewest = min(map(drifted_from, holders), key=len)
+    drifted = {id(each) for each in fewest}
+    return [Row(row.label, 0, is_switching=row.is_switching) if id(row) in drifted else row for row in rows]

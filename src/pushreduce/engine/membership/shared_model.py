@@ -141,6 +141,6 @@ def have_drifted(fingerprint: Sequence[float], reference: Sequence[float]) -> bo
 
 
 def _weights_of(rows: Sequence[Row]) -> list[float]:
-    """Returns each host's batch size over the largest, or 0 if it sends nothing."""
-    sizes = [row.num_samples / row.num_steps if row.num_steps else 0.0 for row in rows]
-    return [each / max(sizes) for each in sizes]
+    """Returns the samples in each host's change, over the most in any."""
+    most = max(row.num_samples for row in rows)
+    return [row.num_samples / most for row in rows]

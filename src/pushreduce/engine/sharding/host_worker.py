@@ -24,6 +24,7 @@ from torch import nn
 from pushreduce.algorithms import spec
 from pushreduce.algorithms.base.algorithm import Algorithm, DeferredUpdate, Shared
 from pushreduce.algorithms.base.finite import sum_of
+from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.initial_model import keeping
 from pushreduce.algorithms.base.local_update import LocalUpdater, refuse_closure
 from pushreduce.algorithms.base.spec import load
@@ -37,7 +38,6 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices.gpus import synchronise
 from pushreduce.engine.host_worker import HostWorker
 from pushreduce.engine.sharding.lockstep import Activity, Lockstep
-from pushreduce.engine.sharding.mesh import hosts_of
 from pushreduce.engine.sharding.shards import Shards, local_part, roots_of
 from pushreduce.engine.sharding.support import check_sharded
 
@@ -116,7 +116,7 @@ class ShardedHostWorker(HostWorker):
     ) -> None:
         refuse_closure(optimizer)
         check_sharded(name, settings, model, optimizer, communicator)
-        hosts = hosts_of(communicator)
+        hosts = group_of(communicator).split_by_host(communicator)
         self._host, self._leaders = hosts.host, hosts.leaders
         self.shards = shards = build_on_all(communicator, lambda: Shards(model, hosts.host))
         self._publish_equal_weights()
@@ -250,8 +250,7 @@ class ShardedHostWorker(HostWorker):
 
     def _begin_round(self, activity: Activity, num_samples: int = 0) -> tuple[list[int], ControlCounters]:
         """Returns the samples of each rank of the host, and counters that say whether any of them wants to stop."""
-        if self._claims is not None:
-            self._claims.publish_need()
+        self._publish_needs(finishing=activity is Activity.DRAIN)
         with self._timed("blocked_seconds"):
             samples, stops = self.lockstep.gather(activity, num_samples, self._stop_wanted)
         return samples, ControlCounters(stop_wanted=sum(stops))

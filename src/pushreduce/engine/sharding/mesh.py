@@ -8,17 +8,11 @@ from torch.distributed.device_mesh import DeviceMesh
 from pushreduce import torch_private
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.communication.interface.agreement import AgreedError, agree, build_on_all
-from pushreduce.communication.interface.communicator import Communicator, HostSplit
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.devices.host_memory import open_store
 from pushreduce.engine.sharding import HOST_GROUP
 
 _BACKENDS = {"cpu": "gloo", "cuda": "cpu:gloo,cuda:nccl"}
-
-
-def hosts_of(communicator: Communicator) -> HostSplit:
-    """Returns the assignment of ranks to hosts that the algorithms use too. The first call is collective."""
-    hosts = group_of(communicator).split_by_host(communicator)
-    return hosts
 
 
 def new_host_mesh(communicator: Communicator, device_type: str) -> DeviceMesh:
@@ -29,7 +23,7 @@ def new_host_mesh(communicator: Communicator, device_type: str) -> DeviceMesh:
     Raises:
         ValueError: On all ranks, if the ranks of a host cannot form a group on such devices.
     """
-    hosts = build_on_all(communicator, lambda: hosts_of(communicator))
+    hosts = build_on_all(communicator, lambda: group_of(communicator).split_by_host(communicator))
     host, own = hosts.host, hosts.host_of_rank[communicator.rank]
 
     def check() -> str:

@@ -1,6 +1,7 @@
 """`DistributedOptimizer(join=...)` on simulated hosts: saved states, buffers, and what it refuses."""
 
 import copy
+from functools import partial
 
 import pytest
 import torch
@@ -98,6 +99,41 @@ def test_hosts_resume_from_the_only_checkpoint_among_them(on_hosts, inside_conse
         return used
 
     assert sorted(each for own in on_hosts(second) for each in own) == list(range(len(DATA)))
+
+
+def test_a_host_with_only_saved_weights_beats_a_new_one(on_hosts):
+    def script(communicator, network, loader):
+        model, optimizer = wrap(communicator)
+        if has_saved := network.label == loader:
+            nn.init.constant_(model[1].bias, 100.0)
+        sampler = SharedBatchSampler(DATA, 8, optimizer, first_epoch=int(has_saved), epochs=2)
+        for _ in range(has_saved, 2):
+            train_epoch(model, optimizer, sampler, network)
+        optimizer.finish()
+        optimizer.close()
+        return optimizer.global_samples, bool(model[1].bias.min() > 90)
+
+    for loader in "ab":
+        assert on_hosts(partial(script, loader=loader)) == [(2 * len(DATA), True)] * 2
+
+
+def test_a_late_checkpoint_of_another_run_is_refused_instead_of_being_lost_or_taking_over(on_hosts):
+    def script(communicator, network):
+        network.sleep(5.0 * (is_late := network.label == "c"))
+        model, optimizer = wrap(communicator)
+        sampler = SharedBatchSampler(DATA, 8, optimizer, first_epoch=3 * is_late, epochs=4)
+        if is_late:
+            with pytest.raises(
+                ValueError, match="checkpoint with 600 samples, but the other hosts are running another"
+            ):
+                train_epoch(model, optimizer, sampler, network)
+            return 0
+        used = [each for _ in range(4) for each in train_epoch(model, optimizer, sampler, network)]
+        optimizer.finish()
+        optimizer.close()
+        return len(used)
+
+    assert sum(on_hosts(script, "abc")) == 4 * len(DATA)
 
 
 def step(model, optimizer):

@@ -15,6 +15,7 @@ from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.membership import rounds
 from pushreduce.engine.membership.algorithm import Data
 from pushreduce.engine.membership.host import LiveHost
+from pushreduce.engine.membership.roster import Roster
 from pushreduce.engine.worker import Worker
 
 SHAPES, RATE, DECAY, SAMPLES = [(6, 4), (6,), (3, 6)], 0.05, 0.1, 8
@@ -63,12 +64,18 @@ class Job:
     settings: LocalSGDSettings = WHITENED
     seed: int = 0
     listed: str = "abc"
+    round_trip: float = 0.05
     events: list = field(default_factory=list)
     lines: list = field(default_factory=list)
     step_times: dict = field(default_factory=dict)
 
     def __post_init__(self):
-        self.world = SimulatedHosts([each.label for each in self.starts], list(self.listed), seed=self.seed)
+        self.world = SimulatedHosts(
+            [each.label for each in self.starts],
+            list(self.listed),
+            seed=self.seed,
+            round_trip_seconds=self.round_trip,
+        )
         self.hosts = self.world.hosts
 
     def at(self, time, action, *arguments, **keywords):
@@ -188,6 +195,37 @@ def test_of_two_hosts_the_one_that_has_slept_gives_way(sleeper):
     assert (job.restarts_of(sleeper), job.restarts_of(1 - sleeper)) == (1, 0)
 
 
+def test_a_majority_that_has_slept_gives_way_too():
+    job = three(1, 1, 1, num_batches=500)
+    for index in (1, 2):
+        job.at(10, job.world.suspend, job.hosts[index], 30)
+    job.run().assert_one_model()
+    assert [job.restarts_of(index) for index in range(3)] == [0, 1, 1]
+
+
+@pytest.mark.parametrize("round_trip", [0.1, pytest.param(0.3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 20))])
+def test_a_joiner_that_dies_during_the_switch_costs_the_others_nothing(monkeypatch, seed, round_trip):
+    starts = [Start("a"), Start("b"), Start("c", at=14)]
+    job, connect = Job(starts, num_batches=160, seed=seed, listed="ab", round_trip=round_trip), Roster.update
+    seconds = [random.Random(seed).uniform(0, 0.25 + 4 * round_trip)]
+
+    def kill_when_connected(self):
+        connect(self)
+        if self._network is job.hosts[2] and self.can_switch and seconds:
+            job.at(job.world.scheduler.now + seconds.pop(), job.world.kill, job.hosts[2], is_silent=False)
+
+    monkeypatch.setattr(Roster, "update", kill_when_connected)
+    job.run().assert_one_model()
+    assert not seconds
+    assert (job.restarts_of(0), job.restarts_of(1)) == (0, 0)
+
+
+def test_steps_that_are_longer_than_an_outage_count(monkeypatch):
+    monkeypatch.setenv("PUSHREDUCE_OUTAGE_SECONDS", "5")
+    Job([Start(each, step_seconds=7) for each in "ab"], num_batches=12, listed="ab").run().assert_one_model()
+
+
 def test_of_two_hosts_that_were_cut_apart_the_faster_keeps_its_steps():
     job = Job([Start("a", step_seconds=0.5), Start("b")], listed="ab")
     job.at(10, job.world.cut, "a", 15)
@@ -246,7 +284,7 @@ def test_a_host_whose_weights_have_drifted_fetches_them_again(monkeypatch):
 
     def damage(self, pending):
         apply(self, pending)
-        if pending.ledger.round == 30 and self._network.name == list(pending.rows)[-1]:
+        if pending.ledger.round == 30 and self._network.name == next(iter(pending.rows)):
             self._handover.model.weights.add_(0.1)
 
     monkeypatch.setattr(rounds.Rounds, "_apply", damage)

@@ -143,6 +143,8 @@ class LiveNetwork(HostNetwork):
                 self._statuses = {
                     name: decode(changed[name]) if name in changed else self._statuses[name] for name in names
                 }
+            case ["suspended"]:
+                self.num_suspensions += 1
             case ["refusal", text]:
                 self.refusal = text
             case ["connected", token] if mesh := self._meshes.get(token):

@@ -29,7 +29,9 @@ _STUCK_SECONDS = 10.0
 """A call that takes longer is cut off, because a new connection recovers from an outage sooner than an old one."""
 _DELAYS_OF_PATIENCE, _NUM_DELAYS = 3, 50
 """A host may be silent for this many of its longest recent delays, since transfers fill the queues of a slow link."""
-_SECONDS_TO_LOOK_AROUND = 5.0
+_SECONDS_TO_LOOK_AROUND, _SUSPENDED_SECONDS = 5.0, 1.0
+_SECONDS_TO_FORGET = 3600.0
+"""A host that is not listed is polled for this long after it has fallen silent. If it returns later, it calls."""
 _SIGNATURE_BYTES = 32
 
 
@@ -53,7 +55,9 @@ class _Peer:
     """It is None if the host is known to be gone."""
     difference: str = ""
     """Why this host cannot work with that one, with the remedy."""
-    heard_at: float = 0.0
+    has_precedence: bool = False
+    """Whether that host is running or has waited longer, so that this one must give way if they differ."""
+    heard_at: float = field(default_factory=time.monotonic)
     call_began_at: float | None = None
     delays: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=_NUM_DELAYS))
 
@@ -83,7 +87,7 @@ class Peers:
         self._peers: dict[Address, _Peer] = {}
         self._listed: set[Address] = set()
         self.patience_seconds = 1.0
-        self._began_at = self._looked_at = time.monotonic()
+        self._began_at, self._looked_at = time.monotonic(), time.clock_gettime(time.CLOCK_BOOTTIME)
 
     def sign(self, purpose: str, data: bytes = b"") -> bytes:
         return hmac.digest(self._key, purpose.encode() + b"\0" + data, "sha256")
@@ -122,22 +126,21 @@ class Peers:
                 threading.Thread(target=self._poll, args=(address, peer), daemon=True).start()
 
     def _poll(self, address: Address, peer: _Peer) -> None:
-        while True:
+        is_there = True
+        while is_there or address in self._listed:
             try:
                 # Unlike the store's client, this tells a process that has ended from a host that is silent.
                 socket.create_connection(address, _CONNECT_SECONDS).close()
                 peer.call_began_at = time.monotonic()
                 self._read_cards(dist.TCPStore(*address, timeout=timedelta(seconds=_CONNECT_SECONDS)), peer)
             except ConnectionRefusedError:
-                peer.card, peer.difference, peer.call_began_at = None, "", None
-                if address not in self._listed:
-                    with self._lock:
-                        del self._peers[address]
-                    return
+                peer.card, peer.difference, peer.call_began_at, is_there = None, "", None, False
                 time.sleep(_RETRY_SECONDS)
             except (OSError, RuntimeError):  # The host is silent, which `heard` finds out by the time.
-                peer.call_began_at = None
+                peer.call_began_at, is_there = None, time.monotonic() < peer.heard_at + _SECONDS_TO_FORGET
                 time.sleep(_POLL_SECONDS)
+        with self._lock:
+            del self._peers[address]
 
     def _read_cards(self, store: dist.Store, peer: _Peer) -> None:
         seen, is_introduced = 0, False
@@ -154,6 +157,11 @@ class Peers:
 
     def _read_card(self, store: Any, peer: _Peer, sealed: bytes, is_introduced: bool) -> bool:
         """Returns whether this host has left its address in the store."""
+        with suppress(
+            ValueError, TypeError
+        ):  # This needs no signature, because it can only end a host that waits.
+            claimed = Card(*msgpack.unpackb(sealed[_SIGNATURE_BYTES:]))
+            peer.has_precedence = bool(claimed.is_running or claimed.started_at < self.own.started_at)
         if (values := self._opened("card", sealed)) is None:
             peer.card = None
             peer.difference = f"has another secret: set {SECRET_VARIABLE} to the same text on all hosts"
@@ -180,17 +188,22 @@ class Peers:
             f"{self._job.get(subject, 'not set')} here. Start this host with the same command and data as the others"
         )
 
+    def has_stood_still(self) -> bool:
+        """Returns whether this process has been suspended since the last call. The others then get time to answer."""
+        before, self._looked_at = self._looked_at, time.clock_gettime(time.CLOCK_BOOTTIME)
+        if self._looked_at - before < _SUSPENDED_SECONDS:
+            return False
+        for peer in list(self._peers.values()):
+            if peer.card is not None and peer.card.address in self.own.hears:
+                peer.heard_at, peer.call_began_at = time.monotonic(), None
+        return True
+
     def heard(self) -> dict[str, Card]:
         """Returns the cards of the hosts of this job that answer, by name. Call it several times per second."""
-        now, before = time.monotonic(), self._looked_at
-        self._looked_at, cards = now, {}
+        now, cards = time.monotonic(), {}
         self._greet_visitors()
         for address, peer in list(self._peers.items()):
             limit = self.patience_seconds + _DELAYS_OF_PATIENCE * max(list(peer.delays))
-            if (
-                now - before > 1.0 and before - peer.heard_at < limit
-            ):  # It is this process that has stood still.
-                peer.heard_at, peer.call_began_at = now, None
             if (began := peer.call_began_at) is not None and now - began > _STUCK_SECONDS:
                 peer.call_began_at = now
                 _cut_connections_to(address)
@@ -214,9 +227,8 @@ class Peers:
         if self.own.is_running or heard or time.monotonic() < self._began_at + _SECONDS_TO_LOOK_AROUND:
             return ""
         for address, peer in list(self._peers.items()):
-            card = peer.card
-            if peer.difference and (card is None or card.is_running or card.started_at < self.own.started_at):
-                return f"the job on {card.label if card else address.label} {peer.difference}"
+            if peer.difference and peer.has_precedence:
+                return f"the job on {peer.card.label if peer.card else address.label} {peer.difference}"
         return ""
 
 

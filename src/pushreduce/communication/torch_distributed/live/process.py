@@ -29,6 +29,7 @@ from pushreduce.communication.torch_distributed.live.addresses import Address
 from pushreduce.communication.torch_distributed.live.peers import Card, Peers
 
 _REPORT_SECONDS, _STORE_SECONDS = 0.05, 30
+_MAX_ERROR_BYTES = 1 << 20
 
 
 class _Mesh:
@@ -130,7 +131,12 @@ class _Process:
         reported: dict[str, bytes] | None = None
         # The parent's own children may keep its end of the connection open after it has died.
         while os.getppid() == self._parent.pid:
-            peers.change_card(is_suspended=self._parent.status() == psutil.STATUS_STOPPED)
+            is_suspended = self._parent.status() == psutil.STATUS_STOPPED
+            if peers.has_stood_still() or is_suspended > peers.own.is_suspended:
+                self._report("suspended")
+            peers.change_card(is_suspended=is_suspended)
+            if os.fstat(2).st_size > _MAX_ERROR_BYTES:  # The parent reads only the last line.
+                os.ftruncate(2, os.lseek(2, 0, os.SEEK_SET))
             self._cards = cards = peers.heard()
             statuses = {name: card.status for name, card in cards.items() if card.status is not None}
             if statuses != reported:
