@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import Any
 
 from experiments.harness.table_files import read_rows, write_rows
-from experiments.task_suite.plan import ALONE, DDP, HERE, SEEDS, TASKS, Run
+from experiments.task_suite.plan import ALONE, DDP, FLEET, HERE, SEEDS, TASKS, Run
 
 RESULTS = HERE / "results.csv"
 _COLUMNS = (*Run._fields, "loss", "accuracy", "bits", "blocked_share", "options", "commit")
@@ -42,8 +42,10 @@ class Comparison:
         self._base = self._task.variant_of or name
 
     def rows(self, rule: str) -> list[Row]:
-        """Returns a run of DDP or of a rule for each seed. All rules get the rate that is best for DDP."""
+        """Returns a run of DDP or of a rule for each seed. Equal workers get the rate that is best for DDP."""
         task = self._task
+        if rule == FLEET:  # Slow hosts are added to a run that has been tuned on the fastest.
+            return self._with_all_seeds(self._best_alone(1)._replace(task=self._name, rule=rule))
         of_ddp = self._base if task.num_workers == TASKS[self._base].num_workers else self._name
         run = _scaled(
             self._tuned(Run(of_ddp, DDP, task.num_steps, task.first_rate, SEEDS[0])), task.rate_factor

@@ -84,7 +84,7 @@ def test_unequal_workers_equal_the_oracle(ranks, settings):
 
 @pytest.mark.parametrize("compression", ["none", "bfloat16"])
 @pytest.mark.parametrize("num_ranks", [3, 5])
-def test_the_update_is_the_mean_gradient_of_all_samples_times_the_most_steps(num_ranks, compression):
+def test_the_update_is_a_mean_gradient_that_favours_fast_hosts_times_the_most_steps(num_ranks, compression):
     """Hosts have two ranks, but the last has one. Rank r has the gradient r + 1, and host h takes 3 - h steps."""
 
     def body(communicator):
@@ -99,7 +99,7 @@ def test_the_update_is_the_mean_gradient_of_all_samples_times_the_most_steps(num
         algorithm.finish()
         return model.weight.item()
 
-    gradients = [rank + 1 for rank in range(num_ranks) for _ in range(3 - rank // 2)]
+    gradients = [rank + 1 for rank in range(num_ranks) for _ in range((3 - rank // 2) ** 2)]
     tolerance = 1e-6 if compression == "none" else 1e-2
     expected = pytest.approx([-3 * np.mean(gradients)] * num_ranks, rel=tolerance)
     assert SimulatedCluster(num_ranks, ranks_per_host=2).run(body) == expected
@@ -352,6 +352,18 @@ def test_waiting_for_batches_leaves_accumulated_gradients_alone():
         return model.local.item() + number // 8 * 8
 
     assert SimulatedCluster(2).run(body) == [0, 0]
+
+
+def test_a_leaders_zeroed_gradients_stay_zero_while_its_host_trains_on():
+    def body(communicator):
+        model, optimizer = wrap(communicator, worker="host")
+        for _ in range(1 + communicator.rank % 2):
+            step(model, optimizer, 1.0)
+        optimizer.zero_grad(set_to_none=False)
+        optimizer.finish()
+        return any(each.grad.any() for each in model.parameters())
+
+    assert SimulatedCluster(4, ranks_per_host=2).run(body) == [False] * 4
 
 
 def test_a_state_of_hosts_resumes_when_other_ranks_lead_them():

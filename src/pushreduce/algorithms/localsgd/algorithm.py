@@ -129,6 +129,9 @@ class LocalSGD(WeightAveraging):
             )
         # Whether a local step has followed each fragment's last message.
         self._has_progress = dict.fromkeys(self._fragments, False)
+        self._sent_weights: dict[
+            Fragment, float
+        ] = {}  # The factor on the change in each fragment's last message.
         self._mean_rates: list[float] = []  # The latest means over the ranks that are still training.
         self._group_rates: dict[Fragment, GroupRates] = {}
         for fragment, step in self._outer_steps.items():
@@ -195,6 +198,7 @@ class LocalSGD(WeightAveraging):
         outer_weights = self._outer_weights[fragment.first :][: fragment.num_elements]
         if self._is_assisting:
             fragment.sent.copy_(outer_weights)
+            self._sent_weights[fragment] = 1.0
         else:
             super()._take_snapshot(fragment)
         if self._sends_changes:
@@ -211,7 +215,10 @@ class LocalSGD(WeightAveraging):
             indices = self._outer_steps[fragment].sizes if self._has_progress[fragment] else ()
             fragment.compressed.unchanged = self._unchanged_in(fragment, indices)
         self._has_progress[fragment] = False
-        self._scale_change(fragment, self._weight)
+        self._sent_weights[fragment] = self._weight
+        if self._pace is not None:
+            self._sent_weights[fragment] *= self._pace.relative_steps(self._fragments.index(fragment))
+        self._scale_change(fragment, self._sent_weights[fragment])
 
     @property
     def _weight(self) -> float:
@@ -242,7 +249,7 @@ class LocalSGD(WeightAveraging):
         if self._pace is not None:
             self._pace.receive()
         if self._keeps_sent:
-            self._scale_change(fragment, 1.0 / self._weight)
+            self._scale_change(fragment, 1.0 / self._sent_weights.get(fragment, 1.0))
         if self._sends_changes:
             for each in (mean, fragment.sent) if self._keeps_sent else (mean,):
                 each.add_(self._outer_weights[first:][: len(mean)])
@@ -354,6 +361,7 @@ class LocalSGD(WeightAveraging):
         self._pace = OwnPace(
             self.communicator,
             num_fragments=len(self._fragments),
+            local_steps=settings.local_steps,
             delay_steps=settings.delay_steps,
             max_staleness=settings.max_staleness,
         )
@@ -468,7 +476,7 @@ class LocalSGD(WeightAveraging):
     def discard_state(self) -> None:
         super().discard_state()
         self._outer_weights = self._outer_momentum = self._common
-        self._outer_steps, self._has_progress, self._group_rates = {}, {}, {}
+        self._outer_steps, self._has_progress, self._group_rates, self._sent_weights = {}, {}, {}, {}
 
     def _state(self) -> dict[str, Any]:
         outer = {"outer_weights": self._outer_weights, "outer_momentum": self._outer_momentum}

@@ -61,7 +61,7 @@ def replay(
     With IsoLoCo, SparseLoCo, whitening and `low_memory`, all rounds are compressed. A worker sends nothing if it has
     taken no step since it last sent these elements. The last two discard most residuals.
 
-    At their own pace, the workers' mean change is scaled to the steps of the one that took the most.
+    At their own pace, each change counts by its steps, and the mean is scaled to the most steps of any worker.
 
     Args:
         x0, events, gradient, rule: see `oracles/global_view.py`. Every worker gets a copy of the rule.
@@ -209,7 +209,9 @@ class _Outer:
         matrices = self._isotropic.setdefault(a, post.get("isotropic", []))
         wire, outer = self._wires.get(a), self._settings.outer
         sizes = self._sizes.setdefault(a, post.get("sizes", []))
-        changes = np.stack([each.weight * (each.values - y) for each in sent])
+        has_own_pace, block = self._settings.pace == "own", self._settings.local_steps
+        weights = np.array([each.weight * (each.num_steps / block if has_own_pace else 1) for each in sent])
+        changes = np.stack([weight * (each.values - y) for weight, each in zip(weights, sent, strict=True)])
         unchanged = [each.unchanged for each in sent]
         decay = wire.take_decay(changes, y) if wire and post["rounded"] else 0.0
         is_lean = self._settings.low_memory or outer == "whitened"
@@ -251,10 +253,9 @@ class _Outer:
                     has_moved if sizes else 1.0
                 )
             d -= decay
-            if self._settings.pace == "own":
-                d *= max(each.num_steps for each in sent) / np.mean(
-                    [each.weight * each.num_steps for each in sent]
-                )
+            if has_own_pace:
+                steps = np.array([each.num_steps for each in sent])
+                d *= steps.max() / np.mean(weights * steps)
             u[:] = self._settings.outer_momentum * u + d
             step = u if self._settings.outer == "slowmo" else d + self._settings.outer_momentum * u
             if sizes:

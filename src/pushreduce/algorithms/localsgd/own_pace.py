@@ -3,13 +3,14 @@
 A worker whose mean has not arrived takes further steps instead of waiting, as in LASGD. The rounds then follow the
 slowest worker, and a worker that is four times as fast takes four times as many steps in each of them.
 
-With n_i the steps that worker i has taken since it last sent a fragment, d_i its change, and w_i its batch size over
-the mean of all workers' batch sizes, the outer gradient is
+With n_i the steps that worker i has taken since it last sent a fragment, d_i its change, and w_i in proportion to its
+batch size times n_i, the outer gradient is
 
     d <- sum_i w_i d_i * max_i n_i / sum_i w_i n_i
 
-This is the mean step, weighted by samples, times the steps of the fastest worker. With a plain mean, slow workers would
-shorten the fastest one's update. With equal steps and batches, the two are the same.
+This is a mean step, times the steps of the fastest worker. With a plain mean, slow workers would shorten the fastest
+one's update. Their steps count less, because they are computed at older weights, and extrapolating them overshoots.
+With equal steps and batches, d is the plain mean.
 
 Beside each round, the workers gather a `_Row` each. It also asks for further batches of the data (`batch_queue.py`).
 """
@@ -62,11 +63,12 @@ class OwnPace:
         communicator: Communicator,
         *,
         num_fragments: int,
+        local_steps: int,
         delay_steps: int,
         max_staleness: int,
     ) -> None:
         self._communicator, self._clock, self._waited_seconds = communicator, communicator.clock, 0.0
-        self._delay_steps, self._max_staleness = delay_steps, max_staleness
+        self._local_steps, self._delay_steps, self._max_staleness = local_steps, delay_steps, max_staleness
         self.claimant: Claimant | None = None
         self._is_claiming = False
         self._num_steps, self._sent_at_step = 0, [0] * num_fragments
@@ -117,11 +119,15 @@ class OwnPace:
             self._patience_steps = max(self._patience_steps - waited_steps, 0.0)
         return not handle.done()
 
+    def relative_steps(self, fragment: int) -> float:
+        """Returns the part of w_i that comes from n_i. It is 1 for a whole block, and for a message without steps."""
+        return (self._num_steps - self._sent_at_step[fragment]) / self._local_steps or 1.0
+
     def send(self, fragment: int, name: str, weight: float, *, holds_steps: bool, claims: bool) -> Handle:
         """Starts gathering the rows of a round.
 
         Args:
-            weight: w_i.
+            weight: the part of w_i that comes from the batch size.
             holds_steps: whether the round's message holds this worker's change.
             claims: whether to ask for batches.
         """
@@ -153,7 +159,8 @@ class OwnPace:
         rank, size = self._communicator.rank, self._communicator.size
         rows = [_Row(*each) for each in (size * self._in_flight.popleft()[0].wait()).view(size, -1).tolist()]
         most_steps = round(max(each.num_steps for each in rows))
-        self.gain = size * most_steps / sum(each.weighted_steps for each in rows) if most_steps else 0.0
+        total = sum(each.weighted_steps * round(each.num_steps) for each in rows) / self._local_steps
+        self.gain = size * most_steps / total if most_steps else 0.0
         self.has_unsent_steps = any(each.has_unsent_steps for each in rows)
         if known := [each.step_seconds for each in rows if each.step_seconds]:
             self._slowest_seconds, self._fastest_seconds = max(known), min(known)
