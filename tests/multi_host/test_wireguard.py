@@ -22,14 +22,10 @@ def output_of(*command, text=None):
     ).stdout.strip()
 
 
-@pytest.mark.slow
-def test_a_job_stays_inside_the_vpn(own, tmp_path):
+@pytest.fixture
+def in_vpn(own, tmp_path):
     """Apart from WireGuard's own UDP packets, nothing can pass between the hosts."""
     own.up("--hosts", "2", "--rate", "100mbit", "--private-disks", str(tmp_path / "disks"))
-    manual = (ROOT / "docs" / "torchrun.md").read_text()
-    (launch,) = re.findall(
-        r"`torchrun (--nnodes 2 --node-rank \$N --master-addr 10\.8\.0\.1) \.\.\.`", manual
-    )
     keys = [output_of("wg", "genkey") for _ in (0, 1)]
     for host, other in ((0, 1), (1, 0)):
         # The control sockets of all hosts may share one directory, so the names must differ.
@@ -49,6 +45,14 @@ def test_a_job_stays_inside_the_vpn(own, tmp_path):
             f"ip rule add to {address} ipproto tcp prohibit",
         ):
             own.output(*command.split(), host=host)
+
+
+@pytest.mark.slow
+def test_a_job_stays_inside_the_vpn(own, in_vpn, tmp_path):
+    manual = (ROOT / "docs" / "torchrun.md").read_text()
+    (launch,) = re.findall(
+        r"`torchrun (--nnodes 2 --node-rank \$N --master-addr 10\.8\.0\.1) \.\.\.`", manual
+    )
     torchrun, rank = warm_launcher("torchrun", tmp_path), warm_training()
     options = ["--model", "mlp", "--epochs", "3", "--run-dir", "run"]
     jobs = [
@@ -71,3 +75,21 @@ def test_a_job_stays_inside_the_vpn(own, tmp_path):
         assert "cannot reach" not in done.stderr
     summary = json.loads((own.disk(0) / "run" / "summary.json").read_text())
     assert (summary["num_ranks"], summary["top1_percent"] > 70) == (2, True)
+
+
+@pytest.mark.slow
+def test_hosts_join_inside_the_vpn_and_outlive_a_power_failure_of_the_first(own, in_vpn):
+    options = "--algorithm auto --join 10.8.0.1,10.8.0.2 --backend torch --optimizer adamw --base-lr 0.004"
+    options += " --model mlp --emulated-step-seconds 0.05 --epochs 8 --run-dir run"
+    command = ["env", "PUSHREDUCE_SECRET=a secret for tests", *warm_training(*options.split())]
+    first, second = (own.start("run", "--host", host, "--", *command, cwd=own.disks) for host in "01")
+    log = own.disk(1) / "run" / "log.txt"
+    wait_until(lambda: second.poll() is not None or (log.exists() and "validation loss" in log.read_text()))
+    own.kill(0)
+    own.finish(first)
+    done = own.finish(second)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "goes on without 10.8.0.1" in done.stderr
+    summary = json.loads((own.disk(1) / "run" / "summary.json").read_text())
+    assert (summary["num_workers"], summary["top1_percent"] > 90) == (2, True)
+    assert 0 <= summary["samples"] - 8 * 1433 < 32
