@@ -121,6 +121,10 @@ def test_the_hosts_are_replaced_one_after_the_other(hosts):
     process_of(b).kill()
     assert_same_model([a, c], [hosts.folder / "a", hosts.folder / "c"], 30 * NUM_IMAGES)
     assert "resumed at epoch" in a.output
+    steps = [
+        each for each in read_records(hosts.folder / "a" / "metrics.rank0.jsonl") if each["kind"] == "step"
+    ]
+    assert sum("follows_gap" in each for each in steps) >= 2
     assert "drops the steps" not in b.output
     shown = evaluations(hosts.folder / "c")[-1]["hosts"]
     assert sorted(each["state"] for each in shown) == ["lost", "training", "training"]

@@ -12,8 +12,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from pushreduce import algorithms
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import connection, consistency
 from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.torch_distributed.live import addresses
 from pushreduce.settings.section import SettingsError, documented_option, leaves
 from pushreduce.training.settings.command_line import Request, build_parser
 from pushreduce.training.settings.run import Settings, run_settings
@@ -36,7 +38,10 @@ def main(argv: list[str] | None = None) -> None:
         needs_hosts = settings.algorithm == algorithms.AUTO or settings.training.fsdp
         if needs_hosts or (saved is not None and saved.load().worker == "host"):
             settings = replace(settings, worker="host")
-    except SettingsError as error:
+        if settings.join is not None:  # This saves the user the wait for the model and the data.
+            addresses.parse_hosts(settings.join)
+            addresses.read_secret()
+    except (SettingsError, UsageError) as error:
         problem = str(error)
     communicator = connection.connect(
         problem, worker=settings.worker, settings=compared, backend=settings.training.backend

@@ -91,7 +91,7 @@ class TrainingLoop(Run):
         self._stragglers = StragglerDetector(communicator)
         self._host_shares = HostShares(communicator, self.algorithm.stats)
         self._live_hosts = LiveHosts(live, self._must_stop) if (live := self._worker.live) else None
-        self._steps_at_milestone = -1 if settings.resume else 0  # A stop may have interrupted an evaluation.
+        self._generation, self._may_skip_milestone = 0, not settings.resume
         self.speed_up = SpeedUp(communicator)
         self._own: torch.Tensor | None = None
         """This worker's parameters from before a drain, until the evaluation that compares them with the consensus."""
@@ -202,7 +202,8 @@ class TrainingLoop(Run):
     def _step(self) -> None:
         clock, stats = self.clock, self.algorithm.stats
         bytes_before = stats.bytes_sent
-        samples_before = self.algorithm.progress.samples
+        samples_before, has_rejoined = self.algorithm.progress.samples, self._has_rejoined()
+        self._generation = self._worker.live.generation if self._worker.live else 0
         with self._times.computing():
             learning_rate = self.learning_rate(samples_before)
             for group in self.optimizer.param_groups:
@@ -228,10 +229,16 @@ class TrainingLoop(Run):
             blocked_seconds=0.0,
             bytes_sent=stats.bytes_sent - bytes_before,
         )
+        if has_rejoined:
+            facts["follows_gap"] = True
         self._times.end_step(partial(self._add_times, facts))
         self._losses.add(loss, facts)
         if self._losses.are_due:
             self._losses.fetch()
+
+    def _has_rejoined(self) -> bool:
+        """Returns whether this host has taken over the job's model since its last step began."""
+        return self._worker.live is not None and self._worker.live.generation != self._generation
 
     def _add_times(self, facts: StepFacts, times: Times) -> None:
         facts.update(cast(StepFacts, times))
@@ -329,7 +336,7 @@ class TrainingLoop(Run):
     # Milestones
 
     def _act_on_milestone(self, *, is_timed: bool) -> None:
-        if self._has_missed_milestone():
+        if self._live_hosts is not None and self._has_missed_milestone():
             self._own = None
             self.milestones.pass_next()
             return
@@ -352,11 +359,14 @@ class TrainingLoop(Run):
             self._pause_for_checkpoint(self.record)
 
     def _has_missed_milestone(self) -> bool:
-        """Returns whether this host has had no batch since the last milestone, because it has joined after this one."""
-        if self._live_hosts is None or self.milestones.is_last:
-            return False
-        before, self._steps_at_milestone = self._steps_at_milestone, self.num_steps
-        return all(self.communicator.allgather(self.num_steps == before))
+        """Returns whether the other hosts had passed the milestone when this one joined."""
+        # The first after a resume is kept, because a stop may have interrupted its evaluation.
+        may_skip, self._may_skip_milestone = self._may_skip_milestone, True
+        return (
+            may_skip
+            and not self.milestones.is_last
+            and all(self.communicator.allgather(self._has_rejoined()))
+        )
 
     def _evaluate(self, own: torch.Tensor) -> None:
         update_norm = self._update_size.mean_norm()

@@ -11,9 +11,7 @@ from pushreduce.communication.torch_distributed.live.addresses import (
 )
 
 
-@pytest.mark.parametrize(
-    "text", ["node0,node1", " Node0, node1,\r\n", "node0 node1", "node0:29600,node1,node0"]
-)
+@pytest.mark.parametrize("text", ["node0,node1", " Node0, node1,\r\n", "node0 node1", "node0:29600,node1"])
 def test_a_list_may_be_typed_in_several_ways(text):
     assert parse_hosts(text) == [Address("node0", 29600), Address("node1", 29600)]
 
@@ -23,9 +21,11 @@ def test_labels_are_the_entries_as_they_are_typed():
     assert [each.label for each in parse_hosts(",".join(entries))] == entries
 
 
-@pytest.mark.parametrize("text", ["", ",", "a:0", "a:70000", "tcp://a", "fd00::3", "a;b", "-a", "x" * 10**6])
+@pytest.mark.parametrize(
+    "text", ["", ",", "a:0", "a:70000", "tcp://a", "fd00::3", "a;b", "a,a:29600", "-a", "x" * 10**6]
+)
 def test_other_text_is_refused_in_one_short_line(text):
-    with pytest.raises(ValueError, match=r"^[^\n]{,120}list of hosts to join[^\n]{,150}$"):
+    with pytest.raises(ValueError, match=r"^[^\n]{,120}list of hosts to join[^\n]{,170}$"):
         parse_hosts(text)
 
 

@@ -66,6 +66,8 @@ class HostNetwork(ABC):
     """How long a host may be silent, beyond its usual delay, before `statuses` leaves it out."""
     num_suspensions = 0
     """How often this host has stood still for more than a moment, as a laptop or a virtual machine may."""
+    difference = ""
+    """How the last host that was turned away differs from this one, with the remedy."""
     refusal = ""
     """Why this host cannot take part, with the remedy, once that is known."""
 

@@ -162,6 +162,7 @@ class LiveLocalSGD(Algorithm):
             tag = f"{digest_of(model.weights).hex()} {digest_of(model.momentum).hex()} {samples} {first}"
             model.ledger = Ledger(Version(tag, samples), next_batch=first)
         handover.buffers, handover.visited_at = self._read_buffers(), self._clock.now()
+        self.announce(f"this host is {self._network.label}")
         self._network.start({**self.job, **self._describe()}, self.rounds.run)
 
     def _describe(self) -> dict[str, str]:

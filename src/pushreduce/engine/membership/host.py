@@ -52,7 +52,7 @@ class LiveQueue(BatchQueue):
             return False
         if before == math.inf:
             return True
-        return not self.is_complete if before >= self.end_of_run else super().awaits_deal(before)
+        return not self.is_complete if before >= self.end_of_run else not self.numbers
 
     def mark_used(self, number: int) -> None:
         self.used.append(number)
@@ -117,7 +117,9 @@ class LiveHost(HostWorker):
         self.settings, self.queue = settings, LiveQueue()
         self.has_joined = self.is_stopping = False
         """The second says that the run must stop, so that no rank may wait for the other hosts."""
-        self._generation, self._reserve_steps, self._num_dealt = 0, 2.0, 0
+        self.generation = 0
+        """It grows whenever the host starts again from the job's model."""
+        self._leaders_generation, self._reserve_steps, self._num_dealt = 0, 2.0, 0
         self._dealt: frozenset[int] = frozenset()
         rounds = self.leader.rounds if self.leader else None
         account_of(communicator).bytes_by_process = lambda: rounds.bytes_sent if rounds else 0
@@ -155,7 +157,7 @@ class LiveHost(HostWorker):
         return self.communicator.allgather(value) if self.communicator.size > 1 else [value]
 
     def _deal(self, leader: LiveLocalSGD) -> _Deal:
-        is_void, self._generation = leader.generation != self._generation, leader.generation
+        is_void, self._leaders_generation = leader.generation != self._leaders_generation, leader.generation
         new, self._dealt = leader.batches - (frozenset() if is_void else self._dealt), leader.batches
         return _Deal(
             is_void,
@@ -169,6 +171,7 @@ class LiveHost(HostWorker):
     def _receive(self, deal: _Deal | None) -> None:
         assert deal is not None
         queue, ranks, self.is_stopping = self.queue, self.communicator, deal.is_stopping
+        self.generation += deal.is_void
         if deal.is_void and ranks.size > 1:
             broadcast_tensors(ranks, shared_buffers(self.model), self._name("buffers"))
         own = deal.batches[(ranks.rank - self._num_dealt) % ranks.size :: ranks.size]

@@ -100,14 +100,16 @@ class Ledger(NamedTuple):
     def _deal(self, rows: Mapping[str, Row]) -> tuple[int, dict[str, list[int]]]:
         held = {name: list(self.held.get(name, ())) for name in rows}
         free = sorted(each for name, batches in self.held.items() if name not in rows for each in batches)
-        # The batches of a lost host are older than all others, so they do not wait until somebody runs short.
-        takers = {name: row.num_batches for name, row in rows.items() if row.num_batches > 0}
-        if free and takers:
-            shares = {name: -(-len(free) * count // sum(takers.values())) for name, count in takers.items()}
-            for name, batch in zip(_in_turn(shares), free, strict=False):
+        takers = {name: row.num_batches for name, row in rows.items()}
+        if free:  # The batches of a lost host come before any newer ones that the others hold.
+            room = {
+                name: count - sum(each < free[-1] for each in held[name]) for name, count in takers.items()
+            }
+            turns = _in_turn(room)
+            for name, batch in zip(turns, free, strict=False):
                 held[name].append(batch)
-            free = []
-        turns = _in_turn({name: count - len(held[name]) for name, count in takers.items()})
+            free = free[len(turns) :]
+        turns = [] if free else _in_turn({name: count - len(held[name]) for name, count in takers.items()})
         for batch, name in enumerate(turns, self.next_batch):
             held[name].append(batch)
         for name, row in rows.items():

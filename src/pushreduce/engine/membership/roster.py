@@ -279,6 +279,8 @@ class Roster:
                 f"{running[0].label} answers, but not all hosts can connect to each other: allow TCP connections on "
                 "all ports between them"
             )
+        if network.difference and self._could_start_at is None:
+            return network.difference
         if self._could_start_at is not None:
             return "the other listed hosts may still be starting"
         if not self.may_start:

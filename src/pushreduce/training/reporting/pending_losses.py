@@ -11,6 +11,7 @@ from functools import partial
 from typing import TypedDict
 
 import torch
+from typing_extensions import NotRequired
 
 from pushreduce.communication.interface.host_copy import LateReads
 
@@ -44,6 +45,8 @@ class StepFacts(TypedDict):
     blocked_seconds: float
     bytes_sent: int
     """The payload bytes sent in this step."""
+    follows_gap: NotRequired[bool]
+    """With --join, the first step after the host has taken over the job's model, whose `samples` may be far ahead."""
 
 
 class PendingLosses:

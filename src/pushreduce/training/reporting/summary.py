@@ -139,7 +139,7 @@ class _RankTimings:
             if record["kind"] == "evaluation":
                 self.last_evaluation = record
             elif record["kind"] == "step":
-                if self.last.get("kind") == "step":
+                if self.last.get("kind") == "step" and not record.get("follows_gap"):
                     seconds = record["wall_seconds"] - self.last["wall_seconds"]
                     num_samples = record["samples"] - self.last["samples"]
                     rows.extend((self.num_steps, record["epoch"], num_samples, seconds))

@@ -137,7 +137,8 @@ class TensorBoardView:
 
     def step(self, record: Record) -> None:
         """Adds a step. Each point in a chart is the mean of the steps since the previous point."""
-        if self._shown is None:  # The duration of the first step is unknown.
+        if self._shown is None or record.get("follows_gap"):  # The duration of the first step is unknown.
+            self._pending = []
             self._shown = record
             self._add(
                 {self._tags.training_loss: record["loss"], _LEARNING_RATE: record["learning_rate"]},

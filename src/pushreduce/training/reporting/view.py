@@ -182,6 +182,11 @@ class ProgressBar:
 
     def step(self, record: Record) -> None:
         """Adds a step, and refreshes the display if that is due."""
+        if record.get("follows_gap"):  # The rate counts from here.
+            self._initial, self._begun = min(record["samples"], self._total), self._now()
+            if self._bar is not None:
+                self._bar.reset()
+                self._bar.initial = self._bar.n = self._bar.last_print_n = self._initial
         self._samples = min(record["samples"], self._total)
         seconds = sum(record[part] for part in _PARTS)
         self._blocked_share.add(record["blocked_seconds"] / seconds if seconds else 0.0)

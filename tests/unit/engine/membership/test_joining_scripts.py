@@ -101,6 +101,31 @@ def test_hosts_resume_from_the_only_checkpoint_among_them(on_hosts, inside_conse
     assert sorted(each for own in on_hosts(second) for each in own) == list(range(len(DATA)))
 
 
+def test_the_open_batches_of_a_checkpoint_are_shared_out_in_their_own_epochs(on_hosts):
+    def first(communicator, network):
+        model, optimizer = wrap(communicator)
+        sampler = SharedBatchSampler(DATA, 8, optimizer, epochs=12)
+        for _ in range(8):
+            train_epoch(model, optimizer, sampler, network)
+        optimizer.finish()
+        return copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+
+    weights, state = on_hosts(first)[0]
+
+    def second(communicator, network):
+        model, optimizer = wrap(communicator)
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(state)
+        sampler = SharedBatchSampler(DATA, 8, optimizer, first_epoch=8, epochs=12)
+        counts = [len(train_epoch(model, optimizer, sampler, network)) for _ in range(4)]
+        optimizer.finish()
+        assert optimizer.global_samples == 12 * len(DATA)
+        optimizer.close()
+        return counts
+
+    assert all(0 < count <= len(DATA) for counts in on_hosts(second) for count in counts)
+
+
 def test_a_host_with_only_saved_weights_beats_a_new_one(on_hosts):
     def script(communicator, network, loader):
         model, optimizer = wrap(communicator)

@@ -37,15 +37,19 @@ def parse_hosts(text: str) -> list[Address]:
         found = _ENTRY.fullmatch(word)
         if found is None or not 0 < int(found["port"] or DEFAULT_PORT) < 2**16:
             raise UsageError(
-                f"{word[:80]!a} in the list of hosts to join is not a host: write names or addresses with commas "
-                "between them, as in node0,10.8.0.2:29601,[fd00::3]"
+                f"{word[:80]!a} in the list of hosts to join is not a host with a valid port: write names or "
+                "addresses with commas between them, as in node0,10.8.0.2:29601,[fd00::3]"
             )
         addresses.append(Address(found["v6"] or found["name"], int(found["port"] or DEFAULT_PORT)))
-    if not 0 < len(set(addresses)) <= _MAX_LISTED:
+    if not 0 < len(addresses) <= _MAX_LISTED:
         raise UsageError(
             f"the list of hosts to join has {len(addresses)} entries: list from 1 to {_MAX_LISTED}"
         )
-    return list(dict.fromkeys(addresses))
+    if twice := [each.label for each in addresses if addresses.count(each) > 1]:
+        raise UsageError(
+            f"{twice[0]} is twice in the list of hosts to join: give each host its own name or port"
+        )
+    return addresses
 
 
 def read_secret() -> bytes:

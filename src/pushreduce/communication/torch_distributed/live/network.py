@@ -145,8 +145,8 @@ class LiveNetwork(HostNetwork):
                 }
             case ["suspended"]:
                 self.num_suspensions += 1
-            case ["refusal", text]:
-                self.refusal = text
+            case ["difference", text, must_give_way]:
+                self.difference, self.refusal = text, text * must_give_way
             case ["connected", token] if mesh := self._meshes.get(token):
                 mesh.is_connected = True
             case ["failed", token] if mesh := self._meshes.get(token):

@@ -185,7 +185,7 @@ class Peers:
         )
         return (
             f"trains something else: {subject} is {theirs.get(subject, 'not set')} there and "
-            f"{self._job.get(subject, 'not set')} here. Start this host with the same command and data as the others"
+            f"{self._job.get(subject, 'not set')} here. Start all hosts with the same command and data"
         )
 
     def has_stood_still(self) -> bool:
@@ -222,14 +222,16 @@ class Peers:
                     if address := self._opened("visitor", bytes.fromhex(each.decode())):
                         self._watch(Address(*address))
 
-    def refusal(self, heard: Mapping[str, Card]) -> str:
-        """Returns why this host must give way to a job that differs, or "". Of two that wait, the later one does."""
+    def difference(self, heard: Mapping[str, Card]) -> tuple[str, bool] | None:
+        """Returns how another host differs from this one while it waits alone, and whether this one must give way."""
         if self.own.is_running or heard or time.monotonic() < self._began_at + _SECONDS_TO_LOOK_AROUND:
-            return ""
-        for address, peer in list(self._peers.items()):
-            if peer.difference and peer.has_precedence:
-                return f"the job on {peer.card.label if peer.card else address.label} {peer.difference}"
-        return ""
+            return None
+        found = [
+            (f"{peer.card.label if peer.card else address.label} {peer.difference}", peer.has_precedence)
+            for address, peer in list(self._peers.items())
+            if peer.difference
+        ]
+        return max(found, key=lambda each: each[1], default=None)
 
 
 def _cut_connections_to(address: Address) -> None:

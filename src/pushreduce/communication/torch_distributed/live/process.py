@@ -145,8 +145,8 @@ class _Process:
                 }
                 self._report("statuses", list(statuses), changed)
                 reported = statuses
-            if refusal := peers.refusal(cards):
-                self._report("refusal", refusal)
+            if difference := peers.difference(cards):
+                self._report("difference", *difference)
             time.sleep(_REPORT_SECONDS)
         os._exit(0)
 
