@@ -62,8 +62,9 @@ def stops_of_survivors(
 ) -> list[float]:
     """Returns for each event the longest time for which another host stood still between two steps, until the next."""
     stops = []
-    for event, until in zip(events, [*(each.at for each in events[1:]), float("inf")], strict=True):
-        until, longest = min(until, event.at + SECONDS_BETWEEN_EVENTS), 0.0
+    for index, event in enumerate(events):
+        until = min([event.at + SECONDS_BETWEEN_EVENTS, *(each.at for each in events[index + 1 :])])
+        longest = 0.0
         for host, (ends, seconds) in enumerate(zip(step_ends, step_seconds, strict=True)):
             away = absences(events, host, float("inf"))
             for a, b in pairwise(ends):
