@@ -13,7 +13,7 @@ import argparse
 import time
 
 from experiments.task_suite import data
-from experiments.task_suite.plan import DDP, RULES, SEEDS, TASKS, Run
+from experiments.task_suite.plan import DDP, FLEET, RULES, SEEDS, TASKS, Run
 from experiments.task_suite.report import write_report
 from experiments.task_suite.results import Comparison, Row, mean_of, read_results, store
 from experiments.task_suite.training import train
@@ -41,6 +41,8 @@ def main() -> None:
         comparison = Comparison(task, SEEDS[: arguments.num_seeds], row_of)
         comparison.rows_alone(1)
         for rule in (DDP, *arguments.rules):
+            if rule == FLEET and TASKS[task].variant_of:
+                continue  # The fleet has its own workers, data and rate, so it would repeat the base task.
             speed_up = comparison.speed_up(mean_of(comparison.rows(rule), "loss"))
             print(f"{task}, {rule}: {speed_up:.2f} times as fast in steps as one machine", flush=True)
     write_report()
