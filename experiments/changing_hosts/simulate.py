@@ -99,7 +99,7 @@ def main() -> None:
         "Hosts",
         "Live time in kept steps, %",
         "Longest stop of a survivor, s",
-        "Sent per host and round, kB",
+        "The busiest host sends per round, kB",
     ]
     table = markdown_table(headings, [simulate(each, seed=0) for each in parser.parse_args().hosts])
     write_table(Path(__file__).with_name("simulated.md"), table)
