@@ -47,6 +47,7 @@ def choose_by_trial(
     *,
     passes_per_step: int,
     pace: Literal["equal", "any"] = "equal",
+    peak_for: Callable[[int], float] | None = None,
 ) -> Choice:
     """Measures the link and the step time, and returns the same choice on all ranks. It is collective.
 
@@ -54,6 +55,7 @@ def choose_by_trial(
         optimizer: An optimizer at its peak learning rate, which cannot be used afterwards.
         passes: Yields functions that each run one forward and backward pass on a batch that is already loaded.
         pace: See `Chooser`.
+        peak_for: Returns the peak learning rate for a choice's `num_fast_ranks`, if that changes it.
     """
     chooser, device = _chooser_for(communicator, model, optimizer, pace), next(model.parameters()).device
 
@@ -103,10 +105,13 @@ def choose_by_trial(
         choices.add(
             choose([max(seconds_by_rank)] * communicator.size).candidate.options
         )  # Warm-ups differ too.
-        if len(choices) > 1 or ALL_REDUCE.options in choices or not all(seconds_by_rank):
+        is_unsure = len(choices) > 1 or choose(seconds_by_rank).num_fast_ranks
+        if is_unsure or ALL_REDUCE.options in choices or not all(seconds_by_rank):
             seconds_by_rank = agree(communicator, time_step)
     model.zero_grad()
     optimizer.state.clear()
+    if peak_for is not None and (num_fast_ranks := choose(seconds_by_rank).num_fast_ranks):
+        chooser.learning_rate = peak_for(num_fast_ranks)
     chooser.measure(has_trained=True)
     return chooser.with_warning(choose(seconds_by_rank), seconds_by_rank)
 

@@ -18,6 +18,7 @@ from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import NoLockedVectorsError
 from pushreduce.engine.host_worker import HostWorker
+from pushreduce.engine.membership.algorithm import LiveLocalSGD
 from pushreduce.engine.membership.host import LiveHost
 from pushreduce.engine.sharding import is_sharded
 
@@ -55,6 +56,11 @@ class Worker:
     def live(self) -> LiveHost | None:
         """The algorithm, if the job's hosts come and go."""
         return self.algorithm if isinstance(self.algorithm, LiveHost) else None
+
+    @property
+    def live_leader(self) -> LiveLocalSGD | None:
+        """The algorithm between the hosts, if they come and go and this is a host's first rank."""
+        return self.live.leader if self.live else None
 
     @property
     def syncs_after_backward(self) -> bool:

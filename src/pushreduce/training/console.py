@@ -114,6 +114,13 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         run.samples_per_step,
         workload.sample_noun,
     )
+    if (num_ranks := settings.optimizer.lr_scaling_ranks or run.communicator.size) < run.communicator.size:
+        logger.info(
+            "the learning rate peaks at %.3g, which is scaled to %d of the %d ranks (--lr-scaling-ranks)",
+            run.learning_rate.peak,
+            num_ranks,
+            run.communicator.size,
+        )
     if settings.join is not None:
         logger.info("this host joins %s, and its sample counts are those of all hosts", settings.join)
     elif run.communicator.size == 1:

@@ -139,6 +139,9 @@ def run_rank(
         with account_of(communicator).during("measurement"):
             choice = choose_algorithm(settings, communicator, workload, model)
         settings = with_algorithm(settings, choice.candidate.options)
+        if choice.num_fast_ranks and settings.optimizer.lr_scaling_ranks is None:
+            optimizer = replace(settings.optimizer, lr_scaling_ranks=choice.num_fast_ranks)
+            settings = replace(settings, optimizer=optimizer)
     run_directory = build_on_all(communicator, lambda: RunDirectory.create(settings, communicator))
     with ExitStack() as at_end:
         replica = run_directory.replica
@@ -266,15 +269,13 @@ def choose_algorithm(
         AgreedError: on all ranks, if the optimizer does not fit the model or a batch cannot be read.
     """
     optimizer = build_on_all(communicator, lambda: build_optimizer(settings.optimizer, model))
-    batch_size = workload.batch_size_per_rank * settings.optimizer.accumulation_steps * communicator.size
-    schedule = LearningRate(
-        settings.optimizer,
-        global_batch_size=batch_size,
-        num_train_samples=workload.num_train_samples,
-        epochs=settings.training.epochs,
-    )
+
+    def peak_for(num_ranks: int) -> float:
+        num_ranks = communicator.size if settings.optimizer.lr_scaling_ranks else num_ranks
+        return LearningRate.of_run(settings, workload, num_ranks).peak
+
     for group in optimizer.param_groups:
-        group["lr"] = schedule.peak
+        group["lr"] = peak_for(communicator.size)
     return choose_by_trial(
         communicator,
         model,
@@ -282,6 +283,7 @@ def choose_algorithm(
         _trial_passes(settings, communicator, workload, model),
         passes_per_step=settings.optimizer.accumulation_steps,
         pace="any" if settings.may_share_data and workload.whole_stream() is not None else "equal",
+        peak_for=peak_for,
     )
 
 

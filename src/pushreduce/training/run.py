@@ -157,12 +157,7 @@ class Run:
         self.samples_per_step = workload.batch_size_per_rank * settings.optimizer.accumulation_steps
         """The maximum number of samples that one rank processes in a step. It is the same on all ranks."""
         self.global_batch_size = self.samples_per_step * communicator.size
-        self.learning_rate = LearningRate(
-            settings.optimizer,
-            global_batch_size=self.global_batch_size,
-            num_train_samples=workload.num_train_samples,
-            epochs=settings.training.epochs,
-        )
+        self.learning_rate = LearningRate.of_run(settings, workload, communicator.size)
         self.account = account_of(communicator)
         self.copy_policy: CopyPolicy | None = None
         self.checkpoints = self._open_checkpoints()
@@ -189,7 +184,7 @@ class Run:
     @property
     def num_workers(self) -> int:
         """With --join, it counts every host that has taken part, and is right on rank 0 only."""
-        leader = self._worker.live.leader if self._worker.live else None
+        leader = self._worker.live_leader
         return len(leader.ledger.labels) if leader else self.algorithm.progress.size
 
     def _open_checkpoints(self) -> Checkpoints:

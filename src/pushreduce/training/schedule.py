@@ -2,7 +2,8 @@
 
 The learning rate is a function of the global sample count, because workers may take different numbers of steps. Its
 peak is base_lr x global batch size / reference batch size (the linear scaling rule of Goyal et al. 2017). The global
-batch is the samples that all *ranks* process between two updates of one worker.
+batch is the samples that all *ranks* process between two updates of one worker. Ranks that are much slower than
+the fastest do not count, because the rate that suits their samples is too high for the fastest one's own steps.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from torch import nn
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer
 from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
 from pushreduce.training.settings.optimizer import OptimizerSettings
+from pushreduce.training.settings.run import Settings
+from pushreduce.workloads.interface import Workload
 
 
 class LearningRate:
@@ -40,6 +43,17 @@ class LearningRate:
         self.start = settings.base_lr if is_scaled_up else 0.0
         self.warmup_epochs = (
             settings.warmup_epochs or settings.warmup_steps * global_batch_size / num_train_samples
+        )
+
+    @classmethod
+    def of_run(cls, settings: Settings, workload: Workload, num_ranks: int) -> LearningRate:
+        optimizer = settings.optimizer
+        num_batches = optimizer.accumulation_steps * min(num_ranks, optimizer.lr_scaling_ranks or num_ranks)
+        return cls(
+            optimizer,
+            global_batch_size=workload.batch_size_per_rank * num_batches,
+            num_train_samples=workload.num_train_samples,
+            epochs=settings.training.epochs,
         )
 
     def __call__(self, samples: int) -> float:

@@ -97,3 +97,26 @@ def test_auto_makes_hosts_the_workers_and_balances_them_even_on_a_fast_link(tmp_
     assert "  host 0: 8.00 images/s, 7" in (run / "log.txt").read_text()
     tags = EventAccumulator(str(run / "tensorboard")).Reload().Tags()["scalars"]
     assert "hosts/percent of the work, host 1" in tags
+
+
+@pytest.mark.parametrize(
+    ("slowness", "given", "num_ranks"),
+    [
+        ("1 2 4 4", "", 1),
+        pytest.param("1 1.4 1 3", "", 3, marks=pytest.mark.slow),
+        pytest.param("1 1.4 1 1", "", 4, marks=pytest.mark.slow),
+        pytest.param("1 2 4 4", "--lr-scaling-ranks 9", 4, marks=pytest.mark.slow),
+    ],
+)
+def test_auto_scales_the_rate_to_the_hosts_that_keep_up(slowness, given, num_ranks, tmp_path):
+    options = f"--algorithm auto --epochs 0.5 --schedule constant --emulated-step-seconds 1 {given}"
+    settings = settings_of(f"{options} --emulated-rank-slowness {slowness}", tmp_path)
+    cluster, run = ClusterModel(4, 1e5, latency_seconds=1e-4, step_seconds=1.0), tmp_path / "run"
+    assert train_simulated(settings, cluster) == 0
+    assert train_simulated(parse(["--resume", "--run-dir", str(run), "--epochs", "1"]), cluster) == 0
+    steps = [each for each in read_records(run / "metrics.rank0.jsonl") if each["kind"] == "step"]
+    assert steps[-1]["epoch"] > 0.5
+    assert [each["learning_rate"] for each in steps] == pytest.approx(
+        [0.1 * 4 * num_ranks / 256] * len(steps)
+    )
+    assert (f"scaled to {num_ranks} of the 4 ranks" in (run / "log.txt").read_text()) == (num_ranks < 4)

@@ -46,6 +46,8 @@ _NEGLIGIBLE_SECONDS = 0.02
 """An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
 _NOISE_IN_SPEEDS = 1.25
 """Step times that differ by less than this factor, or by less than `_NEGLIGIBLE_SECONDS`, are taken to be equal."""
+_MAX_FAST_RATIO = 1.5
+"""A worker keeps up with the fastest if its steps take at most this many times as long."""
 _MAX_EXTRA_COPIES = 4
 """No candidate needs more copies of the float32 weights than this, with its intermediate results."""
 _NEGLIGIBLE_MEMORY_SHARE = 0.05
@@ -127,6 +129,8 @@ class Choice:
     """See `Chooser.with_warning`."""
     link: Link | None = field(default=None, compare=False)
     """The measured link, if there are several workers."""
+    num_fast_ranks: int | None = None
+    """The ranks that keep up with the fastest, if some at their own pace do not."""
 
 
 class Chooser:
@@ -285,7 +289,12 @@ class Chooser:
             decision, candidate = decide(self._link, [], *job), ALL_REDUCE
         else:
             because = f"{facts}, {self._explain(decision, seconds, speeds)}"
-        return replace(_choice(candidate, because), lost_seconds=decision.lost_seconds, link=self._link)
+        choice = replace(_choice(candidate, because), lost_seconds=decision.lost_seconds, link=self._link)
+        if candidate is ALL_REDUCE or speeds == EQUAL:
+            return choice
+        seconds_of_workers = self._seconds_of_workers(seconds_by_rank)
+        num_fast = sum(each <= _MAX_FAST_RATIO * min(seconds_of_workers) for each in seconds_of_workers)
+        return replace(choice, num_fast_ranks=num_fast if num_fast < len(seconds_of_workers) else None)
 
     def _for_this_job(self, candidate: Candidate) -> Candidate:
         if candidate is ALL_REDUCE:

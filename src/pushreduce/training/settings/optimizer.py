@@ -58,10 +58,15 @@ class OptimizerSettings(Section):
     """The factor by which --schedule step multiplies the learning rate."""
     muon_momentum: float = 0.95
     """The Nesterov momentum of Muon."""
+    lr_scaling_ranks: int | None = None
+    """Scale --base-lr to the batches of at most this many ranks. By default all count, but --algorithm auto leaves out
+    those that are much slower than the fastest.
+    """
 
     INTERVALS: ClassVar[dict[str, str]] = {
         "base_lr": "(0, inf)",
         "reference_batch_size": "[1, inf)",
+        "lr_scaling_ranks": "[1, inf)",
         "momentum": "[0, 1)",
         "muon_momentum": "[0, 1)",
         "adam_betas": "[0, 1)",
