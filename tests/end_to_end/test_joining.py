@@ -86,10 +86,14 @@ def assert_same_model(jobs, folders, num_samples):
         assert evaluations(folder)[-1]["validation_loss"] < 0.2
 
 
-def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_every_sample(hosts):
+def script_of_manual():
     page = (ROOT / "docs" / "joining.md").read_text()
     (script,) = re.findall(r"<!-- tested: join -->\n```python\n(.*?)```", page, flags=re.DOTALL)
-    (hosts.folder / "script.py").write_text(script)
+    return script
+
+
+def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_every_sample(hosts):
+    (hosts.folder / "script.py").write_text(script_of_manual())
     commands = python("script.py"), launched(2, python("script.py"), "torchrun")
     losses = []
     for job in [hosts.start([*each, hosts.listed]) for each in commands]:
@@ -156,6 +160,26 @@ def test_a_host_that_differs_is_refused_and_the_job_does_not_notice(hosts):
         assert "membership" not in finished.output
     assert all("membership 2" not in job.output for job in jobs)
     stop(*jobs)
+
+
+@pytest.mark.slow
+def test_a_script_with_other_data_or_another_optimizer_is_refused(hosts):
+    script = script_of_manual().replace("targets), 20", "targets), 100_000")
+
+    def start(name, text):
+        (hosts.folder / name).write_text(text)
+        return hosts.start([*python(name), hosts.listed])
+
+    jobs = [start(name, script) for name in ("a.py", "b.py")]
+    until_shown(jobs[0], "membership 1")
+    for old, new, message in [
+        ("pixels / 16", "pixels / 255", "the checksum of some samples of the sampler's data set is"),
+        ("lr=0.01", "lr=0.01, weight_decay=0.1", "the optimizer's weight_decay is 0.01 there and 0.1 here"),
+    ]:
+        finished = start("other.py", script.replace(old, new)).finish()
+        assert finished.exit_code == 2, finished.output
+        assert message in finished.output
+    assert all("membership 2" not in job.output for job in jobs)
 
 
 @pytest.mark.slow

@@ -48,7 +48,7 @@ def refuse_second(coordinator: Coordinator, *, is_rebuilt: bool) -> None:
 
 def warn_of_same_data(worker: GuardedWorker) -> None:
     """Call it after a step. A sampler that goes by the rank gives every host the same batches."""
-    leader = worker.live.leader if worker.live else None
+    leader = worker.live_leader
     if leader is not None and not worker.has_sampler and leader.stats.messages <= 1:
         warnings.warn(
             "every host has a rank 0, so all may train on the same batches: draw them from a SharedBatchSampler, or "

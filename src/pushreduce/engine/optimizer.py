@@ -248,7 +248,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @property
     def hosts(self) -> list[HostState]:
         """With `join`, the name, state, speed and samples of every host so far. Only a host's first rank knows them."""
-        leader = self._worker.live.leader if self._worker.live else None
+        leader = self._worker.live_leader
         return leader.rounds.report.hosts if leader else []
 
     @property

@@ -11,6 +11,7 @@ from torch.utils.data import Sampler
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.membership.algorithm import Data
+from pushreduce.engine.membership.description import describe_samples
 from pushreduce.engine.membership.host import LiveHost
 from pushreduce.engine.optimizer import DistributedOptimizer
 
@@ -37,7 +38,7 @@ class SharedBatchSampler(Sampler[list[int]]):
         ```
 
     Args:
-        dataset: The training data. Only its length is used.
+        dataset: The training data. Only its length is used, except that hosts with `join` compare a few samples.
         batch_size: The number of samples in a batch. An epoch's last batch may have fewer.
         optimizer: The optimizer whose messages deal the batches.
         shuffle: Whether each epoch has its own random order.
@@ -91,9 +92,9 @@ class SharedBatchSampler(Sampler[list[int]]):
         self._offset = first_epoch * self.num_batches
         """The batches of the run that come before the queue's number 0."""
         if (host := self._worker.live) is not None:
-            self._share_out(host)
+            self._share_out(host, dataset)
 
-    def _share_out(self, host: LiveHost) -> None:
+    def _share_out(self, host: LiveHost, dataset: Sized) -> None:
         if self._epochs is None or self._epochs < 1:
             raise UsageError("with join, SharedBatchSampler must know where the run ends: pass epochs=N")
         if host.has_joined:
@@ -103,12 +104,8 @@ class SharedBatchSampler(Sampler[list[int]]):
             f"{self._num_samples} samples in batches of {self._batch_size}, {order}",
             self._offset,
         )
-        host.share_out(
-            Data(
-                description, self._epochs * self.num_batches, lambda _: first, self._epoch * self._num_samples
-            ),
-            {},
-        )
+        end, samples_before = self._epochs * self.num_batches, self._epoch * self._num_samples
+        host.share_out(Data(description, end, lambda _: first, samples_before, describe_samples(dataset)), {})
         self._offset = 0  # The hosts may have resumed from different epochs.
 
     def __iter__(self) -> Iterator[list[int]]:

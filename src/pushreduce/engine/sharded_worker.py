@@ -53,15 +53,6 @@ def refuse_unsupported_sharding(
         )
 
 
-def refuse_in_trainer(worker: GuardedWorker) -> None:
-    """Raises UsageError for a sharded model, which the trainers would run and save as if every rank had all of it."""
-    if isinstance(worker, ShardedWorker):
-        raise UsageError(
-            "Lightning, Transformers and Accelerate cannot train a sharded model with a DistributedOptimizer: "
-            "write the loop yourself, or remove fully_shard"
-        )
-
-
 class ShardedWorker(GuardedWorker):
     """See `GuardedWorker`. The ranks of a host take every decision together."""
 

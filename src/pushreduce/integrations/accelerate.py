@@ -27,7 +27,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
 from pushreduce.engine import trainers
 from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.engine.sharded_worker import refuse_in_trainer
+from pushreduce.integrations.unsupported import refuse_in_trainer
 
 _SHARDING = {"FSDP": "FSDP", "DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM"}
 _LAUNCHER_VARIABLES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE", "WORLD_SIZE", "LOCAL_RANK")

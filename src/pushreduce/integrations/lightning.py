@@ -38,8 +38,8 @@ from pushreduce.communication.runtime.launch import SIZE_OF_SRUN, SIZE_OF_TORCHR
 from pushreduce.engine import process
 from pushreduce.engine.guards.unfreezing import move_to_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.engine.sharded_worker import refuse_in_trainer
 from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
+from pushreduce.integrations.unsupported import refuse_in_trainer
 
 
 class _Ranks(TorchElasticEnvironment):

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from statistics import fmean, median_low
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import torch
@@ -24,8 +25,6 @@ from torch import nn
 from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
-from pushreduce.algorithms.base.differing import checksums_of, is_plain
-from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.broadcast import digest_of
@@ -33,6 +32,12 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import JoinError
 from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.communication.runtime.health import outage, shutdown
+from pushreduce.engine.membership.description import (
+    describe_model,
+    describe_optimizer,
+    shared_buffers,
+    short_hash,
+)
 from pushreduce.engine.membership.ledger import Ledger, Row, Version
 from pushreduce.engine.membership.members import bytes_of, fill
 from pushreduce.engine.membership.rounds import Handover, Offer, Rounds
@@ -53,6 +58,8 @@ class Data(NamedTuple):
     """Takes the samples of a state that has no ledger, and returns the number of the next batch."""
     samples_before: int = 0
     """The samples of the completed epochs, for a script that has loaded only its weights."""
+    checksums: Mapping[str, str] = MappingProxyType({})
+    """They are compared last, because any other difference between two hosts is easier to understand."""
 
 
 class _Step(NamedTuple):
@@ -163,25 +170,18 @@ class LiveLocalSGD(Algorithm):
             model.ledger = Ledger(Version(tag, samples), next_batch=first)
         handover.buffers, handover.visited_at = self._read_buffers(), self._clock.now()
         self.announce(f"this host is {self._network.label}")
-        self._network.start({**self.job, **self._describe()}, self.rounds.run)
+        self._network.start(
+            {**self.job, **self._describe(), **(data.checksums if data else {})}, self.rounds.run
+        )
 
     def _describe(self) -> dict[str, str]:
-        trained, local = self.parameters.parameters, rank_local_tensors(self.model)
-        layout = [
-            (*each.shape, *each.stride(), str(each.dtype)) for each in (*trained, *shared_buffers(self.model))
-        ]
-        kinds = [type(each).__name__ for each in unwrapped(self.model).modules()]
-        frozen = set(self.model.parameters()) - {*trained, *local}
-        checksums = checksums_of(
-            each for each in self.model.parameters() if each in frozen and is_plain(each)
-        )
         decaying = [[index, *each.decaying] for index, each in enumerate(self._parts)]
         chosen = {name: str(each) for name, each in asdict(self.settings).items() if name != "offload"}
         return {
-            "the number of trainable weights": str(self.parameters.num_elements),
-            "the checksum of the model's layers, shapes and types": _short_hash([layout, kinds]),
-            "the checksum of the frozen weights": _short_hash(checksums),
-            "the checksum of the list of matrices with weight decay": _short_hash(decaying),
+            **describe_model(self),
+            **describe_optimizer(self.optimizer),
+            "max_grad_norm": str(self.updater.max_grad_norm),
+            "the checksum of the list of matrices with weight decay": short_hash(decaying),
             **{f"the algorithm's {name}": each for name, each in chosen.items()},
             "the data": self.data.description if self.data else "not shared out",
             "the number of batches": str(self.data and self.data.end),
@@ -469,18 +469,6 @@ class LiveLocalSGD(Algorithm):
             momentum.copy_(state["outer_momentum"])
 
 
-def shared_buffers(model: nn.Module) -> list[torch.Tensor]:
-    """Returns the buffers that a joiner receives."""
-    saved, local = model.state_dict().keys(), rank_local_tensors(model)
-    return [
-        each for name, each in model.named_buffers() if name in saved and each not in local and is_plain(each)
-    ]
-
-
 def memory_model_sizes(settings: LocalSGDSettings) -> float:
     """Returns the host memory of y, u, b and three buffers for a fragment, in sizes of the float32 weights."""
     return 2.5 + 3 / settings.num_fragments
-
-
-def _short_hash(value: object) -> str:
-    return digest_of(torch.frombuffer(bytearray(repr(value).encode()), dtype=torch.uint8)).hex()[:12]

@@ -23,7 +23,8 @@ from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed.communicator import time_limit_seconds
 from pushreduce.communication.torch_distributed.live.network import LiveNetwork
 from pushreduce.engine.host_worker import HostWorker
-from pushreduce.engine.membership.algorithm import Data, LiveLocalSGD, shared_buffers
+from pushreduce.engine.membership.algorithm import Data, LiveLocalSGD
+from pushreduce.engine.membership.description import shared_buffers
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

@@ -5,15 +5,17 @@ from __future__ import annotations
 import socket
 from collections.abc import Sequence
 from itertools import accumulate
+from typing import get_args
 
 from typing_extensions import NotRequired, TypedDict
 
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.engine.membership.report import State
 from pushreduce.training.reporting.pending_losses import StepFacts
 
 _MAX_LISTED = 8
-STATES = ("lost", "joining", "paused", "training")
+STATES = get_args(State)
 """TensorBoard shows a state by its index."""
 
 

@@ -228,3 +228,16 @@ def test_a_script_without_the_sampler_is_warned_and_all_its_steps_arrive(on_host
 def test_train_refuses_what_cannot_work_with_join(options, message):
     with pytest.raises(ValueError, match=message):
         parse(["--join", "a,b", *options.split()])
+
+
+@pytest.mark.slow
+def test_trainers_are_refused(on_hosts):
+    from accelerate import Accelerator
+
+    def script(communicator, _):
+        _, optimizer = wrap(communicator)
+        with pytest.raises(ValueError, match="would give all hosts that join the same batches"):
+            Accelerator(cpu=True).prepare(optimizer)
+        optimizer.close()
+
+    on_hosts(script)

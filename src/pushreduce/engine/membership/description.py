@@ -1,0 +1,127 @@
+"""Describes a host's model, optimizer and data in short texts, which must be equal for it to join the others."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from numbers import Real
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.differing import checksums_of, is_plain
+from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
+from pushreduce.algorithms.components.combined_optimizer import parts_of
+
+_OF_DEVICE = {"foreach", "fused", "capturable", "differentiable"}
+"""These arguments of an optimizer choose its kernels, and not its result."""
+_NUM_COMPARED_SAMPLES = 16
+
+
+def describe_model(algorithm: Algorithm) -> dict[str, str]:
+    model, trained = algorithm.model, algorithm.parameters.parameters
+    layout = [(*each.shape, *each.stride(), str(each.dtype)) for each in (*trained, *shared_buffers(model))]
+    kinds = [type(each).__name__ for each in unwrapped(model).modules()]
+    frozen = set(model.parameters()) - {*trained, *rank_local_tensors(model)}
+    checksums = checksums_of(each for each in model.parameters() if each in frozen and is_plain(each))
+    return {
+        "the number of trainable weights": str(algorithm.parameters.num_elements),
+        "the checksum of the model's layers, shapes and types": short_hash([layout, kinds]),
+        "the checksum of the frozen weights": short_hash(checksums),
+    }
+
+
+def shared_buffers(model: nn.Module) -> list[torch.Tensor]:
+    """Returns the buffers that a joiner receives."""
+    saved, local = model.state_dict().keys(), rank_local_tensors(model)
+    return [
+        each for name, each in model.named_buffers() if name in saved and each not in local and is_plain(each)
+    ]
+
+
+def describe_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, str]:
+    """It goes by the constructor's arguments, because a schedule changes the values in the parameter groups."""
+    parts = parts_of(optimizer)
+    found = {"the optimizer": " and ".join(type(each).__name__ for each in parts)}
+    for number, part in enumerate(parts, 1):
+        owner = f"optimizer {number}" if len(parts) > 1 else "the optimizer"
+        for name, value in part.defaults.items():
+            if name not in _OF_DEVICE:
+                found[f"{owner}'s {name}"] = _text_of(value)
+    return found
+
+
+def _text_of(value: Any) -> str:
+    if isinstance(value, tuple | list):
+        return f"({', '.join(map(_text_of, value))})"
+    if isinstance(value, bool | str | None):
+        return str(value)
+    if isinstance(value, Real):
+        return f"{float(value):g}"
+    # A schedule changes a tensor in place, and another object's text may include its address in memory.
+    return type(value).__name__
+
+
+def describe_samples(dataset: Any) -> dict[str, str]:
+    """Reads a few samples from all over a data set, with fixed seeds for its augmentations."""
+    if not hasattr(dataset, "__getitem__"):
+        return {}
+    rows = np.unique(np.linspace(0, len(dataset) - 1, _NUM_COMPARED_SAMPLES).astype(int)).tolist()
+
+    def read() -> dict[str, list[str]]:
+        by_field: dict[str, list[str]] = {}
+        with _fixed_seeds():
+            for row in rows:
+                for field, summary in _summaries_of(dataset[row], ""):
+                    by_field.setdefault(field, []).append(summary)
+        return by_field
+
+    first, second = read(), read()
+    # An augmentation with a generator of its own would differ between the hosts too.
+    steady = sorted(each for each in first.items() if second.get(each[0]) == each[1])
+    return {"the checksum of some samples of the sampler's data set": short_hash(steady)}
+
+
+def _summaries_of(value: Any, field: str) -> Iterator[tuple[str, str]]:
+    if isinstance(value, Mapping):
+        for name, each in value.items():
+            yield from _summaries_of(each, f"{field}/{name}")
+    elif isinstance(value, tuple | list):
+        for index, each in enumerate(value):
+            yield from _summaries_of(each, f"{field}/{index}")
+    elif isinstance(value, str | bytes):
+        yield field, repr(value)
+    elif isinstance(value, torch.Tensor) and is_plain(value):
+        yield field, _summary_of(value.detach().cpu().to(torch.complex128).abs().numpy())
+    elif isinstance(value, Real) or hasattr(value, "__array_interface__"):  # That includes PIL's images.
+        array = np.asarray(value)
+        yield field, _summary_of(np.abs(array.astype(complex))) if array.dtype.kind in "biufc" else str(array)
+
+
+def _summary_of(magnitudes: np.ndarray) -> str:
+    """It keeps few digits, because the last ones of a computed sample depend on the processor."""
+    weighted = np.nan_to_num(magnitudes.ravel(), posinf=0) @ np.linspace(1, 2, magnitudes.size)
+    return f"{magnitudes.shape} {weighted:.2e}"
+
+
+@contextmanager
+def _fixed_seeds() -> Iterator[None]:
+    of_python, of_numpy = random.getstate(), np.random.get_state()
+    with torch.random.fork_rng(devices=[]):
+        random.seed(0)
+        np.random.seed(0)
+        torch.default_generator.manual_seed(0)
+        try:
+            yield
+        finally:
+            random.setstate(of_python)
+            np.random.set_state(of_numpy)
+
+
+def short_hash(value: object) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:12]

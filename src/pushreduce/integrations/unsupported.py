@@ -1,0 +1,21 @@
+"""Refuses the kinds of job that no trainer can run."""
+
+from __future__ import annotations
+
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.sharded_worker import ShardedWorker
+
+
+def refuse_in_trainer(worker: GuardedWorker) -> None:
+    """Raises UsageError for what the trainers would get wrong, because they take all ranks to be alike and known."""
+    if worker.live is not None:
+        raise UsageError(
+            "Lightning, Transformers and Accelerate would give all hosts that join the same batches: write the loop "
+            "yourself with a SharedBatchSampler, or remove join"
+        )
+    if isinstance(worker, ShardedWorker):
+        raise UsageError(
+            "Lightning, Transformers and Accelerate cannot train a sharded model with a DistributedOptimizer: "
+            "write the loop yourself, or remove fully_shard"
+        )
