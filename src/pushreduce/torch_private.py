@@ -113,7 +113,9 @@ def name_of_group(group: Any) -> Any:
     return torch.distributed.distributed_c10d._world.pg_names[group]
 
 
-def new_group_with_store(ranks: list[int], backend: str, store: Any, description: str) -> Any:
+def new_group_with_store(
+    ranks: list[int], backend: str, store: Any, description: str, timeout: timedelta
+) -> Any:
     """Works like `new_group`, but the members meet in their own store, so the default group need not have a real one.
 
     Every rank must call it, each with the group that it belongs to.
@@ -121,7 +123,7 @@ def new_group_with_store(ranks: list[int], backend: str, store: Any, description
     c10d: Any = torch.distributed.distributed_c10d
     name, own = c10d._process_group_name(ranks, use_hashed_name=False), ranks.index(c10d.get_rank())
     group, _ = c10d._new_process_group_helper(
-        len(ranks), own, ranks, backend, store, name, timeout=c10d.default_pg_timeout, group_desc=description
+        len(ranks), own, ranks, backend, store, name, timeout=timeout, group_desc=description
     )
     c10d._world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(ranks)}
     return group

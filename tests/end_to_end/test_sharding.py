@@ -81,6 +81,11 @@ def compare_runs(hosts: str, options: str, cwd: Path, tolerance: float = 1e-9) -
         slow("2,2", "loaded_weights_replace_those_in_flight skips_a_bad_gradient_on_the_whole_host"),
         slow("2,1", "hosts_take_different_numbers_of_steps a_late_mean_survives_the_next_step"),
         slow("3,2", "sampler_uses_every_sample_once unequal_batches_are_reported trainers_are_refused"),
+        slow(
+            "2,1",
+            "buffers_keep_what_consensus_writes a_partial_load_keeps_all_hosts_steps autos_own_drain_is_not_seen "
+            "distributed_checkpoint_of_plain_states writes_and_direct_steps_are_reported wrong_states_are_refused",
+        ),
     ],
 )
 def test_a_script_with_a_sharded_model(hosts, scenarios, tmp_path):
@@ -101,6 +106,7 @@ def test_a_script_shards_under_mpi(tmp_path):
         "one_rank_evaluates_before_a_barrier",
         "one_rank_evaluates_at_the_end",
         "one_rank_has_another_batch",
+        "one_rank_skips_a_backward_pass",
     ],
 )
 def test_unequal_numbers_of_passes_end_the_job_with_one_line(scenario, tmp_path):
@@ -108,6 +114,14 @@ def test_unequal_numbers_of_passes_end_the_job_with_one_line(scenario, tmp_path)
     assert done.exit_code != 0
     assert done.error_lines
     assert all("starts a forward pass" in line for line in done.error_lines), done.output
+
+
+@pytest.mark.slow
+def test_a_rank_that_gathers_the_weights_alone_gives_up_at_the_time_limit(tmp_path):
+    environment = ENVIRONMENT | {"PUSHREDUCE_TIME_LIMIT_SECONDS": "20"}
+    done = run_command(command_on("2", SCENARIOS, "one_rank_gathers_alone"), cwd=tmp_path, env=environment)
+    assert done.exit_code != 0
+    assert "Timed out waiting 20000ms" in done.output
 
 
 @pytest.mark.slow

@@ -438,7 +438,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         Directly after `finish()`, the result includes this rank's own algorithm state. If every rank saves it with its
         own model, the run resumes exactly. At any other time it is enough to save the state and the model of one rank,
-        and all ranks then resume from that model.
+        and all ranks then resume from that model. That does not hold for a sharded model, of which a rank has only a
+        part.
         """
         return self._state_dict(with_own=True)
 

@@ -1,13 +1,14 @@
 """The worker of a script whose model FSDP2 has sharded within each host.
 
 Most guards of `GuardedWorker` read and write the weights on every rank, but the ranks of a host share one whole model
-here. This worker replaces them by one rule: weights that are loaded, or changed while nothing is in flight, restart the
-algorithm, and any other write is part of the host's local update.
+here. This worker replaces them by one rule: weights that are loaded, or changed between the script's own drain and its
+next step, restart the algorithm, and any other write is part of the host's local update.
 """
 
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
-from pushreduce.algorithms.base.differing import differing
+from pushreduce.algorithms.base.differing import checksums_of, differing, is_plain
 from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.errors import UsageError
@@ -25,10 +26,12 @@ from pushreduce.engine.collectives.coordinator import RESTART, Coordinator, with
 from pushreduce.engine.guards.carry_over import restart_from_other_parameters
 from pushreduce.engine.guards.parameters import refuse_sharded
 from pushreduce.engine.guards.restart import LoadedState, Report, restart
+from pushreduce.engine.guards.updates import warn_of_direct_step
 from pushreduce.engine.guards.worker import GuardedWorker, workers_of
 from pushreduce.engine.model_state.extra_state import share_extra_state
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.sharding.lockstep import Activity
+from pushreduce.engine.worker import unfrozen
 
 if TYPE_CHECKING:
     from pushreduce.engine.sharding.host_worker import ShardedHostWorker
@@ -57,6 +60,9 @@ class ShardedWorker(GuardedWorker):
     """See `GuardedWorker`. The ranks of a host take every decision together."""
 
     algorithm: ShardedHostWorker
+    _is_stepping = False
+    _is_at_rest = True
+    """Whether no step has followed the start, `finish()` or `consensus()`. The script cannot see other drains."""
 
     # -- the start and the end -------------------------------------------------------------------------------------
 
@@ -64,24 +70,44 @@ class ShardedWorker(GuardedWorker):
         """Does nothing, because each rank's state belongs to its own shards."""
 
     def _start(self, parameters: list[nn.Parameter]) -> None:
+        from pushreduce.engine.sharding.support import refuse_other_shards  # FSDP is slow to import.
+
         super()._start(parameters)
         self._replaced, self.updates.master_weights = None, []
         # The coordinator cannot see a rank that waits in a forward pass instead of making the call.
         self.coordinator.before_call = partial(self.algorithm.lockstep.gather, Activity.CALL)
-        self._load_hooks = [
-            each.register_load_state_dict_post_hook(self._note_load) for each in self._model.modules()
+        self._own_hooks = [
+            each.register_step_pre_hook(self._warn_if_direct) for each in parts_of(self._optimizer)
         ]
+        for each in self._model.modules():
+            self._own_hooks.append(each.register_load_state_dict_pre_hook(refuse_other_shards))
+            self._own_hooks.append(each.register_load_state_dict_post_hook(self._note_load))
+
+    def rebuild(self, parameters: list[nn.Parameter]) -> None:
+        with unfrozen(self.algorithm.shards.parameters):  # `parameters` are those of the whole model.
+            super().rebuild(parameters)
 
     def _stop(self) -> None:
         super()._stop()
         self.coordinator.before_call = lambda: None
-        for hook in self._load_hooks:
+        for hook in self._own_hooks:
             hook.remove()
 
     def _note_load(self, *_: object) -> None:
         self.loaded = self.loaded or LoadedState()
 
     # -- steps -----------------------------------------------------------------------------------------------------
+
+    def step(self, num_samples: int | None, *, loss_divisor: int | None = None) -> None:
+        self._is_stepping = True
+        try:
+            super().step(num_samples, loss_divisor=loss_divisor)
+        finally:
+            self._is_stepping = self._is_at_rest = False
+
+    def _warn_if_direct(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if not self._is_stepping and self.algorithm.progress.size > 1:
+            warn_of_direct_step(optimizer)
 
     def _check_first_step(self) -> None:
         """Does nothing, because `ShardedHostWorker` has checked the model."""
@@ -109,9 +135,7 @@ class ShardedWorker(GuardedWorker):
     # -- drains ----------------------------------------------------------------------------------------------------
 
     def _must_restart(self, *, in_step: bool = False) -> bool:
-        return self.loaded is not None or (
-            not self.algorithm.is_in_flight and self.algorithm.shards.are_changed()
-        )
+        return self.loaded is not None or (self._is_at_rest and self.algorithm.shards.are_changed())
 
     def _restart_if_needed(self) -> None:
         if not self.is_in_consensus:
@@ -122,6 +146,7 @@ class ShardedWorker(GuardedWorker):
     def finish(self) -> None:
         self.algorithm.lockstep.awaits_backward = False
         super().finish()
+        self._is_at_rest = True
 
     @contextmanager
     def draining(self, *, may_defer: bool) -> Iterator[None]:
@@ -151,6 +176,14 @@ class ShardedWorker(GuardedWorker):
                 "only some hosts have loaded or changed the weights of a sharded model: do that on all ranks, at the "
                 "same step or inside consensus()"
             )
+        if any(each and each.has_state for each in reports):
+            from pushreduce.engine.sharding.shards import shard_state
+            from pushreduce.engine.sharding.support import check_frozen
+
+            for each in parts_of(self._optimizer):
+                shard_state(each)
+            with unfrozen(self.algorithm.shards.parameters):
+                check_frozen(self._model, self.coordinator.communicator)
         if any(reports):
             with account_of(self.coordinator.communicator).during("resume" if loaded else "drains"):
                 if loaded and places:
@@ -177,20 +210,30 @@ class ShardedWorker(GuardedWorker):
         self.refuse_closed()
         self.algorithm.lockstep.awaits_backward = False
         with account_of(communicator).during("evaluation"), ExitStack() as at_exit:
+            was_written = not (self._is_at_rest or self.loaded) and self.algorithm.shards.are_changed()
             self.coordinator.meet("consensus()", drains=[self.algorithm.number])
-            loaded_buffers: list[tuple[torch.Tensor, torch.Tensor]] = []
-            at_exit.callback(lambda: [each.copy_(values) for each, values in loaded_buffers])
+            self._is_at_rest = True
+            kept: list[tuple[torch.Tensor, torch.Tensor]] = []
+            at_exit.callback(lambda: [each.copy_(values) for each, values in kept])
             with without_autograd():
                 at_exit.enter_context(self.algorithm.consensus_after_finish())
                 # That context leaves counters and unsaved buffers as they are, but it restores them too.
                 others = differing(communicator, dict(self._model.named_buffers()))
                 broadcast_tensors(communicator, list(others.values()), "consensus.rank_0")
                 at_exit.callback(share_extra_state(self._model, communicator))
+            buffers = list(filter(is_plain, self._model.buffers()))
+            checksums = checksums_of(buffers)
             self.is_in_consensus, start = True, communicator.clock.now()
             try:
                 yield
             finally:
                 self.is_in_consensus = False
                 self.consensus_seconds += communicator.clock.now() - start
-            if self.loaded is not None:
-                loaded_buffers += [(each, each.clone()) for each in self._model.buffers()]
+            changes = zip(buffers, checksums, checksums_of(buffers), strict=True)
+            kept += [(each, each.clone()) for each, before, now in changes if self.loaded or before != now]
+            if was_written and self.algorithm.progress.size > 1 and not self.algorithm.shards.are_changed():
+                warnings.warn(
+                    "the script has changed the weights after its last step, but the consensus is computed later: if "
+                    "that change enforces a constraint or restores weights, repeat it inside consensus()",
+                    stacklevel=1,
+                )

@@ -218,6 +218,26 @@ def distributed_checkpoint_of_the_first_host():
     assert distance({name: found[name] for name, _ in model.named_parameters()}, expected) == 0
 
 
+def distributed_checkpoint_of_plain_states():
+    train(model := new_model(), optimizer := wrap(model, "slowmo"), range(6))
+    with optimizer.consensus():
+        state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+        if IS_ON_FIRST_HOST:
+            dcp.save(state, checkpoint_id="plain", process_group=MESH.get_group())
+    expected = optimizer.state[model.output.weight]["exp_avg"].full_tensor()
+    end(model, optimizer)
+    optimizer = wrap(model := new_model(), "slowmo")
+    state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+    dcp.load(state, checkpoint_id="plain", process_group=MESH.get_group())
+    model.load_state_dict(state["model"])
+    optimizer.load_state_dict(state["optimizer"])
+    optimizer.finish()
+    found = optimizer.state[model.output.weight]["exp_avg"].full_tensor()
+    assert torch.equal(found, expected) == IS_ON_FIRST_HOST
+    train(model, optimizer, range(2))
+    end(model, optimizer)
+
+
 def loaded_weights_replace_those_in_flight():
     for in_consensus in (False, True):
         model = new_model()
@@ -381,6 +401,78 @@ def unequal_batches_are_reported():
         optimizer.step(num_samples=8 + 4 * RANK)
     assert any("equal weights" in str(each.message) for each in caught) or RANK > 0
     end(model, optimizer)
+
+
+def buffers_keep_what_consensus_writes():
+    optimizer = wrap(model := new_model())
+    train(model, optimizer, range(3))
+    own = model.norm.running_var.clone()
+    with optimizer.consensus():
+        model.norm.running_mean.fill_(7)
+    assert model.norm.running_mean.unique().tolist() == [7]
+    assert torch.equal(model.norm.running_var, own)
+    end(model, optimizer)
+
+
+def a_partial_load_keeps_all_hosts_steps():
+    results = []
+    for is_sharded in (False, True):
+        optimizer = wrap(model := new_model(is_sharded), "localsgd", local_steps=50)
+        gate = copy.deepcopy(model.gate.state_dict())
+        train(model, optimizer, range(5))
+        model.gate.load_state_dict(gate)
+        results.append(end(model, optimizer)["layers.1.weight"])
+    torch.testing.assert_close(*results, rtol=0, atol=1e-12)
+
+
+def writes_and_direct_steps_are_reported():
+    optimizer = wrap(model := new_model(), "slowmo")
+    train(model, optimizer, range(2))
+    with pytest.warns(UserWarning, match="step.. was called directly"):
+        optimizer.wrapped.step()
+    with pytest.warns(UserWarning, match="repeat it inside consensus"):
+        end(model, optimizer)
+
+
+def wrong_states_are_refused():
+    optimizer = wrap(model := new_model())
+    torch.save(model.state_dict(), f"rank{RANK}.pt")
+    pushreduce.barrier()
+    if RANK == 1:
+        with pytest.raises(ValueError, match=r"holds shard 0 of 2 of '.*', but this rank has shard 1 of 2"):
+            model.load_state_dict(torch.load("rank0.pt"))
+    model.load_state_dict(new_model(seed=int(IS_ON_FIRST_HOST)).state_dict())
+    with pytest.raises(ValueError, match=r"'layers\.0\.weight' differs between ranks"):
+        optimizer.finish()
+
+
+def autos_own_drain_is_not_seen():
+    model = new_model()
+    optimizer = DistributedOptimizer(plain_optimizer(model), model, "auto")
+    first = optimizer.algorithm
+    optimizer._automatic.chosen = optimizer._automatic.chosen._replace(settings={})  # It must choose anew.
+    for step in range(10):
+        model.layers[1].requires_grad_(step not in range(3, 8))
+        train(model, optimizer, [step])
+        if IS_ON_FIRST_HOST:
+            model.layers[2].bias.detach().mul_(0.999)
+    assert optimizer.algorithm is not first
+    train(model, optimizer, range(1))
+    end(model, optimizer)
+
+
+def one_rank_skips_a_backward_pass():
+    optimizer = wrap(model := new_model())
+    if RANK == 1:
+        loss_at(model, 0)
+    train(model, optimizer, range(2))
+
+
+def one_rank_gathers_alone():
+    optimizer = wrap(model := new_model())
+    with optimizer.consensus():
+        if RANK == 0:
+            weights_of(model)
 
 
 def one_rank_evaluates_alone():

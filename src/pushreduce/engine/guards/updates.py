@@ -99,8 +99,13 @@ class Updates:
 
     def _warn_if_direct(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         if not self._is_updating:
-            warnings.warn(
-                f"{type(optimizer).__name__}.step() was called directly, so this rank trains alone and exchanges "
-                "nothing: call step() of the DistributedOptimizer that wraps it",
-                stacklevel=3,
-            )
+            warn_of_direct_step(optimizer)
+
+
+def warn_of_direct_step(optimizer: torch.optim.Optimizer) -> None:
+    """Call it from an optimizer's step hook."""
+    warnings.warn(
+        f"{type(optimizer).__name__}.step() was called directly, so this rank trains alone and exchanges "
+        "nothing: call step() of the DistributedOptimizer that wraps it",
+        stacklevel=4,
+    )

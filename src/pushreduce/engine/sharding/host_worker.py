@@ -23,6 +23,7 @@ from torch import nn
 
 from pushreduce.algorithms import spec
 from pushreduce.algorithms.base.algorithm import Algorithm, DeferredUpdate, Shared
+from pushreduce.algorithms.base.differing import differing, merge
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.initial_model import keeping
@@ -119,7 +120,10 @@ class ShardedHostWorker(HostWorker):
         hosts = group_of(communicator).split_by_host(communicator)
         self._host, self._leaders = hosts.host, hosts.leaders
         self.shards = shards = build_on_all(communicator, lambda: Shards(model, hosts.host))
-        self._publish_equal_weights()
+        shards.write()
+        self._host.barrier()
+        if self._leaders is not None:
+            broadcast_differing(self._leaders, shards.flat.parameters, "initial.whole")
         self._stand_in = stand_in = _StandIn(optimizer, shards, self._collect_update)
 
         def build(leaders: Communicator) -> Algorithm:
@@ -162,13 +166,6 @@ class ShardedHostWorker(HostWorker):
             self.shards.write()
         with self._timed("blocked_seconds"):
             self._host.barrier()
-
-    def _publish_equal_weights(self) -> None:
-        """Gives the whole model of every host the values of the first host's shards."""
-        self.shards.write()
-        self._host.barrier()
-        if self._leaders is not None:
-            broadcast_differing(self._leaders, self.shards.flat.parameters, "initial.whole")
 
     def _follow(self) -> None:
         self._follow_progress()
@@ -295,7 +292,10 @@ class ShardedHostWorker(HostWorker):
 
     def begin_at(self, samples: int) -> None:
         self.lockstep.gather(Activity.RESTART)
-        self._publish_equal_weights()
+        self._publish()
+        if self._leaders is not None:  # Weights that the script has not replaced hold every host's own steps.
+            whole = {str(index): each for index, each in enumerate(self.shards.flat.parameters)}
+            merge(self._leaders, differing(self._leaders, whole).values(), torch.device("cpu"))
         super().begin_at(samples)
         self._follow()
 

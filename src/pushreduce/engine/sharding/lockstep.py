@@ -1,6 +1,6 @@
 """Checks that the ranks of a host do the same thing next, because FSDP would otherwise wait forever.
 
-Every forward pass of a sharded model is a collective call. So before each pass, step and drain, the ranks write what
+Every pass of a sharded model is a collective call. So before each pass, step and drain, the ranks write what
 they are about to do into shared memory, and compare.
 """
 
@@ -11,15 +11,17 @@ from enum import Enum
 
 import torch
 from torch import nn
+from torch.autograd.graph import register_multi_grad_hook
 
+from pushreduce import torch_private
 from pushreduce.communication.interface.communicator import HostGroup
 from pushreduce.communication.interface.errors import CoordinationError, RankEndedError
 from pushreduce.engine.uncompiled import uncompiled
 
 _MAX_VALUES = 2
 _RULE = (
-    "but FSDP needs the ranks of a host to make the same passes and steps: give them equally many batches, and move "
-    "calls of the model out of any `if rank == 0`"
+    "but FSDP needs the ranks of a host to make the same passes and steps: give them equally many batches, move "
+    "calls of the model out of any `if rank == 0`, and leave bad batches to skip_non_finite=True"
 )
 
 
@@ -27,6 +29,7 @@ class Activity(Enum):
     """What a rank is about to do, in the words of an error message."""
 
     FORWARD = "starts a forward pass"
+    BACKWARD = "starts a backward pass"
     STEP = "takes a step"
     SKIP = "waits for batches"
     DRAW = "draws a batch"
@@ -44,7 +47,7 @@ class Lockstep:
     """One rank's side of the comparison. The constructor is collective within the host.
 
     Args:
-        roots: The outermost sharded modules, whose forward passes are watched.
+        roots: The outermost sharded modules, whose passes are watched.
     """
 
     def __init__(self, host: HostGroup, roots: Sequence[nn.Module]) -> None:
@@ -57,6 +60,8 @@ class Lockstep:
         self.awaits_backward = False
         """It is set by every forward pass that records a graph."""
         self._hooks = [each.register_forward_pre_hook(self._before_forward, prepend=True) for each in roots]
+        # FSDP's own hooks on the outputs communicate, so these must be added first.
+        self._hooks += [each.register_forward_hook(self._after_forward, prepend=True) for each in roots]
 
     def gather(self, activity: Activity, *values: int) -> list[list[int]]:
         """Waits for the host's other ranks, and returns a list of all ranks' entries for each of the values.
@@ -85,7 +90,7 @@ class Lockstep:
             self._is_filling_in = False
 
     def close(self) -> None:
-        """Stops watching the forward passes."""
+        """Stops watching the passes."""
         for hook in self._hooks:
             hook.remove()
 
@@ -94,6 +99,15 @@ class Lockstep:
         if not self._is_filling_in:
             self.awaits_backward |= torch.is_grad_enabled()
             self.gather(Activity.FORWARD)
+
+    @uncompiled
+    def _after_forward(self, _module: nn.Module, _inputs: object, outputs: object) -> None:
+        leaves = torch_private.tree_leaves(outputs)
+        if tensors := [each for each in leaves if torch.is_tensor(each) and each.grad_fn is not None]:
+            register_multi_grad_hook(tensors, self._before_backward, mode="any")
+
+    def _before_backward(self, _: object) -> None:
+        self.gather(Activity.BACKWARD)
 
     def _exchange(self, activity: Activity, values: Sequence[int]) -> tuple[list[Activity], list[list[int]]]:
         self._tables.reverse()

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
+import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.communication.interface.agreement import AgreedError, agree, build_on_all
-from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.communicator import Communicator, HostGroup
 from pushreduce.communication.runtime.devices.host_memory import open_store
+from pushreduce.communication.torch_distributed.communicator import time_limit_seconds
 from pushreduce.engine.sharding import HOST_GROUP
 
 _BACKENDS = {"cpu": "gloo", "cuda": "cpu:gloo,cuda:nccl"}
@@ -35,11 +39,23 @@ def new_host_mesh(communicator: Communicator, device_type: str) -> DeviceMesh:
 
     if len(set(agree(communicator, check))) > 1:
         raise AgreedError("some ranks ask for a mesh of GPUs and others for one of CPUs: use one kind on all")
+    if device_type == "cuda":
+        agree(communicator, lambda: _check_gpus(host))
     store, backend = build_on_all(communicator, lambda: open_store(host)), _BACKENDS[device_type]
     if not dist.is_initialized():
         dist.init_process_group(backend, store=store, rank=host.rank, world_size=host.size)
     ranks = [rank for rank, each in enumerate(hosts.host_of_rank) if each == own]
     if dist.get_world_size() != communicator.size:
         ranks = list(range(host.size))
-    group = torch_private.new_group_with_store(ranks, backend, store, HOST_GROUP)
+    # Only this limit ends the wait of a rank that makes one of torch's collective calls alone.
+    timeout = timedelta(seconds=time_limit_seconds()) or timedelta(days=365)
+    group = torch_private.new_group_with_store(ranks, backend, store, HOST_GROUP, timeout)
     return DeviceMesh.from_group(group, device_type)
+
+
+def _check_gpus(host: HostGroup) -> None:
+    if obstacle := host.obstacle_to_averages(torch.device("cuda", torch.cuda.current_device()), 0):
+        raise ValueError(
+            f"a host cannot shard the model, because {obstacle}: give each rank a GPU of its own with "
+            "torch.cuda.set_device(pushreduce.local_rank()), and use a build of torch with NCCL"
+        )

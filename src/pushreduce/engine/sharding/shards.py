@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
-from torch.distributed.tensor import DTensor
+from torch.distributed.tensor import DTensor, distribute_tensor
 
 from pushreduce.communication.interface.communicator import HostGroup
 from pushreduce.communication.interface.flat import FlatParameters
@@ -34,6 +34,19 @@ def reshard(model: nn.Module) -> None:
             each.reshard()
 
 
+def shard_state(optimizer: torch.optim.Optimizer) -> None:
+    """Keeps this rank's part of any optimizer state that has been loaded whole. It does not communicate."""
+    for parameter, state in optimizer.state.items():
+        for key, each in state.items():
+            if (
+                isinstance(parameter, DTensor)
+                and type(each) is torch.Tensor
+                and each.shape == parameter.shape
+            ):
+                mesh, placements = parameter.device_mesh, parameter.placements
+                state[key] = distribute_tensor(each, mesh, placements, src_data_rank=None)
+
+
 def roots_of(model: nn.Module) -> list[nn.Module]:
     """Returns the outermost modules to which `fully_shard` has been applied."""
     if isinstance(model, FSDPModule):
@@ -50,8 +63,7 @@ class Shards:
 
     def __init__(self, model: nn.Module, host: HostGroup) -> None:
         self.model = model
-        self._modules = [each for each in model.modules() if isinstance(each, FSDPModule)]
-        self._reshard()
+        reshard(self.model)
         self.whole_of = {each: _whole_like(each) for each in model.parameters()}
         """The counterpart of each parameter in `whole_model`."""
         self.parameters = [each for each in self.whole_of if each.requires_grad]
@@ -68,7 +80,7 @@ class Shards:
 
     def read(self) -> None:
         """Overwrites the shards with their part of the whole model."""
-        self._reshard()
+        reshard(self.model)
         for shard, place in self._pairs():
             shard.copy_(place)
 
@@ -102,7 +114,7 @@ class Shards:
 
     def swap(self, values: torch.Tensor) -> None:
         """Swaps the shards with a result of `copy`. The whole model stays as it is."""
-        self._reshard()
+        reshard(self.model)
         for shard, part in self._parts_of(values):
             kept = shard.to("cpu", copy=True)
             shard.copy_(part)
@@ -114,10 +126,6 @@ class Shards:
             float(torch.linalg.vector_norm(part - shard.cpu(), dtype=torch.float64)) ** 2
             for shard, part in self._parts_of(values)
         )
-
-    def _reshard(self) -> None:
-        for each in self._modules:
-            each.reshard()
 
     def _pairs(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         """Yields each shard that is not empty, and its place in the whole model."""

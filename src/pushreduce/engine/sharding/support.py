@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -32,6 +33,11 @@ def check_sharded(
         _check_optimizer(model, optimizer)
 
     agree(communicator, check)
+    check_frozen(model, communicator)
+
+
+def check_frozen(model: nn.Module, communicator: Communicator) -> None:
+    """Raises UsageError on all ranks unless they have the same frozen parameters. It is collective."""
     frozen = {name: each for name, each in model.named_parameters() if not each.requires_grad}
     # Only one of them is gathered at a time.
     own = checksums_of(each.full_tensor() if isinstance(each, DTensor) else each for each in frozen.values())
@@ -41,6 +47,19 @@ def check_sharded(
                 f"the frozen parameter '{frozen_name}' differs between ranks, and those of a sharded model are never "
                 "sent: load the same weights on all ranks, or build the model with the same seed"
             )
+
+
+def refuse_other_shards(module: nn.Module, state: Mapping[str, Any], prefix: str, *_: object) -> None:
+    """A hook that runs before a module loads a state. Torch would take any rank's shard that has the right shape."""
+    for name, own in module.named_parameters(prefix.removesuffix("."), recurse=False):
+        if isinstance(own, DTensor) and isinstance(saved := state.get(name), DTensor):
+            meshes = saved.device_mesh, own.device_mesh
+            theirs, ours = (f"shard {(each.get_coordinate() or [0])[0]} of {each.size()}" for each in meshes)
+            if theirs != ours:
+                raise UsageError(
+                    f"the state holds {theirs} of '{name}', but this rank has {ours}: let every rank save and load "
+                    "its own file, or use torch.distributed.checkpoint"
+                )
 
 
 def _check_model(model: nn.Module) -> None:
