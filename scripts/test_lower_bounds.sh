@@ -41,9 +41,8 @@ pins = dict(re.findall(r"^([\w-]+)==(\S+)", Path("requirements.txt").read_text()
 # The other dependencies keep their usual pins, so that a failure points to one of the old packages.
 others = [each.partition(">=")[0] for each in project["dependencies"]]
 versions = {name: pins[name] for name in [*others, "pytest", "pytest-timeout", "hypothesis"]}
-for name in ("torch", "torchvision", "lightning", "transformers", "accelerate", "peft"):
+for name in ("torch", "torchvision", "lightning", "transformers", "accelerate", "peft", "trl", "datasets", "bitsandbytes"):
     versions[name] = lower_bounds[name]
-versions["trl"] = "1.0.0"  # pushreduce does not depend on TRL. This release accepts the old trainers.
 versions.update(each.split("==") for each in sys.argv[1:])
 print(*(f"{name}=={version}" for name, version in versions.items()), sep="\n")
 PYTHON

@@ -327,7 +327,6 @@ MOVED_MODULES: dict[str, str] = {
     "training.view": "training.reporting.view",
     "workloads.components.file_names": "workloads.components.data_file",
     "workloads.contract": "workloads.interface",
-    "workloads.fine_tuning.sequences": "workloads.fine_tuning.examples",
     "workloads.image_arrays": "workloads.images.arrays",
     "workloads.image_dataset": "workloads.images.dataset",
     "workloads.images.matlab_file": "workloads.images.validation_labels",

@@ -223,6 +223,8 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "workloads.base": "Workload",
     },
     "workloads.base": {"workloads.batches": "Batch", "_compat.adapters.workloads": "Workload"},
+    "workloads.fine_tuning.chats": {"workloads.fine_tuning.templates": "PLAIN_TEMPLATE tokenise_chat"},
+    "workloads.fine_tuning.examples": {"_compat.adapters.workloads": "MAX_BYTES"},
     "workloads.image_files": {
         "workloads.images.encoded": "CorruptImageError",
         "workloads.images.folders": "open_image_folder",
@@ -238,6 +240,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "workloads.images.workload": {"workloads.images.workload": "deal_images=partition_images"},
     "workloads.language": {"workloads.language": "ROOM=SPEC"},
+    "workloads.language.file_selection": {"_compat.adapters.workloads": "is_named_as_json"},
     "workloads.language.workload": {"workloads.language.workload": "deal_text=partition_text"},
     "workloads.partition": {
         "workloads.partition": "deal_iid=partition_iid deal_dirichlet=partition_dirichlet"

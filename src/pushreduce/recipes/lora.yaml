@@ -15,6 +15,7 @@ optimizer:
   min_lr_factor: 0.1
   warmup_steps: 10
 training:
+  autocast: auto                       # bfloat16, if all GPUs support it.
   epochs: 1.0
   evaluate_every_epochs: 0.5
   checkpoint_every_epochs: null

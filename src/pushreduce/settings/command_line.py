@@ -38,6 +38,8 @@ class Parser(argparse.ArgumentParser):
 
     def __init__(self, prog: str | None = None, **options: Any) -> None:
         super().__init__(prog, **{"allow_abbrev": False, "formatter_class": _Formatter, **options})
+        self.advice: Mapping[str, str] = {}
+        """The remedy for each option that users know from other programs."""
         # By default argparse takes values such as -1e-3, -inf and ---- for unknown options.
         self._negative_number_matcher = re.compile(
             r"-+$|-+[^A-Za-z-]|---|-(inf|infinity|nan)$", re.IGNORECASE
@@ -84,6 +86,8 @@ class Parser(argparse.ArgumentParser):
         if not word.startswith("-") or "--" in unknown:
             self.error(f"unexpected argument {word!r}")
         word = word.partition("=")[0]
+        if advice := self.advice.get(meant_name(word, self.advice)):
+            raise SettingsError(f"unknown option {word}: {advice}")
         shown = [
             flag for each in self._actions if each.help != argparse.SUPPRESS for flag in each.option_strings
         ]

@@ -20,6 +20,9 @@ EXTRA_OF_MODULE = {
     "transformers": "transformers",
     "accelerate": "transformers",
     "peft": "transformers",
+    "trl": "transformers",
+    "datasets": "transformers",
+    "bitsandbytes": "transformers",
     "polib": "experiments",
     "textalloc": "experiments",
 }

@@ -114,13 +114,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         run.samples_per_step,
         workload.sample_noun,
     )
-    if (num_ranks := settings.optimizer.lr_scaling_ranks or run.communicator.size) < run.communicator.size:
-        logger.info(
-            "the learning rate peaks at %.3g, which is scaled to %d of the %d ranks (--lr-scaling-ranks)",
-            run.learning_rate.peak,
-            num_ranks,
-            run.communicator.size,
-        )
+    logger.info("the learning rate peaks at %.3g%s", run.learning_rate.peak, _origin_of_rate(run))
     if settings.join is not None:
         logger.info("this host joins %s, and its sample counts are those of all hosts", settings.join)
     elif run.communicator.size == 1:
@@ -153,8 +147,18 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
             "the ranks see %d separate disks, so each keeps a checkpoint of its own and rank 0 collects the run",
             len(run_directory.replica.disks.leaders),
         )
-    logger.info("run directory: %s", run_directory.path)
-    logger.info("to watch it:   tensorboard --logdir %s", shlex.quote(str(run_directory.path)))
+    if not settings.dry_run:
+        logger.info("run directory: %s", run_directory.path)
+        logger.info("to watch it:   tensorboard --logdir %s", shlex.quote(str(run_directory.path)))
+
+
+def _origin_of_rate(run: Run) -> str:
+    own, size = run.settings.optimizer, run.communicator.size
+    if own.learning_rate is not None or run.learning_rate.peak == own.base_lr:
+        return ""
+    if (num_ranks := own.lr_scaling_ranks or size) < size:
+        return f", which is --base-lr scaled to {num_ranks} of the {size} ranks (--lr-scaling-ranks)"
+    return ", which is --base-lr scaled to the batches of all ranks"
 
 
 def warm_up_warnings(run: Run) -> list[str]:
@@ -168,7 +172,7 @@ def warm_up_warnings(run: Run) -> list[str]:
     name = "--warmup-epochs" if schedule.settings.warmup_epochs else "--warmup-steps"
     return [
         f"warning: the run ends before its learning-rate warm-up of {schedule.warmup_epochs:.3g} epochs is complete: "
-        f"lower {name} or raise --epochs"
+        f"lower {name} or raise {'--max-steps' if run.settings.training.max_steps else '--epochs'}"
     ]
 
 
@@ -284,7 +288,8 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     logger.info("final model: %s", directory.exported_model if run.workload.exports else directory.model_pt)
     logger.info("plots:       %s", directory.curves_png)
     logger.info("TensorBoard: tensorboard --logdir %s", shlex.quote(str(directory.path)))
-    logger.info("to train for longer, up to N epochs in total:\n  %s --epochs N", resume)
+    unit, flag = ("steps", "--max-steps") if settings.training.max_steps else ("epochs", "--epochs")
+    logger.info("to train for longer, up to N %s in total:\n  %s %s N", unit, resume, flag)
 
 
 def _write_to_log_file(summary: Summary) -> None:

@@ -17,7 +17,15 @@ from pushreduce.workloads.interface import Workload
 
 logger = logging.getLogger(__name__)
 
-_OF_HOST = {"data_dir", "download", "num_loader_workers", "model", "accumulation_steps"}
+_OF_HOST = {
+    "data_dir",
+    "download",
+    "num_loader_workers",
+    "model",
+    "validation_data",
+    "chat_template",
+    "accumulation_steps",
+}
 """Hosts may differ in these. The model may be a path, so its layers and frozen weights are compared instead."""
 _CHART_SECONDS = 5.0
 

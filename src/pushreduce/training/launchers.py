@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -45,11 +46,13 @@ def torchrun_process() -> tuple[int, list[str]]:
 def start_command(size: int, local_size: int) -> str:
     """Returns the command, without options, that starts this program in the same way on the same number of ranks.
 
-    Hosts are left for the user to fill in, so that the log of a run does not name them.
+    If the launcher's own command line is not known, the hosts are left for the user to fill in.
     """
     program, is_one_host = program_command(), local_size == size
     if _TORCHRUN_VARIABLE in os.environ:
         target = program.removeprefix("python ") if program.startswith("python ") else f"-m {program}"
+        if not is_one_host and (typed := _up_to_options(torchrun_process()[1], _TORCHRUN)):
+            return shlex.join(["torchrun", *typed])
         options = (
             f"--standalone --nproc-per-node {local_size}"
             if is_one_host
@@ -64,12 +67,22 @@ def start_command(size: int, local_size: int) -> str:
             if _OF_HOROVODRUN.search(line):
                 return f"horovodrun -np {size} {'' if is_one_host else '--hostfile FILE '}{program}"
             if not is_one_host and "-bind-to none" not in line:  # `pushreduce launch` adds that option.
+                if typed := _up_to_options(words, _MPIRUN):
+                    return shlex.join(["mpirun", *typed])
                 return f"mpirun -np {size} -machinefile FILE {program}"
             break
     if is_one_host:
         return f"mpirun -np {size} {program}" if size > 1 else program
     installed = re.fullmatch(r"((?:python -m )?pushreduce) [a-z-]+", program)
     return f"{installed[1] if installed else 'pushreduce'} launch -np {size} --hostfile FILE {program}"
+
+
+def _up_to_options(words: list[str], launchers: set[str]) -> list[str]:
+    """Returns the words between a launcher's name and this program's options, if it has started the program itself."""
+    end, last = len(words) - len(sys.argv[1:]), shlex.split(program_command())[-1]
+    if end < 1 or words[end - 1 :] != [last, *sys.argv[1:]]:
+        return []
+    return words[1 + next(index for index, each in enumerate(words) if Path(each).name in launchers) : end]
 
 
 def _ancestors() -> Iterator[tuple[int, list[str]]]:

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import NoReturn, TypeVar, cast
+from typing import NamedTuple, NoReturn, TypeVar, cast
 
 import torch
 from torch import nn
@@ -29,6 +29,7 @@ from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.compute.step_times import Times, step_times_of
 from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
 from pushreduce.training.joining import LiveHosts
+from pushreduce.training.memory import out_of_memory
 from pushreduce.training.reporting.host_shares import HostShares
 from pushreduce.training.reporting.metrics import MetricsRecord
 from pushreduce.training.reporting.pending_losses import PendingLosses, StepFacts
@@ -47,6 +48,12 @@ T = TypeVar("T")
 
 # The smallest positive float16. The loss scale falls below it only after at least 40 consecutive skipped steps.
 _MIN_LOSS_SCALE = 2.0**-24
+
+
+class TrialStep(NamedTuple):
+    seconds: float
+    num_samples: int
+    bytes_sent: int
 
 
 class TrainingLoop(Run):
@@ -127,8 +134,11 @@ class TrainingLoop(Run):
             self.record.close()
             return True
         except FloatingPointError as error:
+            rate = "--learning-rate" if self.settings.optimizer.learning_rate else "--base-lr"
             # A loss, or weights that the algorithm holds, received or was about to send, are not finite.
-            self._abort(f"{error}: lower --base-lr, or add --warmup-epochs or --max-grad-norm")
+            self._abort(f"{error}: lower {rate}, or add --warmup-epochs or --max-grad-norm")
+        except torch.OutOfMemoryError:
+            self._abort(out_of_memory(self.settings, self.workload))
         except JoinError as error:
             self.communicator.abort(f"error: {error}", exit_code=2)
         except OSError as error:  # Only this rank has met the full disk or the unreadable file.
@@ -147,6 +157,20 @@ class TrainingLoop(Run):
                 self.record.close()
             if self.trace:
                 self.trace.close(self.algorithm.parameters.parameters)
+
+    def take_trial_steps(self, limit: int) -> list[TrialStep]:
+        """Takes the place of `run` in a dry run. Call it on all ranks."""
+        steps: list[TrialStep] = []
+        stats, self.view = self.algorithm.stats, None
+        self.model.train()
+        while len(steps) < limit and self.rank_model.must_step(self._has_step_left()):
+            start, bytes_before = self.clock.now(), stats.bytes_sent
+            num_samples = self._step()
+            self._losses.fetch_all()  # It waits for the device.
+            steps.append(TrialStep(self.clock.now() - start, num_samples, stats.bytes_sent - bytes_before))
+        self._worker.finish()
+        self.record.close()
+        return steps
 
     def _train_until_drained(self) -> None:
         """Takes steps until the next milestone or a stop request, and then completes all communication."""
@@ -199,7 +223,8 @@ class TrainingLoop(Run):
 
     # One training step
 
-    def _step(self) -> None:
+    def _step(self) -> int:
+        """Returns the number of samples that this rank has trained on."""
         clock, stats = self.clock, self.algorithm.stats
         bytes_before = stats.bytes_sent
         samples_before, has_rejoined = self.algorithm.progress.samples, self._has_rejoined()
@@ -235,6 +260,7 @@ class TrainingLoop(Run):
         self._losses.add(loss, facts)
         if self._losses.are_due:
             self._losses.fetch()
+        return num_samples
 
     def _has_rejoined(self) -> bool:
         """Returns whether this host has taken over the job's model since its last step began."""

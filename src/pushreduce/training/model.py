@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from pushreduce import torch_private
+from pushreduce.training.compute.autocast import precision_on
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
@@ -25,7 +26,9 @@ def initial_model(settings: Settings, workload: Workload, device: torch.device) 
         ValueError: The model does not fit the data, or --channels-last would have no effect on it.
     """
     torch.manual_seed(settings.seed)
-    model = workload.place(workload.build_model(), device, DTYPES[settings.training.dtype])
+    model = workload.build_on(
+        device, DTYPES[settings.training.dtype], precision_on(device, settings.training.autocast)
+    )
     if settings.training.channels_last:
         if not any(parameter.dim() == 4 for parameter in model.parameters()):
             raise ValueError(
@@ -83,7 +86,8 @@ def check_model_files(workload: Workload, directory: Path) -> None:
         if path.is_file() and path.read_bytes() != content:
             raise ValueError(
                 f"{path} does not match the current {workload.name} data or pretrained model: use the same --data-dir, "
-                "--model and data options as the run that saved it, and its working directory if they are relative"
+                "--model, --lora-alpha and data options as the run that saved it, and its working directory if they "
+                "are relative"
             )
 
 

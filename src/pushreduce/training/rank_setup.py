@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import logging
 import os
+import secrets
+import shutil
 import signal
 import socket
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -27,8 +30,8 @@ from pushreduce.communication.runtime.health import shutdown, stop_signals
 from pushreduce.communication.runtime.launch import is_torchrun
 from pushreduce.engine.automatic_choice import choose_by_trial
 from pushreduce.engine.membership.host import automatic_candidate
-from pushreduce.training import console
-from pushreduce.training.compute.autocast import autocast
+from pushreduce.training import console, first_look, memory
+from pushreduce.training.compute.autocast import autocast, precision_on
 from pushreduce.training.compute.device_batches import DeviceBatches
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.device import choose_device
@@ -119,7 +122,15 @@ def run_rank(
     """
     settings = replace(settings, data=workloads.resolve(settings.data))
     first_device = torch.device("cpu") if settings.training.fsdp else device
-    model = build_on_all(communicator, lambda: initial_model(settings, workload, first_device))
+    settings = _completed(settings, communicator, workload, device)
+
+    def build_model() -> nn.Module:
+        with memory.explaining_lack_of_memory(settings, workload):
+            return initial_model(settings, workload, first_device)
+
+    model = build_on_all(communicator, build_model)
+    if (first_device.type == "cuda" or settings.dry_run) and not settings.training.fsdp:
+        agree(communicator, lambda: memory.try_largest_batch(settings, workload, model))
     agree(communicator, lambda: check_batch_of_one(model, workload))
     agree(communicator, lambda: check_export_path(settings, workload))
     if settings.training.fsdp:
@@ -132,7 +143,8 @@ def run_rank(
     choice = None
     if settings.algorithm == algorithms.AUTO and settings.join is not None:
         # The rate of one rank decides, because the hosts may have different numbers of them.
-        rate = settings.optimizer.base_lr * batch_size / settings.optimizer.reference_batch_size
+        own = settings.optimizer
+        rate = own.learning_rate or own.base_lr * batch_size / own.reference_batch_size
         whitens = whitening_helps(settings.optimizer.optimizer in ("adam", "adamw"), rate)
         settings = with_algorithm(settings, automatic_candidate(whitens=whitens).options)
     elif settings.algorithm == algorithms.AUTO:
@@ -142,8 +154,12 @@ def run_rank(
         if choice.num_fast_ranks and settings.optimizer.lr_scaling_ranks is None:
             optimizer = replace(settings.optimizer, lr_scaling_ranks=choice.num_fast_ranks)
             settings = replace(settings, optimizer=optimizer)
-    run_directory = build_on_all(communicator, lambda: RunDirectory.create(settings, communicator))
     with ExitStack() as at_end:
+        if settings.dry_run:
+            name = communicator.allgather(f"pushreduce-{secrets.token_hex(8)}")[0]
+            settings = replace(settings, run_dir=(folder := os.path.join(tempfile.gettempdir(), name)))
+            at_end.callback(shutil.rmtree, folder, ignore_errors=True)
+        run_directory = build_on_all(communicator, lambda: RunDirectory.create(settings, communicator))
         replica = run_directory.replica
         if replica is not None:
             at_end.callback(replica.close)
@@ -175,6 +191,10 @@ def run_rank(
                 loop.copy_policy.link = choice.link
         environments = communicator.allgather(environment)
         agree_with_root(communicator, lambda: console.announce(settings, loop, environments))
+        first_look.show_pretrained(loop)
+        if settings.dry_run:
+            first_look.show_forecast(loop)
+            return 0
         _copy_records(loop)
         if communicator.local_rank == 0:  # Each host has its own torchrun.
             loop.stop_limit.check_grace()
@@ -209,11 +229,26 @@ def run_rank(
     if ended:
         return 0
     if is_torchrun() and communicator.local_rank == 0 < communicator.rank:  # Each host has its own terminal.
+        resume = f"{start_command} {console.resume_options(loop)}"
         shutdown.say(
-            "the run was stopped and has saved a checkpoint. Rank 0's output shows how to resume it."
+            f"the run was stopped and has saved a checkpoint. To resume, run this on this host:\n  {resume}"
         )
     # All ranks return the same code, because launchers differ in how they combine different ones.
     return 128 + next(filter(None, communicator.allgather(stop_signal())), signal.SIGTERM)
+
+
+def _completed(
+    settings: Settings, communicator: Communicator, workload: Workload, device: torch.device
+) -> Settings:
+    """Fills in the settings that depend on the data or on all ranks' devices. It is collective."""
+    training = settings.training
+    if training.max_steps is not None:
+        batch_size = workload.batch_size_per_rank * settings.optimizer.accumulation_steps * communicator.size
+        training = replace(training, epochs=training.max_steps * batch_size / workload.num_train_samples)
+    # The ranks must keep frozen weights in one type.
+    if training.autocast == "auto" and len(set(communicator.allgather(precision_on(device, "auto")))) > 1:
+        training = replace(training, autocast="none")
+    return replace(settings, training=training)
 
 
 def _copy_records(loop: TrainingLoop) -> None:

@@ -37,9 +37,11 @@ class LearningRate:
         self.settings = settings
         self.num_train_samples = num_train_samples
         self.epochs = epochs
-        self.peak = settings.base_lr * global_batch_size / settings.reference_batch_size
+        self.peak = (
+            settings.learning_rate or settings.base_lr * global_batch_size / settings.reference_batch_size
+        )
         # Compare the batch sizes and not the learning rates, because 0.1 * 96 / 96 > 0.1 in floating point.
-        is_scaled_up = global_batch_size > settings.reference_batch_size
+        is_scaled_up = settings.learning_rate is None and global_batch_size > settings.reference_batch_size
         self.start = settings.base_lr if is_scaled_up else 0.0
         self.warmup_epochs = (
             settings.warmup_epochs or settings.warmup_steps * global_batch_size / num_train_samples
@@ -86,7 +88,9 @@ def build_optimizer(
         takes_scaler: Whether a `GradScaler` is used. If so, the optimizer is fused, because fused optimizers skip a
             step that overflowed on the device. The others would synchronise with the device in every step.
     """
-    fused = True if takes_scaler else None
+    # On a GPU, Adam's other implementation needs one more copy of the weights during its step.
+    is_adam_on_gpu = settings.optimizer in ("adam", "adamw") and next(model.parameters()).is_cuda
+    fused = True if takes_scaler or is_adam_on_gpu else None
     common: dict[str, Any] = {"lr": settings.base_lr, "weight_decay": settings.weight_decay, "fused": fused}
     groups = _parameter_groups(settings, model)
     match settings.optimizer:

@@ -38,7 +38,7 @@ class Batch(NamedTuple):
     sample_count: int | None = None
     """The number of samples if it differs from the size of dimension 0, as when a sample is a token of a sentence."""
     rows: np.ndarray | None = None
-    """The source index of each row (int64), for workloads that need to look the rows up again."""
+    """Indices (int64) that a workload needs on the CPU, such as that of each row in the source."""
 
     @property
     def num_samples(self) -> int:

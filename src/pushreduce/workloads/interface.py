@@ -71,6 +71,10 @@ class Workload(ABC):
     """
     is_full_fine_tuning: bool = False
     """Whether it trains all weights of a pretrained model."""
+    is_pretrained: bool = False
+    """Whether a new run shows `preview` and the validation loss before it trains."""
+    ways_to_save_memory: Sequence[str] = ()
+    """The workload's own options that would let a job fit into a smaller GPU."""
 
     @property
     @abstractmethod
@@ -88,6 +92,18 @@ class Workload(ABC):
     def place(self, model: nn.Module, device: torch.device, dtype: torch.dtype) -> nn.Module:
         """Moves a new model to its device and gives it the run's dtype. It may refuse that with a ValueError."""
         return model.to(device, dtype)
+
+    def build_on(self, device: torch.device, dtype: torch.dtype, precision: str) -> nn.Module:
+        """Builds and places a model whose passes will run in `precision`, which is a value of --autocast."""
+        return self.place(self.build_model(), device, dtype)
+
+    def preview(self) -> list[str]:
+        """Returns lines that let the user check how the data has been understood."""
+        return []
+
+    def largest_batch(self) -> Batch | None:
+        """Returns a training batch that needs the most memory, or None if all need about the same."""
+        return None
 
     def files_of_model(self) -> dict[str, bytes]:
         """Returns the files that must be stored next to a saved model, such as its vocabulary, as contents by name."""

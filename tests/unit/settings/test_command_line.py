@@ -119,7 +119,10 @@ def test_evaluate_takes_the_settings_beside_the_model_if_there_are_any(tmp_path:
         ("--adam-betas 0.9", "--adam-betas: expected 2 arguments"),
         ("--seed None", "'None' is not a whole number"),
         ("--lr 5", "unknown option --lr: did you mean --base-lr"),
-        ("--learning-rate 5", "did you mean --base-lr"),
+        ("--save-steps 5", "unknown option --save-steps: use --checkpoint-every-steps"),
+        ("--lora_r=8", "unknown option --lora_r: use --lora-rank"),
+        ("--learning-rate 1 --base-lr 1", "--learning-rate takes the place of --base-lr"),
+        ("--max-steps 1 --epochs 1", "--max-steps takes the place of --epochs"),
         ("--batch_size 8", "unknown option --batch_size: did you mean --batch-size-per-rank"),
         ("--xyz", "unknown option --xyz; see `pushreduce train --help`"),
         (

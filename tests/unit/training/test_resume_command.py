@@ -79,6 +79,21 @@ def test_torchrun_is_named_with_its_own_syntax(monkeypatch, argv0, target):
     assert launchers.start_command(6, 2) == f"torchrun [each host's options as before] {target}"
 
 
+@pytest.mark.parametrize(
+    ("typed", "prefix"),
+    [
+        ("torchrun --nnodes 2 --node-rank 1 --master-addr node0 -m pushreduce train", "/bin/python /bin/"),
+        ("mpirun -np 2 -f 'my hosts' pushreduce train", "/bin/"),
+    ],
+)
+def test_a_launcher_of_several_hosts_is_repeated_as_it_was_typed(monkeypatch, typed, prefix):
+    monkeypatch.setattr(sys, "argv", ["pushreduce train", "--epochs", "3"])
+    monkeypatch.setattr(launchers, "_ancestors", lambda: [(2, shlex.split(f"{prefix}{typed} --epochs 3"))])
+    if typed.startswith("torchrun"):
+        monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
+    assert launchers.start_command(2, 1) == typed
+
+
 def test_a_torchrun_job_is_its_agent_and_its_options(monkeypatch):
     def job(agent, *options):
         monkeypatch.setattr(sys, "argv", ["train.py", *options])

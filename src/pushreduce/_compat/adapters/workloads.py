@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,12 +13,20 @@ from torch import Tensor, nn
 from pushreduce._compat.adapters.workload_settings import image_settings_of
 from pushreduce.workloads import interface
 from pushreduce.workloads.batches import Batch, Request, SampleStream, Source, TrainBatches
+from pushreduce.workloads.components.data_file import plain_name
 from pushreduce.workloads.images.dataset import ImageDataset
 from pushreduce.workloads.images.workload import ImageClassification
 from pushreduce.workloads.settings import DataSettings
 
+MAX_BYTES = 10**9
+"""The limit on the size of the data for fine-tuning in a5a8bcc. There is none any more."""
+
 Predictions = tuple[Tensor, list[str]]
 """Images, and one caption for each."""
+
+
+def is_named_as_json(path: Path) -> bool:
+    return plain_name(path).suffix.lower() in (".json", ".jsonl", ".ndjson")
 
 
 def predictions_of(samples: interface.Samples | None) -> Predictions | None:

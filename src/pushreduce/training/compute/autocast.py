@@ -20,10 +20,21 @@ from pushreduce import torch_private
 _PRODUCTS = (functional.linear, functional.conv2d, functional.scaled_dot_product_attention)
 
 
+def precision_on(device: torch.device, setting: str) -> str:
+    """Returns what a value of --autocast means on a device. Older GPUs only emulate bfloat16, which is slow."""
+    if setting != "auto":
+        return setting
+    return (
+        "bfloat16"
+        if device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
+        else "none"
+    )
+
+
 @contextmanager
 def autocast(device: torch.device, precision: str) -> Iterator[None]:
-    """Runs a float32 model's forward pass in `precision`, which is "none", "bfloat16" or "float16"."""
-    if precision == "none":
+    """Runs a float32 model's forward pass in `precision`, which is a value of --autocast."""
+    if (precision := precision_on(device, precision)) == "none":
         yield
         return
     dtype = getattr(torch, precision)

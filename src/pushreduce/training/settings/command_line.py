@@ -25,6 +25,7 @@ from pushreduce.settings.section import (
     leaves,
     option,
 )
+from pushreduce.training.settings.known_elsewhere import ADVICE
 from pushreduce.training.settings.migrations import migrate_settings
 from pushreduce.training.settings.run import (
     Settings,
@@ -44,11 +45,14 @@ Without options, it trains a small CNN on scikit-learn's digits with {algorithms
 
 In a checkout, `python src/train.py` is the same command. The value None resets an optional setting.
 """
+_OVERRIDES = {"max_steps": ("epochs",), "learning_rate": ("base_lr",)}
+"""If one of these settings has a value, the others have no effect."""
 
 
 def build_parser() -> Parser:
     """Returns the parser for the settings of a run, with the algorithms and workloads that are registered."""
     parser = Parser("pushreduce train", usage="%(prog)s [OPTIONS]", description=DESCRIPTION)
+    parser.advice = ADVICE
     parser.add_argument(
         "--settings",
         type=lambda word: from_word(str | None, word),
@@ -205,6 +209,11 @@ def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None)
     """Returns the checked result of applying the options to the settings `base`, which come from `file`."""
     if base.resume:
         raise SettingsError(f"{file}: resume belongs on the command line: remove it and add --resume")
+    for name, overridden in _OVERRIDES.items():
+        if meant := [each for each in overridden if each in given]:
+            if given.get(name) is not None:
+                raise SettingsError(f"{option(name)} takes the place of {option(meant[0])}: remove one")
+            base = with_values(base, {name: None})  # Otherwise the file's value would silently win.
     is_evaluation = given.get("evaluate") is not None
     if is_evaluation:
         base = replace(base, trace=False)  # The saved value applied to the training.

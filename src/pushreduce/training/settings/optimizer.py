@@ -62,10 +62,13 @@ class OptimizerSettings(Section):
     """Scale --base-lr to the batches of at most this many ranks. By default all count, but --algorithm auto leaves out
     those that are much slower than the fastest.
     """
+    learning_rate: float | None = None
+    """The peak learning rate, which is used as it is, in place of --base-lr and its scaling."""
 
     INTERVALS: ClassVar[dict[str, str]] = {
         "base_lr": "(0, inf)",
         "reference_batch_size": "[1, inf)",
+        "learning_rate": "(0, inf)",
         "lr_scaling_ranks": "[1, inf)",
         "momentum": "[0, 1)",
         "muon_momentum": "[0, 1)",

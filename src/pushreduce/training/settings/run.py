@@ -45,6 +45,8 @@ class Settings(Section):
     """Train with hosts that come and go, of which this lists a few, as in node0,node1,node2. Start the same command on
     each host by itself, at any time, with the job's secret in PUSHREDUCE_SECRET. It needs --algorithm auto.
     """
+    dry_run: bool = field(default=False, kw_only=True)
+    """Show how the run would start, take a few steps to estimate its memory, traffic and time, and save nothing."""
     data: DataSettings = field(default_factory=DataSettings)
     optimizer: OptimizerSettings = field(default_factory=OptimizerSettings)
     training: TrainingSettings = field(default_factory=TrainingSettings)
@@ -87,6 +89,10 @@ class Settings(Section):
             self._check_join()
         if self.resume and self.run_dir is None:
             raise SettingsError("--resume needs the directory of the run: add --run-dir")
+        if self.dry_run and (self.resume or self.join is not None or self.evaluate is not None):
+            raise SettingsError(
+                "--dry-run tries a new run on fixed hosts: remove --resume, --join and --evaluate"
+            )
         if self.resume and self.trace:
             raise SettingsError("a trace must start with the run and cannot be resumed: add --no-trace")
         if self.evaluate is not None and (self.resume or self.run_dir is not None or self.trace):
@@ -105,7 +111,7 @@ class Settings(Section):
             )
         if self.training.fsdp:
             self._check_sharding()
-        if self.optimizer.warmup_epochs > self.training.epochs:
+        if self.optimizer.warmup_epochs > self.training.epochs and self.training.max_steps is None:
             raise SettingsError(
                 f"--warmup-epochs {self.optimizer.warmup_epochs} is longer than the run of {self.training.epochs} "
                 "epochs: shorten it or raise --epochs"
@@ -122,6 +128,10 @@ class Settings(Section):
             raise SettingsError(
                 "a host that joins late would lack the moving average: remove --ema-decay or --join"
             )
+        if self.training.max_steps is not None:
+            raise SettingsError(
+                "hosts that come and go have no common steps: replace --max-steps by --epochs"
+            )
         if self.training.fsdp:
             raise SettingsError("a host that shards the model cannot come and go: remove --fsdp or --join")
 
@@ -136,6 +146,7 @@ class Settings(Section):
             "--channels-last": self.training.channels_last,
             "--compile": self.training.compile,
             "--trace": self.trace,
+            "--load-in-4bit": getattr(self.of_workload, "load_in_4bit", False),
         }
         if given := [name for name, is_given in unsupported.items() if is_given]:
             raise SettingsError(

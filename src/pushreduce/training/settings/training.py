@@ -14,6 +14,8 @@ class TrainingSettings(Section):
 
     epochs: float = 20.0
     """The number of passes over the training set, counting the samples of all workers together."""
+    max_steps: int | None = field(default=None, kw_only=True)
+    """End the run when all ranks have taken this many steps, counted in full batches, instead of after --epochs."""
     evaluate_every_epochs: float = 1.0
     """The number of epochs between evaluations of the consensus model."""
     checkpoint_every_epochs: float | None = 5.0
@@ -44,9 +46,10 @@ class TrainingSettings(Section):
     """The device to train on. "auto" uses GPUs if there is one for every rank."""
     dtype: Literal["float32", "float64", "bfloat16"] = "float32"
     """The type of the model's parameters."""
-    autocast: Literal["none", "bfloat16", "float16"] = "none"
+    autocast: Literal["none", "auto", "bfloat16", "float16"] = "none"
     """Run the forward and backward passes in mixed precision. Parameters, updates and messages stay in float32. With
-    float16, the loss is scaled and steps whose gradient overflows are skipped.
+    float16, the loss is scaled and steps whose gradient overflows are skipped. "auto" is bfloat16 if all ranks have
+    GPUs that support it, and otherwise none.
     """
     channels_last: bool = False
     """Store images and convolution weights in the channels-last memory format, which is faster on GPUs."""
@@ -70,13 +73,14 @@ class TrainingSettings(Section):
         "checkpoint_every_epochs": "(0, 1e6]",
         "checkpoint_every_steps": "[1, inf)",
         "checkpoint_every_minutes": "(0, 1e6]",
+        "max_steps": "[1, inf)",
         "keep_checkpoints": "[1, inf)",
         "grace_seconds": "(0, 1e6]",
         "profile_steps": "[0, 1000]",
     }
 
     def check(self) -> None:
-        if self.autocast != "none" and self.dtype != "float32":
+        if self.autocast not in ("none", "auto") and self.dtype != "float32":
             raise SettingsError(
                 f"--autocast {self.autocast} needs float32 parameters: remove --dtype {self.dtype} or --autocast"
             )

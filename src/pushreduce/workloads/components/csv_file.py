@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import csv
-from collections.abc import Iterable, Iterator, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from pushreduce.workloads.components.data_file import plain_name, read_text
 _MAX_TITLE_LINES = 10
 _MAX_CELL_CHARACTERS = 2**31 - 1
 _NUM_SHOWN_COLUMNS = 12
+_OPENING_QUOTE = re.compile('(^|[,;\t|])"')
 
 
 class MissingColumnError(ValueError):
@@ -65,18 +67,33 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
         raise ValueError(f"{path}, line {number}, is not valid CSV ({error}): {remedy}") from error
 
 
+def find_header(path: Path, is_header: Callable[[list[str]], bool]) -> list[str]:
+    """Returns the cells of the first line at the top that `is_header` accepts, or nothing. `read_text` may fail."""
+    lines = list(islice(read_text(path), _MAX_TITLE_LINES))
+    return next((cells for _, _, cells in _possible_headers(path, lines) if is_header(cells)), [])
+
+
 def _find_header(path: Path, lines: Sequence[str], columns: Sequence[str]) -> tuple[int, str]:
     """Returns the number of lines above the header, and the delimiter."""
-    delimiters = "\t,;|" if plain_name(path).suffix.lower() == ".tsv" else ",;\t|"
     names: list[str] = []
+    for number, delimiter, cells in _possible_headers(path, lines):
+        if all(find_column(cells, column) is not None for column in columns):
+            return number, delimiter
+        names = max(names, [cell for cell in cells if cell.strip()], key=len)
+    missing = next((column for column in columns if find_column(names, column) is None), columns[0])
+    raise MissingColumnError(path, missing, names)
+
+
+def _possible_headers(path: Path, lines: Sequence[str]) -> Iterator[tuple[int, str, list[str]]]:
+    """Yields the index of each line that may be the header, with each delimiter and the cells that it gives."""
+    delimiters = "\t,;|" if plain_name(path).suffix.lower() == ".tsv" else ",;\t|"
+    has_titles = is_in_cell = False
     for number, line in enumerate(lines):
         cells_by_delimiter = {each: next(csv.reader([line], delimiter=each), []) for each in delimiters}
         for delimiter, cells in cells_by_delimiter.items():
             # In a file with one column, the lines above would be data rather than titles.
-            can_be_header = len(cells) > 1 or not names
-            if can_be_header and all(find_column(cells, column) is not None for column in columns):
-                return number, delimiter
-        filled = [cell for cell in max(cells_by_delimiter.values(), key=len) if cell.strip()]
-        names = max(names, filled, key=len)
-    missing = next((column for column in columns if find_column(names, column) is None), columns[0])
-    raise MissingColumnError(path, missing, names)
+            if (len(cells) > 1 or not has_titles) and not is_in_cell:
+                yield number, delimiter, cells
+        has_titles |= any(cell.strip() for cell in max(cells_by_delimiter.values(), key=len))
+        opens_cell = _OPENING_QUOTE.search(line) is not None
+        is_in_cell ^= line.count('"') % 2 == 1 and (is_in_cell or opens_cell)

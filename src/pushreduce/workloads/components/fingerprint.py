@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 
 import numpy as np
 
@@ -16,6 +17,11 @@ def spread_rows(num_samples: int) -> np.ndarray:
 
 def fingerprint(*parts: bytes | np.ndarray) -> str:
     """Returns a hash of byte strings and of the elements of arrays."""
+    return fingerprint_of(parts)
+
+
+def fingerprint_of(parts: Iterable[bytes | np.ndarray]) -> str:
+    """Works like `fingerprint`, for parts that do not fit into memory together."""
     digest = hashlib.sha256()
     for part in parts:
         content = part if isinstance(part, bytes) else part.tobytes()

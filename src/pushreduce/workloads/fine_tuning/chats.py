@@ -1,79 +1,178 @@
-"""Reads chats from JSON files, and finds the tokens of their responses, which alone count in the loss."""
+"""Reads chats in their usual forms, and gives them the one that Transformers' chat templates take."""
 
 from __future__ import annotations
 
+import ast
+import json
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
-from jinja2 import TemplateError
-
-from pushreduce.workloads.language.columns import read_json_rows
-from pushreduce.workloads.language.documents import format_of, without_surrogates
-
-PLAIN_TEMPLATE = (
-    "{{ bos_token if bos_token and bos_token != eos_token else '' }}"
-    "{% for message in messages %}{{ message['role'] | capitalize }}:\n{{ message['content'] }}"
-    "{{ eos_token if message['role'] == 'assistant' else '\n\n' }}{% endfor %}"
-    "{{ 'Assistant:\n' if add_generation_prompt else '' }}"
+from pushreduce.workloads.fine_tuning.forms import (
+    USE_TRL,
+    Form,
+    form_of,
+    is_filled,
+    plain,
+    refuse_other_kinds,
 )
-"""The chat template for a model that has none. It is saved with the result."""
+from pushreduce.workloads.fine_tuning.rows import kind_of, read_rows
+from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
+from pushreduce.workloads.language.documents import without_surrogates
+
+FORMS = 'write each row as {"messages": [{"role": "user", "content": ...}, {"role": "assistant", "content": ...}]}'
+REASONING = ("reasoning_content", "reasoning", "thinking")
 _ROLES = {
     **{role: role for role in ("system", "user", "assistant", "tool", "developer")},
-    **{"human": "user", "gpt": "assistant", "model": "assistant"},
+    **{"human": "user", "gpt": "assistant", "model": "assistant", "function_call": "assistant"},
+    **dict.fromkeys(("observation", "function", "ipython"), "tool"),
 }
-_FIXED_DATE = "{% macro strftime_now(format) %}26 Jul 2024{% endmacro %}"
-"""Replaces today's date in a template. Otherwise the tokens would differ between hosts and after a resume."""
-FORMS = 'write each row as {"messages": [{"role": "user", "content": ...}, {"role": "assistant", "content": ...}]}'
+_SYSTEM, _TOOLS, _LABELS = ("system", "system_prompt"), ("tools", "functions"), ("label", "kto_tag")
+_OF_ROW = {*_SYSTEM, *_TOOLS, "history", "chat_template_kwargs"}
+_SWITCHES = ("weight", "loss_weight", "train", "training", "loss")
+"""With one of these, a message says whether it is to be learnt."""
+_PASSED_ON = ("name", "tool_call_id", *REASONING)
+_OF_MESSAGE = {"role", "from", "content", "value", "tool_calls", "function_call", *_SWITCHES, *_PASSED_ON}
+_TRUTH = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
+_DEFAULTS = FineTuningSettings()
 
 
 class Chat(NamedTuple):
     place: str
     """The file and line, for messages."""
-    messages: list[dict[str, str]]
+    messages: list[dict[str, Any]]
     unlearnt: frozenset[int] = frozenset()
-    """The indices of the responses with "weight": 0, which serve only as context."""
+    """The indices of the responses that serve only as context."""
+    tools: list[dict[str, Any]] | None = None
+    template_options: dict[str, Any] | None = None
+    num_prompt_messages: int = 0
+    """If the row has lists of messages as its prompt and completion, the length of the first."""
+    is_rejected: bool = False
+    """Whether the row is labelled as a bad example."""
+    unused: frozenset[str] = frozenset()
+    """The names of the fields that have a value and are left out."""
 
 
-def holds_chats(path: Path) -> bool:
-    """Returns whether a file is JSON and its first row is a chat. It raises ValueError if that row is damaged."""
-    if format_of(path, wants_column=True) != "json":
-        return False
-    _, row = next(read_json_rows(path), (0, None))
-    return _turns_of(row) is not None
+def holds_chats(path: Path, settings: FineTuningSettings = _DEFAULTS) -> bool:
+    """Returns whether a file's first row is a chat. It raises ValueError if that row is damaged."""
+    place, row = next(read_rows(path, partial(_is_header, settings)), ("", None))
+    return _form_of(row, settings, place, is_json=kind_of(path) == "json") is not None
 
 
-def read_chats(path: Path) -> Iterator[Chat]:
+def read_chats(path: Path, settings: FineTuningSettings = _DEFAULTS) -> Iterator[Chat]:
     """Yields the chats of a file.
 
     Raises:
         ValueError: A row is damaged or is not a chat.
     """
-    for number, row in read_json_rows(path):
-        place, turns = f"{path}, line {number},", _turns_of(row)
-        if not isinstance(turns, list):
+    is_json = kind_of(path) == "json"
+    for place, row in read_rows(path, partial(_is_header, settings)):
+        if (form := _form_of(row, settings, place, is_json=is_json)) is None:
             raise ValueError(f"{place} is not a chat: {FORMS}")
         assert isinstance(row, dict)
-        row = _in_lower_case(row)
-        if row.get("tools") or row.get("functions"):
-            raise ValueError(
-                f"{place} defines tools, which are not supported: describe them in a system message"
-            )
-        turns = [*_earlier_turns(row.get("history") or [], place), *turns]
-        turns = [_in_lower_case(turn) if isinstance(turn, dict) else turn for turn in turns]
-        if row.get("system"):
-            turns = [{"role": "system", "content": row["system"]}, *turns]
-        messages = [_message_of(turn, place) for turn in turns]
-        if any(turn.get("weight") not in (None, 0, 1) for turn in turns):
-            raise ValueError(f"{place} has a message whose weight is not supported: use 0 or 1")
-        yield Chat(
-            place, messages, frozenset(index for index, turn in enumerate(turns) if turn.get("weight") == 0)
+        yield _chat_of(_in_lower_case(row), form, place)
+
+
+def _is_header(settings: FineTuningSettings, names: list[str]) -> bool:
+    try:
+        return form_of(set(map(plain, names)), settings) is not None
+    except ValueError:  # It is reported for the first row, with its place.
+        return True
+
+
+def _form_of(row: object, settings: FineTuningSettings, place: str, *, is_json: bool) -> Form | None:
+    if not isinstance(row, dict):
+        return None
+    try:
+        names = {plain(name) for name, value in row.items() if value is not None}
+        return form_of(names, settings, is_json=is_json) or form_of(
+            set(map(plain, row)), settings, is_json=is_json
         )
+    except ValueError as error:
+        raise ValueError(f"{place} {error}") from error
 
 
 def _in_lower_case(fields: dict[str, Any]) -> dict[str, Any]:
-    return {name.strip().lower(): value for name, value in fields.items()}
+    return {plain(name): value for name, value in fields.items()}
+
+
+def _chat_of(row: dict[str, Any], form: Form, place: str) -> Chat:
+    refuse_other_kinds(row, form.columns, place)
+    before = [{"role": "system", "content": row[name]} for name in _SYSTEM if row.get(name)]
+    before += _earlier_turns(_parsed(row.get("history")) or [], place)
+    prompt, rest = _turns_of(row, form, place)
+    turns = [*before, *prompt, *rest]
+    if not all(isinstance(each, dict) for each in turns):
+        raise ValueError(f"{place} has a message that is not a JSON object: {FORMS}")
+    turns = [_without_typed_parts(_in_lower_case(each)) for each in turns]
+    labels = {name: _TRUTH[word] for name in _LABELS if (word := plain(str(row.get(name)))) in _TRUTH}
+    known = form.columns | _OF_ROW | labels.keys()
+    unused = {name for name, value in row.items() if name not in known and is_filled(value)}
+    unused |= {name for turn in turns for name in turn.keys() - _OF_MESSAGE if is_filled(turn[name])}
+    options = _parsed(row.get("chat_template_kwargs")) or None
+    if not isinstance(options, dict | None):
+        raise ValueError(f"{place} has chat_template_kwargs that are not a JSON object: correct them")
+    return Chat(
+        place,
+        [_message_of(turn, place) for turn in turns],
+        frozenset(index for index, turn in enumerate(turns) if not _is_learnt(turn, place)),
+        _tools_of(row, place),
+        options,
+        len(before) + len(prompt) if prompt else 0,
+        not all(labels.values()),
+        frozenset(unused),
+    )
+
+
+def _turns_of(row: dict[str, Any], form: Form, place: str) -> tuple[list[Any], list[Any]]:
+    """Returns the messages of a prompt that is a list, and all others."""
+    if form.messages is not None:
+        if not isinstance(turns := _parsed(row[form.messages]), list):
+            raise ValueError(f"{place} is not a chat: {FORMS}")
+        return [], turns
+    assert form.response is not None
+    first, *contexts = (row[name] for name in form.prompt)
+    response = row[form.response]
+    rest = response if _are_messages(response) else [{"role": "assistant", "content": response}]
+    if _are_messages(first) and not any(map(is_filled, contexts)):
+        return first, rest
+    parts = [_text_of(each, place) for each in (first, *filter(is_filled, contexts))]
+    return [], [{"role": "user", "content": "\n\n".join(parts)}, *rest]
+
+
+def _without_typed_parts(turn: dict[str, Any]) -> dict[str, Any]:
+    """LLaMA-Factory keeps a message's text, reasoning and calls in one list of parts, each with a type and a value."""
+    parts = turn.get("content")
+    if not (
+        isinstance(parts, list)
+        and all(isinstance(each, dict) and isinstance(each.get("value"), str) for each in parts)
+    ):
+        return turn
+    by_type: dict[str, list[str]] = {"text": [], "reasoning": [], "tool_call": []}
+    if not parts or not all(isinstance(kind := each.get("type"), str) and kind in by_type for each in parts):
+        return turn
+    for each in parts:
+        by_type[each["type"]].append(each["value"])
+    found = {
+        "reasoning_content": "".join(by_type["reasoning"]),
+        "tool_calls": list(map(_parsed, by_type["tool_call"])),
+    }
+    return turn | {"content": "".join(by_type["text"])} | {name: each for name, each in found.items() if each}
+
+
+def _are_messages(value: object) -> bool:
+    return isinstance(value, list) and all(isinstance(each, dict) and "text" not in each for each in value)
+
+
+def _parsed(value: Any) -> Any:
+    """Returns the list or object that a cell holds as JSON, or as pandas prints it. Other values stay as they are."""
+    if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
+        for parse in (json.loads, ast.literal_eval):
+            with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+                return json.loads(json.dumps(parse(value.strip())))
+    return value
 
 
 def _earlier_turns(history: object, place: str) -> list[dict[str, Any]]:
@@ -89,94 +188,72 @@ def _earlier_turns(history: object, place: str) -> list[dict[str, Any]]:
     ]
 
 
-def _turns_of(row: object) -> object:
-    """Returns a row's messages in OpenAI's, ShareGPT's or Alpaca's form or as a prompt and completion, or None."""
-    if not isinstance(row, dict):
-        return None
-    fields = _in_lower_case(row)
-    if (turns := fields.get("messages", fields.get("conversations"))) is not None:
-        return turns
-    if {"instruction", "output"} <= fields.keys():
-        parts = [fields["instruction"], *filter(None, [fields.get("input")])]
-        is_text = all(isinstance(each, str) for each in parts)
-        fields = {"prompt": "\n\n".join(parts) if is_text else None, "completion": fields["output"]}
-    if not {"prompt", "completion"} <= fields.keys():
-        return None
-    prompt, completion = fields["prompt"], fields["completion"]
-    if isinstance(prompt, list) and isinstance(completion, list):
-        return prompt + completion
-    return [{"role": "user", "content": prompt}, {"role": "assistant", "content": completion}]
+def _is_learnt(turn: dict[str, Any], place: str) -> bool:
+    words = {name: plain(str(turn[name])) for name in _SWITCHES if turn.get(name) is not None}
+    if unknown := [name for name, word in words.items() if word not in _TRUTH]:
+        raise ValueError(f"{place} has a message whose {unknown[0]} is not supported: use 0 or 1")
+    return all(_TRUTH[word] for word in words.values())
 
 
-def _message_of(turn: object, place: str) -> dict[str, str]:
-    if not isinstance(turn, dict):
-        raise ValueError(f"{place} has a message that is not a JSON object: {FORMS}")
+def _message_of(turn: dict[str, Any], place: str) -> dict[str, Any]:
     role, content = turn.get("role", turn.get("from")), turn.get("content", turn.get("value"))
-    if not isinstance(role, str) or role.strip().lower() not in _ROLES:
-        raise ValueError(f"{place} has a message with the role {role!r}: use system, user or assistant")
-    for name in ("tool_calls", "function_call", "reasoning_content", "thinking"):
-        if turn.get(name):
+    if not isinstance(role, str) or plain(role) not in _ROLES:
+        raise ValueError(f"{place} has a message with the role {role!r}: use system, user, assistant or tool")
+    calls = _parsed(turn.get("tool_calls") or turn.get("function_call"))
+    if plain(role) == "function_call":
+        calls, content = _parsed(content), None
+    elif _ROLES[plain(role)] == "tool" and isinstance(content, dict):
+        content = json.dumps(content, ensure_ascii=False)
+    text = "" if calls and content is None else _text_of(content, place)
+    message: dict[str, Any] = {"role": _ROLES[plain(role)], "content": text}
+    message |= {name: _text_of(turn[name], place) for name in _PASSED_ON if is_filled(turn.get(name))}
+    if calls:
+        message["tool_calls"] = [
+            _call_of(each, place) for each in (calls if isinstance(calls, list) else [calls])
+        ]
+    return message
+
+
+def _text_of(content: object, place: str) -> str:
+    if isinstance(content, list) and all(isinstance(each, dict) for each in content):
+        if kinds := [each.get("type") for each in content if not isinstance(each.get("text"), str)]:
             raise ValueError(
-                f"{place} has {name}, which is not supported: make it part of the message's content"
+                f"{place} has a message with a part of type {kinds[0]!r}, which is not text: {USE_TRL}"
             )
-    if isinstance(content, list) and all(
-        isinstance(each, dict) and isinstance(each.get("text"), str) for each in content
-    ):
         content = "".join(each["text"] for each in content)
+    if type(content) in (int, float):
+        content = str(content)
     if not isinstance(content, str):
         raise ValueError(f"{place} has a message whose content is not text: {FORMS}")
-    return {
-        "role": _ROLES[role.strip().lower()],
-        "content": without_surrogates(content)[0].replace("\r\n", "\n"),
-    }
+    return without_surrogates(content)[0].replace("\r\n", "\n")
 
 
-def tokenise_chat(chat: Chat, tokenizer: Any) -> tuple[np.ndarray, np.ndarray]:
-    """Returns a chat's tokens, and for each whether it belongs to a response. That includes the token that ends it.
+def _call_of(call: Any, place: str) -> dict[str, Any]:
+    """OpenAI's files have the arguments as text, which most templates would quote a second time."""
+    function = _function_of(call, place, "tool_calls")
+    arguments = _parsed(function.get("arguments") or {})
+    if not isinstance(arguments, dict):
+        raise ValueError(f"{place} has a tool call whose arguments are not a JSON object: correct it")
+    outer = call if "function" in call else {}
+    return {"type": "function", **outer, "function": function | {"arguments": arguments}}
 
-    Raises:
-        ValueError: The model's chat template does not accept the chat, or does not show where the responses are.
-    """
 
-    def text_of(num_messages: int, *, as_prompt: bool = False) -> str:
-        try:
-            return str(
-                tokenizer.apply_chat_template(
-                    chat.messages[:num_messages],
-                    tokenize=False,
-                    add_generation_prompt=as_prompt,
-                    chat_template=_FIXED_DATE + tokenizer.get_chat_template(),
-                )
-            )
-        except TemplateError as error:
-            reason = " ".join(str(error).split())
-            raise ValueError(
-                f"{chat.place} does not fit the model's chat template ({reason}): correct it"
-            ) from error
-
-    # A greeting before the first prompt is not a response.
-    responses = [
-        number
-        for number, each in enumerate(chat.messages)
-        if each["role"] == "assistant" and number > 0 and number not in chat.unlearnt
+def _tools_of(row: dict[str, Any], place: str) -> list[dict[str, Any]] | None:
+    if not (tools := _parsed(next(filter(None, map(row.get, _TOOLS)), None))):
+        return None
+    tools = [_parsed(each) for each in (tools if isinstance(tools, list) else [tools])]
+    functions = [_function_of(each, place, "tools") for each in tools]
+    return [
+        tool if "function" in tool else {"type": "function", "function": function}
+        for tool, function in zip(tools, functions, strict=True)
     ]
-    if not responses:
-        return np.empty(0, np.int32), np.empty(0, bool)
-    spans = [(text_of(number, as_prompt=True), text_of(number + 1)) for number in responses]
-    prompt, text = spans[-1]
-    content = chat.messages[responses[-1]]["content"].strip()
-    if not text.startswith(prompt) and content and content in text:
-        # Some templates show the system message only while the prompt is the last message, as it is in generation.
-        text = prompt + text[len(text[: text.rindex(content)].rstrip(" ")) :]
-        spans[-1] = prompt, text
-    encoded = tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
-    ends = np.array(encoded["offset_mapping"]).reshape(-1, 2)[:, 1]
-    is_response = np.zeros(len(ends), bool)
-    for prompt, whole in spans:
-        if not (text.startswith(whole) and whole.startswith(prompt)):
-            raise ValueError(
-                f"{chat.place} cannot be split into prompts and responses, because the model's chat template rewrites "
-                "its messages: give one response per row, without reasoning, or a model with another template"
-            )
-        is_response |= (ends > len(prompt)) & (ends <= len(whole))
-    return np.array(encoded["input_ids"], np.int32), is_response
+
+
+def _function_of(entry: object, place: str, field: str) -> dict[str, Any]:
+    function = entry.get("function", entry) if isinstance(entry, dict) else None
+    if not (isinstance(function, dict) and isinstance(function.get("name"), str)):
+        raise ValueError(
+            f'{place} has {field} without a function\'s name: write each as {{"type": "function", "function": '
+            '{"name": ...}}'
+        )
+    return function

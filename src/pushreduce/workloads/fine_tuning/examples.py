@@ -1,72 +1,56 @@
-"""Turns the user's file or folder of text or chats into training and validation sequences."""
+"""Turns the user's text or chats into training and validation sequences."""
 
 from __future__ import annotations
 
-import hashlib
-import json
-import math
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import groupby
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
 
-from pushreduce.workloads.batches import Batch, Loaded, Request
-from pushreduce.workloads.components.data_file import is_system_file, plain_name
 from pushreduce.workloads.components.fingerprint import fingerprint
-from pushreduce.workloads.fine_tuning.chats import (
-    FORMS,
-    PLAIN_TEMPLATE,
-    holds_chats,
-    read_chats,
-    tokenise_chat,
-)
+from pushreduce.workloads.fine_tuning import cache, chat_examples, text_examples
+from pushreduce.workloads.fine_tuning.chats import holds_chats
+from pushreduce.workloads.fine_tuning.rows import is_named_as_table
+from pushreduce.workloads.fine_tuning.sequences import TokenSequences
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
-from pushreduce.workloads.language.documents import Documents, in_parts, is_named_as_json, largest_skipped
-from pushreduce.workloads.language.holdout import Holdout
+from pushreduce.workloads.fine_tuning.sources import Source, Splits, divide, open_source
+from pushreduce.workloads.fine_tuning.templates import PLAIN_TEMPLATE
 
-IGNORED = -100
-"""The target of a position that does not count. It is the default of torch's cross-entropy."""
+_Write = Callable[[Splits, FineTuningSettings, Any, Path], dict[str, Any]]
+"""Writes the splits into a folder, as `_open` reads them, and returns further fields of `Examples`."""
+_OF_DATA = (
+    "sequence_length",
+    "text_column",
+    "messages_column",
+    "prompt_column",
+    "response_column",
+    "packing",
+)
 
-Example = tuple[np.ndarray, np.ndarray]
-"""A sequence's tokens (int32), and for each whether the model is to predict it. The first is never predicted."""
 
-MAX_BYTES = 10**9
-"""The limit on the size of the data. Every rank tokenises all of it at the start."""
-_VALIDATION_SHARE, _MAX_VALIDATION_CHATS, _MAX_VALIDATION_BYTES = 0.05, 1000, 10**6
+@dataclass(frozen=True)
+class Totals:
+    """What it takes a pass over all sequences to know."""
 
+    num_targets: int
+    """The number of tokens that are learnt in an epoch."""
+    checksums: tuple[str, str]
+    largest_token: int
+    longest_row: int
+    """The index of the longest training sequence."""
 
-class TokenSequences:
-    """A `Source` of batches whose inputs and targets are int64 [batch, length], padded at the end."""
-
-    def __init__(self, examples: Sequence[Example]) -> None:
-        self.examples = examples
-
-    def __len__(self) -> int:
-        return len(self.examples)
-
-    def __getitem__(self, request: Request) -> Loaded:
-        chosen = [self.examples[row] for row in request.rows]
-        shape = len(chosen), max(len(tokens) for tokens, _ in chosen) - 1
-        inputs, targets = np.zeros(shape, np.int64), np.full(shape, IGNORED, np.int64)
-        for row, (tokens, is_target) in enumerate(chosen):
-            inputs[row, : len(tokens) - 1] = tokens[:-1]
-            targets[row, : len(tokens) - 1] = np.where(is_target[1:], tokens[1:], IGNORED)
-        return Loaded(Batch(torch.from_numpy(inputs), torch.from_numpy(targets)))
-
-    def select(self, rows: np.ndarray) -> TokenSequences:
-        return TokenSequences([self.examples[row] for row in rows])
-
-    @property
-    def num_targets(self) -> int:
-        return sum(int(is_target[1:].sum()) for _, is_target in self.examples)
-
-    def fingerprint(self) -> str:
-        return fingerprint(*(part for example in self.examples for part in example))
+    @classmethod
+    def of(cls, train: TokenSequences, validation: TokenSequences) -> Totals:
+        return cls(
+            train.num_targets,
+            (train.fingerprint(), validation.fingerprint()),
+            max(int(tokens.max()) for each in (train, validation) for tokens, _ in each.examples),
+            max(enumerate(train.examples), key=lambda each: len(each[1][0]))[0],
+        )
 
 
 @dataclass(frozen=True)
@@ -75,127 +59,112 @@ class Examples:
     validation: TokenSequences
     are_chats: bool
     warnings: list[str]
+    totals: Totals | None = None
+    stop_token: int | None = None
+    """The token that ends a response."""
+    notes: list[str] = field(default_factory=list)
+    """They say which files serve for what."""
 
 
 def read_examples(path: Path, settings: FineTuningSettings, tokenizer: Any) -> Examples:
     """Reads and tokenises the data. If it holds chats, a tokenizer without a chat template gets `PLAIN_TEMPLATE`.
 
-    The split into training and validation depends only on the content.
+    Without validation files, the split into training and validation depends only on the content.
 
     Raises:
-        ValueError: The data is missing, damaged, too small or too large.
+        ValueError: The data is missing, damaged, too small or of another kind.
     """
-    if not path.exists():
+    source, warnings = open_source(path, "--data-dir"), list[str]()
+    are_chats = settings.text_column is None and bool(_chat_files(source, settings, []))
+    select = _chat_files if are_chats else text_examples.select_files
+    files = select(source, settings, warnings)
+    splits = divide({each: source.names.get(each, each.name) for each in files})
+    if not splits.train:
         raise ValueError(
-            f"{path} does not exist: give the file or folder with your text or chats as --data-dir"
+            f"{path} has only validation and test files: give the file to train on as --data-dir"
         )
-    if settings.text_column is None:
-        files = _files_in(path)
-        candidates = [each for each in files if each == path or is_named_as_json(each)]
-        if chat_files := [each for each in candidates if holds_chats(each)]:
-            unused = [each for each in files if each not in chat_files]
-            warnings = [
-                f"{len(unused)} files in {path} hold no chats and are not used, such as {each}"
-                for each in unused[:1]
-            ]
-            return _read_chats(chat_files, settings.sequence_length, tokenizer, warnings)
-    try:
-        return _read_text(Documents([path], column=settings.text_column), settings.sequence_length, tokenizer)
-    except ValueError as error:
-        hint = (
-            f". For chats, leave --text-column out, use JSON Lines and {FORMS}"
-            if "--column" in str(error)
-            else ""
-        )
-        raise ValueError(_with_own_options(str(error)) + hint) from error
-
-
-def _with_own_options(message: str) -> str:
-    """Replaces the options of `prepare-text` in a message of its readers."""
-    return message.replace(" and --separator", "").replace("--column", "--text-column")
-
-
-def _files_in(path: Path) -> list[Path]:
-    if not path.is_dir():
-        return [path] if path.is_file() else []
-    found = [
-        each
-        for each in path.rglob("*")
-        if each.is_file() and not any(map(is_system_file, each.relative_to(path).parts))
+    unused = {"a test split": splits.test, "in none of the named splits": splits.other}
+    notes = [
+        _listing(files, source, f"{role}, and not trained on") for role, files in unused.items() if files
     ]
-    return sorted(each for each in found if plain_name(each) == each or not plain_name(each).is_file())
-
-
-def _check_size(num_bytes: int) -> int:
-    if num_bytes > MAX_BYTES:
-        raise ValueError(
-            f"the data has more than {MAX_BYTES / 1e9:g} GB, the limit for fine-tuning: use a part of it"
-        )
-    return num_bytes
-
-
-def _read_chats(files: list[Path], length: int, tokenizer: Any, warnings: list[str]) -> Examples:
-    _check_size(sum(each.stat().st_size for each in files))
-    if not tokenizer.chat_template:
+    if settings.validation_data is not None:
+        splits, source = _with_validation(splits, Path(settings.validation_data), select, settings, warnings)
+    if splits.validation:
+        notes.append(_listing(splits.validation, source, "used only for validation"))
+    if are_chats and not tokenizer.chat_template:
         tokenizer.chat_template = PLAIN_TEMPLATE
         warnings.append(
             'the model has no chat template, so turns start with "User:" and "Assistant:" on their own lines'
         )
-    kept: list[tuple[bytes, Example]] = []
-    counts: Counter[str] = Counter()
-    num_bytes = 0
-    for chat in (chat for file in files for chat in read_chats(file)):
-        content = json.dumps(chat.messages, ensure_ascii=False).encode()
-        num_bytes = _check_size(num_bytes + len(content))  # A compressed file grows.
-        tokens, is_response = tokenise_chat(chat, tokenizer)
-        if not is_response.any():
-            counts["have no response, and are not used"] += 1
-        elif not is_response[1 : length + 1].any():
-            counts[f"have no response within --sequence-length {length}, and are not used"] += 1
-        else:
-            counts[f"are truncated to --sequence-length {length}"] += len(tokens) > length + 1
-            example = tokens[: length + 1].copy(), is_response[: length + 1].copy()
-            kept.append((hashlib.blake2b(content, digest_size=8).digest(), example))
-    problems = [f"{count:,} chats {what}" for what, count in counts.items() if count]
-    keys = sorted({key for key, _ in kept})  # Duplicates have one key, so they stay in one split.
-    if len(keys) < 2:
-        remedy = ": raise --sequence-length" if any("within" in each for each in problems) else ": add some"
-        raise ValueError(
-            "; ".join(["training and validation need at least 2 different chats", *problems]) + remedy
+    write = chat_examples.write if are_chats else text_examples.write
+    options = [
+        [[str(each.absolute()) for each in split] for split in splits[:2]],  # The warnings name them.
+        [getattr(settings, name) for name in _OF_DATA],
+        _describe(tokenizer),
+    ]
+    folder, facts = cache.cached(
+        [*splits.train, *splits.validation], options, partial(_fill, write, splits, settings, tokenizer)
+    )
+    totals = Totals(**facts["totals"] | {"checksums": tuple(facts["totals"]["checksums"])})
+    return Examples(
+        *_open(folder), are_chats, warnings + facts["warnings"], totals, facts.get("stop_token"), notes
+    )
+
+
+def _chat_files(source: Source, settings: FineTuningSettings, warnings: list[str]) -> list[Path]:
+    candidates = [each for each in source.names if source.folder is None or is_named_as_table(each)]
+    files = [each for each in candidates if holds_chats(each, settings)]
+    if files and (unused := [each for each in source.names if each not in files]):
+        warnings.append(
+            f"{len(unused)} files in {source.folder} hold no chats and are not used, such as {unused[0]}"
         )
-    last_held_out = keys[min(math.ceil(_VALIDATION_SHARE * len(keys)), _MAX_VALIDATION_CHATS) - 1]
-    train = TokenSequences([example for key, example in kept if key > last_held_out])
-    validation = TokenSequences([example for key, example in kept if key <= last_held_out])
-    return Examples(train, validation, True, warnings + problems)
+    return files
 
 
-def _read_text(documents: Documents, length: int, tokenizer: Any) -> Examples:
-    _check_size(sum(each.stat().st_size for each in documents.files))
-    num_characters = 0
-    for part in (part for parts in in_parts(documents) for part in parts):
-        num_characters = _check_size(num_characters + len(part))
-    share = min(_VALIDATION_SHARE, _MAX_VALIDATION_BYTES / max(1, num_characters))
-    parts = Holdout(in_parts(documents), share).assign(in_parts(documents))
-    pieces: dict[str, list[np.ndarray]] = {"train": [], "validation": []}
-    for (_, split), of_document in groupby(parts, key=lambda part: part[:2]):
-        for _, _, text in of_document:
-            tokens = tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]
-            pieces[split].append(np.array(tokens, np.int32))
-        pieces[split].append(np.array([tokenizer.eos_token_id], np.int32))
-    # Some models expect every sequence to start with a special token.
-    start = [each for each in tokenizer("a")["input_ids"][:1] if each == tokenizer.bos_token_id]
-    train, validation = (TokenSequences(list(_split(each, start, length))) for each in pieces.values())
-    if not (train and validation):
-        raise ValueError("the text is too short to hold some of it out for validation: use more text")
-    warnings = [f"{path}: {warning}" for path, warning in documents.warnings.items()]
-    warnings += filter(None, [largest_skipped(documents.skipped)])
-    return Examples(train, validation, False, list(map(_with_own_options, warnings)))
+def _with_validation(
+    splits: Splits,
+    path: Path,
+    select: Callable[..., list[Path]],
+    settings: FineTuningSettings,
+    warnings: list[str],
+) -> tuple[Splits, Source]:
+    source = open_source(path, "--validation-data")
+    files = select(source, settings, warnings)
+    its = divide({each: source.names.get(each, each.name) for each in files})
+    if not (validation := its.validation or its.test or its.train):
+        raise ValueError(
+            f"--validation-data {path} holds no chats, but --data-dir does: give data of the same kind"
+        )
+    train = [each for each in splits.train if not any(map(each.samefile, validation))]
+    if not train:
+        raise ValueError(f"--validation-data {path} is also all of the training data: give another file")
+    return Splits(train, validation, [], []), source
 
 
-def _split(pieces: Iterable[np.ndarray], start: list[int], length: int) -> Iterator[Example]:
-    """Yields sequences with up to `length` targets each. Without a `start` token, neighbours share one token."""
-    tokens, prefix = np.concatenate([np.empty(0, np.int32), *pieces]), np.array(start, np.int32)
-    is_target = np.ones(length + 1, bool)
-    for first in range(0, len(tokens) + len(start) - 1, length):
-        sequence = np.concatenate([prefix, tokens[first : first + length + 1 - len(start)]])
-        yield sequence, is_target[: len(sequence)]
+def _listing(files: list[Path], source: Source, role: str) -> str:
+    first = files[0] if source.folder or len(source.names) == 1 else f"the split {source.names[files[0]]!r}"
+    return f"{first} is {role}" + f", like {len(files) - 1} further files" * (len(files) > 1)
+
+
+def _describe(tokenizer: Any) -> list[object]:
+    state = tokenizer.backend_tokenizer.to_str().encode()
+    libraries = map(version, ("transformers", "tokenizers", "trl"))
+    return [fingerprint(state), tokenizer.special_tokens_map, tokenizer.chat_template, *libraries]
+
+
+def _fill(write: _Write, splits: Splits, settings: FineTuningSettings, tokenizer: Any, folder: Path) -> Any:
+    facts = write(splits, settings, tokenizer, folder)
+    return facts | {"totals": vars(Totals.of(*_open(folder)))}
+
+
+def _open(folder: Path) -> tuple[TokenSequences, TokenSequences]:
+    """A split is a file of its own, or else a list of rows in the file that both share."""
+    train, validation = (
+        cache.read_sequences(own)
+        if (own := folder / f"{split}.arrow").exists()
+        else cache.read_sequences(folder / "all.arrow").select(
+            np.load(folder / f"{split}.npy", mmap_mode="r")
+        )
+        for split in ("train", "validation")
+    )
+    return train, validation

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import tempfile
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,17 +15,22 @@ from weakref import WeakValueDictionary
 import torch
 import transformers
 from safetensors import SafetensorError
-from torch import Tensor, nn
+from torch import Tensor
 from transformers import (
     AttentionMaskInterface,
     AutoConfig,
     AutoModelForCausalLM,
     AutoTokenizer,
+    BitsAndBytesConfig,
 )
 from transformers.masking_utils import sdpa_mask
 
 from pushreduce.communication.interface.broadcast import digest_of
+from pushreduce.settings.error_text import listed
 from pushreduce.workloads.components.fingerprint import fingerprint
+from pushreduce.workloads.fine_tuning.causal_model import CausalModel
+from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
+from pushreduce.workloads.fine_tuning.templates import template_named
 
 _LORA_ALPHA_PER_RANK = 2
 _unpadded_configs: WeakValueDictionary[int, Any] = WeakValueDictionary()  # Configs cannot be hashed.
@@ -33,12 +39,18 @@ _unpadded_configs: WeakValueDictionary[int, Any] = WeakValueDictionary()  # Conf
 class Pretrained:
     """A model on the Hugging Face Hub or in a folder. Code that comes with a model is never run.
 
+    Args:
+        settings: The other settings of the model. Its `lora_rank` is not used.
+
     Raises:
         ValueError: The model cannot be loaded, or is not a causal language model.
     """
 
-    def __init__(self, name: str, lora_rank: int | None) -> None:
+    def __init__(self, name: str, lora_rank: int | None, settings: FineTuningSettings | None = None) -> None:
         self.name, self._lora_rank = name, lora_rank
+        self.settings = settings = settings or FineTuningSettings()
+        self.stop_token: int | None = None
+        """If it is set, generation also ends at this token."""
         self.has_adapters = lora_rank is not None
         path = Path(name)
         if not path.is_dir() and (path.exists() or name.startswith((".", "/"))):
@@ -52,18 +64,32 @@ class Pretrained:
             )
         if lora_rank is not None:
             import peft  # noqa: F401  # A missing package should be reported before a long download.
+        if settings.load_in_4bit:
+            import bitsandbytes  # noqa: F401
         # An adapter's folder names its base model, and may be loaded from any working directory.
         self._source = str(path.resolve()) if path.is_dir() else name
         with self._loading():
             config = AutoConfig.from_pretrained(self._source, trust_remote_code=False)
             self.tokenizer: Any = AutoTokenizer.from_pretrained(self._source, trust_remote_code=False)
+        if settings.chat_template is not None:
+            self.tokenizer.chat_template = template_named(
+                settings.chat_template, self.tokenizer, _tokenizer_of
+            )
         self.max_length: int | None = getattr(config.get_text_config(), "max_position_embeddings", None)
         if getattr(config, "quantization_config", None):
             raise ValueError(
-                f"--model {name} is quantised, which is not supported: use the model that it was made from"
+                f"--model {name} is quantised, which is not supported: use the model that it was made from, "
+                "with --load-in-4bit"
             )
         model = self._load()
         self._check_fits(model)
+        if settings.packing:
+            self._check_packing(model)
+        if settings.gradient_checkpointing and not model.supports_gradient_checkpointing:
+            raise ValueError(
+                f"--model {name} cannot compute its activations again: add --no-gradient-checkpointing"
+            )
+        self._can_chunk_loss = CausalModel(model).can_chunk_loss()
         self.num_tokens: int = model.get_input_embeddings().num_embeddings
         """The number of tokens for which the model has an embedding."""
         self.checksum = fingerprint(*(digest_of(each) for each in model.parameters()))
@@ -72,27 +98,74 @@ class Pretrained:
     def describe(self) -> bytes:
         """Returns the content of a file that identifies the weights and the tokens, wherever a host keeps them."""
         tokens = fingerprint(json.dumps(self.tokenizer.get_vocab(), sort_keys=True).encode())
-        return (json.dumps({"weights": self.checksum, "vocabulary": tokens}, indent=2) + "\n").encode()
+        facts: dict[str, object] = {"weights": self.checksum, "vocabulary": tokens}
+        if self.settings.lora_alpha not in (None, _LORA_ALPHA_PER_RANK * (self._lora_rank or 0)):
+            facts["lora_alpha"] = self.settings.lora_alpha  # Saved adapters mean something else with another.
+        return (json.dumps(facts, indent=2) + "\n").encode()
 
-    def build(self) -> CausalModel:
-        """Returns the model to train. Adapters are initialised from torch's global generator."""
-        model = self._load()
-        _skip_search_for_padding(model)
-        if self._lora_rank is not None:
-            from peft import LoraConfig, get_peft_model
+    def build(self, device: torch.device | None = None, dtype: torch.dtype = torch.float32) -> CausalModel:
+        """Returns the model to train. Adapters are initialised from torch's global generator.
 
-            rank = self._lora_rank
-            config = LoraConfig(
-                r=rank,
-                lora_alpha=_LORA_ALPHA_PER_RANK * rank,
-                target_modules="all-linear",
-                task_type="CAUSAL_LM",
+        Args:
+            device, dtype: Where a model in 4 bits is quantised, and in which type it computes. Others are on the CPU.
+        """
+        options: dict[str, Any] = {}
+        if self.settings.load_in_4bit:
+            options["device_map"] = {"": device or "cpu"}
+            options["quantization_config"] = BitsAndBytesConfig(
+                load_in_4bit=True,
+                bnb_4bit_quant_type="nf4",
+                bnb_4bit_use_double_quant=True,
+                bnb_4bit_compute_dtype=dtype,
             )
-            with warnings.catch_warnings():
-                # peft adapts this option to GPT-2's layers itself.
-                warnings.filterwarnings("ignore", "fan_in_fan_out")
-                model = get_peft_model(model, config)
-        return CausalModel(model).train()
+        model = self._load(**options)
+        _skip_search_for_padding(model)
+        self._add_stop_token(model)
+        if self.settings.gradient_checkpointing:
+            checkpoint_activations(model)
+        if self._lora_rank is not None:
+            model = self._with_adapters(model, self._lora_rank)
+        built = CausalModel(model).train()
+        # An adapter on the output layer is no longer one matrix.
+        built.has_chunked_loss = (
+            self._can_chunk_loss and type(model.get_output_embeddings()) is torch.nn.Linear
+        )
+        return built
+
+    def _with_adapters(self, model: Any, rank: int) -> Any:
+        from peft import LoraConfig, get_peft_model
+
+        targets = [
+            each for word in self.settings.lora_target_modules or () for each in word.split(",") if each
+        ]
+        layers = [
+            name
+            for name, each in model.named_modules()
+            if getattr(getattr(each, "weight", 0), "ndim", 0) == 2
+        ]
+        # peft ignores a misspelt name if another one matches.
+        for target in [] if targets == ["all-linear"] else targets:
+            if not any(f".{name}".endswith(f".{target}") for name in layers):
+                known = listed(dict.fromkeys(name.rpartition(".")[2] for name in layers), "or")
+                raise ValueError(
+                    f"--lora-target-modules has {target}, but the model has no such layer: use {known}"
+                )
+        config = LoraConfig(
+            r=rank,
+            lora_alpha=self.settings.lora_alpha or _LORA_ALPHA_PER_RANK * rank,
+            target_modules="all-linear" if targets in ([], ["all-linear"]) else targets,
+            task_type="CAUSAL_LM",
+        )
+        with _without_layout_warning():
+            return get_peft_model(model, config)
+
+    def _add_stop_token(self, model: Any) -> None:
+        """A base model knows only the end of a document, and not the token with which its template ends a turn."""
+        config = getattr(model, "generation_config", None)
+        if config is not None and self.stop_token is not None:
+            known = config.eos_token_id if isinstance(config.eos_token_id, list) else [config.eos_token_id]
+            if self.stop_token not in known:
+                config.eos_token_id = [each for each in (*known, self.stop_token) if each is not None]
 
     def continuation(self, model: CausalModel, prompt: Tensor, num_tokens: int) -> str:
         """Returns the most likely next tokens after `prompt` [1, length], chosen one by one, as text."""
@@ -111,19 +184,32 @@ class Pretrained:
 
     def save(self, model: CausalModel, directory: Path) -> None:
         """Writes the model, or its adapters, and the tokenizer for `from_pretrained`."""
-        # peft would otherwise ask the Hub whether the vocabulary has changed.
-        options = {} if self._lora_rank is None else {"save_embedding_layers": False}
         try:
             with _quiet():
-                model.inner.save_pretrained(directory, **options)
+                if self._lora_rank is None:
+                    model.inner.save_pretrained(directory)
+                elif self.settings.merge_adapters:
+                    self._merged(model).save_pretrained(directory)
+                else:
+                    _save_adapters(model, directory)
                 self.tokenizer.save_pretrained(directory)
         except SafetensorError as error:  # This is how it reports a full disk.
             raise OSError(errno.EIO, str(error)) from error
 
-    def _load(self) -> Any:
+    def _merged(self, model: CausalModel) -> Any:
+        """Merges the adapters into a new copy of the model, because the trained one may have rounded weights."""
+        from peft import PeftModel
+
+        whole = self._load()
+        self._add_stop_token(whole)
+        with tempfile.TemporaryDirectory() as adapters, _without_layout_warning():
+            _save_adapters(model, Path(adapters))
+            return PeftModel.from_pretrained(whole, adapters, torch_device="cpu").merge_and_unload()
+
+    def _load(self, **options: Any) -> Any:
         with self._loading():
             model, report = AutoModelForCausalLM.from_pretrained(
-                self._source, dtype="auto", trust_remote_code=False, output_loading_info=True
+                self._source, dtype="auto", trust_remote_code=False, output_loading_info=True, **options
             )
         if missing := sorted(report["missing_keys"]):
             raise ValueError(
@@ -155,11 +241,25 @@ class Pretrained:
                 f"--model {self.name} has no usable tokenizer: it needs a tokenizer.json and an end-of-sequence token"
             )
 
+    @torch.no_grad()
+    def _check_packing(self, model: Any) -> None:
+        """Refuses a model that lets packed chats see each other, as recurrent layers and some attentions do."""
+        outputs = [
+            CausalModel(model)(torch.tensor([[[first, first, 3, 4], [0, 1, 0, 1]]]))[0, 2:].float()
+            for first in (1, 2)
+        ]
+        if not torch.allclose(outputs[0], outputs[1], rtol=1e-3, atol=1e-5):
+            raise ValueError(
+                f"--model {self.name} cannot keep the chats of a sequence apart: add --no-packing"
+            )
+
     @contextmanager
     def _loading(self) -> Iterator[None]:
         try:
             with _quiet():
                 yield
+        except torch.OutOfMemoryError:
+            raise
         except Exception as error:
             # The Hub's client, safetensors and the tokenizers each have their own errors.
             reason = " ".join(str(error).split())[:300] or type(error).__name__
@@ -171,47 +271,35 @@ class Pretrained:
             ) from error
 
 
-class CausalModel(nn.Module):
-    """Maps tokens [batch, length] to logits [batch, length, vocabulary].
+def checkpoint_activations(model: Any) -> None:
+    """Makes each layer compute its activations again. Later releases of Transformers have renamed the method."""
+    enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
+    enable({"use_reentrant": False})
 
-    Its state leaves out frozen weights, so checkpoints neither store them nor carry them between hosts.
-    """
 
-    def __init__(self, inner: Any) -> None:
-        super().__init__()
-        self.inner = inner
-        self.register_state_dict_post_hook(_leave_out_frozen)
-        self.register_load_state_dict_post_hook(_accept_missing_frozen)
+def _tokenizer_of(name: str) -> Any:
+    try:
+        with _quiet():
+            return AutoTokenizer.from_pretrained(name, trust_remote_code=False)
+    except Exception as error:  # See `Pretrained._loading`.
+        reason = " ".join(str(error).split())[:200]
+        raise ValueError(
+            f"--chat-template {name} is neither a file nor a model ({reason}): give a Jinja file, or a model's name"
+        ) from error
 
-    def forward(self, tokens: Tensor) -> Tensor:
-        # Padding follows the tokens, so the causal mask already hides it. Without a mask, Transformers would wait for
-        # the GPU to search for packed sequences.
-        logits: Tensor = self.inner(
-            input_ids=tokens, attention_mask=torch.ones_like(tokens), use_cache=False
-        ).logits
-        return logits
 
-    def frozen_names(self) -> set[str]:
-        return {
-            name for name, each in self.named_parameters(remove_duplicate=False) if not each.requires_grad
-        }
+def _save_adapters(model: CausalModel, directory: Path) -> None:
+    # peft would otherwise ask the Hub whether the vocabulary has changed.
+    model.inner.save_pretrained(directory, save_embedding_layers=False)
 
-    def cast(self, dtype: torch.dtype) -> None:
-        """Gives the frozen weights `dtype`, and the trained ones at least float32.
 
-        Raises:
-            ValueError: `dtype` is bfloat16, and no weight is frozen.
-        """
-        if dtype != torch.bfloat16:
-            self.to(dtype)
-        elif not self.frozen_names():
-            raise ValueError(
-                "--dtype bfloat16 would round most updates of a pretrained model away: use --autocast bfloat16, or "
-                "--lora-rank"
-            )
-        else:  # The buffers stay as they are, because rotary frequencies in bfloat16 would misplace later tokens.
-            for each in self.parameters():
-                each.data = each.data.to(torch.float32 if each.requires_grad else dtype)
+@contextmanager
+def _without_layout_warning() -> Iterator[None]:
+    with warnings.catch_warnings():
+        warnings.filterwarnings(
+            "ignore", "fan_in_fan_out"
+        )  # peft adapts this option to GPT-2's layers itself.
+        yield
 
 
 def _skip_search_for_padding(model: Any) -> None:
@@ -226,16 +314,6 @@ def _sdpa_mask(*arguments: Any, **keywords: Any) -> Any:
     if not torch.compiler.is_compiling() and id(keywords.get("config")) in _unpadded_configs:
         keywords["attention_mask"] = None
     return sdpa_mask(*arguments, **keywords)
-
-
-def _leave_out_frozen(model: CausalModel, state: dict[str, Any], prefix: str, _: Any) -> None:
-    for name in model.frozen_names():
-        state.pop(prefix + name, None)
-
-
-def _accept_missing_frozen(model: CausalModel, keys: Any) -> None:
-    frozen = model.frozen_names()
-    keys.missing_keys[:] = [name for name in keys.missing_keys if name not in frozen]
 
 
 @contextmanager

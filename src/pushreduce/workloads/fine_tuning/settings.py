@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from pushreduce.settings.section import Section
+from pushreduce.settings.section import Section, SettingsError, option
+
+RAW_TEMPLATE = "raw"
 
 
 @dataclass(frozen=True)
@@ -15,11 +17,57 @@ class FineTuningSettings(Section):
     sequence_length: int = 512
     """The largest number of tokens in a sequence. Text is split into such sequences, and longer chats are truncated."""
     lora_rank: int | None = None
-    """Freeze the model, and train LoRA adapters of this rank on all its hidden linear layers. By default, all weights
-    are trained.
-    """
+    """Freeze the model, and train LoRA adapters of this rank. By default, all weights are trained."""
     text_column: str | None = None
     """The column that holds the text in JSON, CSV and Parquet files. The default is "text", unless the rows are chats.
     """
+    messages_column: str | None = None
+    """The column that holds each chat's list of messages. The default is "messages" or "conversations"."""
+    prompt_column: tuple[str, ...] | None = None
+    """The column that holds the user's message, or several, which are joined by empty lines. By default, usual names
+    such as "prompt", "instruction" and "question" are recognised.
+    """
+    response_column: str | None = None
+    """The column that holds the response to learn. By default, usual names such as "output" are recognised."""
+    validation_data: str | None = None
+    """A file or folder to validate on. The default is the data's validation split, or else 5 % of the data."""
+    chat_template: str | None = None
+    """Format chats with the template in this Jinja file, or with that of this model. "raw" joins the messages as they
+    are. The default is the template of --model.
+    """
+    packing: bool = False
+    """Put several short chats into each training sequence, which saves the work on padding. No chat sees another."""
+    gradient_checkpointing: bool = False
+    """Compute each layer's activations again in the backward pass. This saves most of their memory, and makes a step
+    about a third slower.
+    """
+    load_in_4bit: bool = False
+    """Keep the frozen linear layers in 4 bits, as QLoRA does. It needs --lora-rank."""
+    lora_alpha: float | None = None
+    """The adapters' outputs are scaled by this value over --lora-rank. The default is twice the rank."""
+    lora_target_modules: tuple[str, ...] | None = None
+    """The names of the layers that get adapters, such as q_proj v_proj. The default is all hidden linear layers."""
+    merge_adapters: bool = False
+    """Save the whole model with the adapters merged into its weights, instead of only the adapters."""
 
-    INTERVALS: ClassVar[dict[str, str]] = {"sequence_length": "[2, inf)", "lora_rank": "[1, 4096]"}
+    INTERVALS: ClassVar[dict[str, str]] = {
+        "sequence_length": "[2, inf)",
+        "lora_rank": "[1, 4096]",
+        "lora_alpha": "(0, inf)",
+    }
+
+    def check(self) -> None:
+        for name in ("load_in_4bit", "lora_alpha", "lora_target_modules", "merge_adapters"):
+            if getattr(self, name) and self.lora_rank is None:
+                raise SettingsError(f"{option(name)} needs adapters: add --lora-rank 16, or remove it")
+        for name in ("prompt_column", "lora_target_modules"):
+            if getattr(self, name) == ():
+                raise SettingsError(f"{option(name)} is empty: give a name or remove it")
+        pair = "response_column" if self.response_column else "prompt_column"
+        if (
+            len(given := [each for each in ("text_column", "messages_column", pair) if getattr(self, each)])
+            > 1
+        ):
+            raise SettingsError(
+                f"{option(given[0])} and {option(given[1])} describe different kinds of data: remove one"
+            )

@@ -11,18 +11,28 @@ import torch
 from torch import Tensor, nn
 
 from pushreduce.workloads import partition
-from pushreduce.workloads.batches import Batch, SampleStream, TrainBatches, load_batches, requests_in_order
-from pushreduce.workloads.components.loss import cross_entropy, perplexity_of
+from pushreduce.workloads.batches import (
+    Batch,
+    Request,
+    SampleStream,
+    TrainBatches,
+    load_batches,
+    requests_in_order,
+)
+from pushreduce.workloads.components.loss import perplexity_of
 from pushreduce.workloads.fine_tuning import SPEC
-from pushreduce.workloads.fine_tuning.examples import IGNORED, Examples, read_examples
-from pushreduce.workloads.fine_tuning.pretrained import CausalModel, Pretrained
+from pushreduce.workloads.fine_tuning.causal_model import CausalModel
+from pushreduce.workloads.fine_tuning.examples import Examples, Totals, read_examples
+from pushreduce.workloads.fine_tuning.pretrained import Pretrained
+from pushreduce.workloads.fine_tuning.preview import marked_example
+from pushreduce.workloads.fine_tuning.sequences import IGNORED
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 from pushreduce.workloads.interface import TextSamples, WholeStream, Workload
 from pushreduce.workloads.settings import DataSettings
 
 _NUM_SHOWN, _TEXT_PROMPT_TOKENS, _NEW_TOKENS = 2, 32, 32
 _MAX_VALIDATION_BATCH = 4
-"""`--evaluate` does not know the run's batch size, and the logits of one sequence can take a gigabyte."""
+"""`--evaluate` does not know the run's batch size."""
 
 
 def partition_examples(
@@ -33,16 +43,14 @@ def partition_examples(
     Raises:
         ValueError: For the reasons listed in `build_workload`.
     """
-    pretrained = Pretrained(settings.model or SPEC.default_model, own.lora_rank)
+    pretrained = Pretrained(settings.model or SPEC.default_model, own.lora_rank, own)
     if pretrained.max_length is not None and own.sequence_length > pretrained.max_length:
         raise ValueError(
             f"--sequence-length is {own.sequence_length}, but {pretrained.name} takes at most {pretrained.max_length} "
             "tokens: lower it"
         )
     examples = read_examples(Path(settings.data_dir or "data/fine-tuning"), own, pretrained.tokenizer)
-    largest = max(
-        int(tokens.max()) for each in (examples.train, examples.validation) for tokens, _ in each.examples
-    )
+    pretrained.stop_token, largest = examples.stop_token, _totals_of(examples).largest_token
     if largest >= pretrained.num_tokens:
         raise ValueError(
             f"the tokenizer of {pretrained.name} gives the token {largest}, but the model has only "
@@ -66,7 +74,7 @@ class FineTuning(Workload):
 
     sample_noun = SPEC.sample_noun
     num_skipped = 0
-    exports = True
+    exports = is_pretrained = True
 
     def __init__(
         self,
@@ -91,8 +99,14 @@ class FineTuning(Workload):
         self._pretrained, self._are_chats = pretrained, examples.are_chats
         self._train, self._whole = examples.train.select(shards[rank]), examples.train
         self._validation = examples.validation.select(np.arange(rank, len(examples.validation), len(shards)))
-        self._targets_per_sequence = examples.train.num_targets / len(examples.train)
-        self._checksums = examples.train.fingerprint(), examples.validation.fingerprint()
+        totals = _totals_of(examples)
+        self._targets_per_sequence, self._checksums = (
+            totals.num_targets / len(examples.train),
+            totals.checksums,
+        )
+        self._longest, self._notes = examples.train.select(np.array([totals.longest_row])), examples.notes
+        self.can_shard = not pretrained.settings.load_in_4bit
+        self.ways_to_save_memory = _ways_to_save_memory(pretrained)
         self._label_smoothing, self._seed, self._rank = settings.label_smoothing, seed, rank
 
     def build_model(self) -> nn.Module:
@@ -102,6 +116,26 @@ class FineTuning(Workload):
         assert isinstance(model, CausalModel)
         model.cast(dtype)
         return model.to(device)
+
+    def build_on(self, device: torch.device, dtype: torch.dtype, precision: str) -> nn.Module:
+        if self._pretrained.has_adapters and precision == "bfloat16" and dtype == torch.float32:
+            dtype = torch.bfloat16  # Every product would round the frozen weights anyway.
+        if not self._pretrained.settings.load_in_4bit:
+            return super().build_on(device, dtype, precision)
+        if dtype == torch.float64:
+            raise ValueError(
+                "weights in 4 bits cannot compute in float64: remove --dtype or add --no-load-in-4bit"
+            )
+        return self.place(self._pretrained.build(device, dtype), device, dtype)
+
+    def preview(self) -> list[str]:
+        tokens, is_target = self._train.examples[0]
+        if self._train.lengths is not None:
+            tokens = tokens[: self._train.lengths[0][0]]
+        return [*self._notes, *marked_example(tokens, is_target, self._pretrained.tokenizer)]
+
+    def largest_batch(self) -> Batch:
+        return self._longest[Request(np.zeros(self.batch_size_per_rank, np.int64), None)].batch
 
     def files_of_model(self) -> dict[str, bytes]:
         return {"pretrained_model.json": self._pretrained.describe()}
@@ -163,6 +197,20 @@ class FineTuning(Workload):
         return TextSamples("continued text", ("validation prompt", "the model's continuation"), rows)
 
 
+def _ways_to_save_memory(pretrained: Pretrained) -> list[str]:
+    settings = pretrained.settings
+    ways = ["--gradient-checkpointing"] * (not settings.gradient_checkpointing)
+    if not settings.load_in_4bit:
+        ways.append("--load-in-4bit" if pretrained.has_adapters else "--recipe lora or qlora")
+    return [*ways, "a lower --sequence-length"]
+
+
+def _totals_of(examples: Examples) -> Totals:
+    return examples.totals or Totals.of(examples.train, examples.validation)
+
+
 def _loss_sum(model: nn.Module, batch: Batch, label_smoothing: float = 0.0) -> Tensor:
-    logits = model(batch.inputs).flatten(0, 1)
-    return cross_entropy(logits, batch.targets.flatten(), reduction="sum", label_smoothing=label_smoothing)
+    device = batch.targets.device
+    places = None if batch.rows is None else torch.from_numpy(batch.rows).to(device, non_blocking=True)
+    loss: Tensor = model(batch.inputs, batch.targets, places, label_smoothing)
+    return loss

@@ -54,11 +54,6 @@ def format_of(path: Path, *, wants_column: bool) -> str:
     return "json" if looks_like_json(path) else "text"
 
 
-def is_named_as_json(path: Path) -> bool:
-    """Returns whether a file has a suffix of JSON or JSON Lines, possibly before that of a compression."""
-    return _FORMAT_OF_SUFFIX.get(_suffix(path)) == "json"
-
-
 def looks_like_json(path: Path) -> bool:
     """Returns whether a text file starts like a JSON object or an array of objects."""
     with open_text(path) as file:

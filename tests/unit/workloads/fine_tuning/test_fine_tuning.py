@@ -23,8 +23,9 @@ from pushreduce.training.settings.command_line import parse
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.batches import Request
 from pushreduce.workloads.fine_tuning import examples
-from pushreduce.workloads.fine_tuning.chats import PLAIN_TEMPLATE, Chat, read_chats, tokenise_chat
+from pushreduce.workloads.fine_tuning.chats import Chat, read_chats
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
+from pushreduce.workloads.fine_tuning.templates import PLAIN_TEMPLATE, tokenise_chat
 from pushreduce.workloads.same_data import open_same_data
 
 TAGGED = (
@@ -132,7 +133,7 @@ def test_a_system_prompt_and_a_history_are_read_however_their_keys_are_capitalis
         for index, rows in enumerate([clean, alpaca])
     )
     assert found.train.fingerprint() == expected.train.fingerprint()
-    for more, message in (({"Tools": [{}]}, "defines tools"), ({"History": ["Hi"]}, "pairs")):
+    for more, message in (({"Tools": [{"name": "f"}]}, "defines tools"), ({"History": ["Hi"]}, "pairs")):
         with pytest.raises(ValueError, match=message):
             read(save_rows(tmp_path / "bad.jsonl", [each | more for each in alpaca]), tokenizer)
 
@@ -177,17 +178,14 @@ def test_a_bad_row_is_named(tokenizer, tmp_path, row, message):
 
 
 def test_a_table_without_text_is_told_the_form_of_chats(tokenizer, tmp_path):
-    (tmp_path / "a.csv").write_text("prompt,completion\nQ,A\n")
-    with pytest.raises(ValueError, match=r"--text-column.*For chats"):
+    (tmp_path / "a.csv").write_text('german,english\nQ,"A\n\nred, green, blue"\n')
+    with pytest.raises(ValueError, match=r"it has 'german', 'english'.*--text-column.*For chats"):
         read(tmp_path / "a.csv", tokenizer)
 
 
-def test_data_beyond_the_limit_is_refused(tokenizer, tmp_path, monkeypatch):
-    monkeypatch.setattr(examples, "MAX_BYTES", 500)
-    (tmp_path / "a.txt.gz").write_bytes(gzip.compress(b"word " * 200))
-    for path in (save_chats(tmp_path / "a.jsonl"), tmp_path / "a.txt.gz"):
-        with pytest.raises(ValueError, match="the limit for fine-tuning"):
-            read(path, tokenizer)
+def test_a_chat_beyond_the_limit_is_refused(tokenizer, tmp_path):
+    with pytest.raises(ValueError, match="line 2, has more than 1 MB, the limit for a chat"):
+        read(save_rows(tmp_path / "a.jsonl", [chat("Q", "A"), chat("Q", "A" * 10**6)]), tokenizer)
 
 
 def test_unsuitable_models_are_refused(folder, tmp_path):

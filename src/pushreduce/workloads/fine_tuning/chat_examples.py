@@ -1,0 +1,117 @@
+"""Tokenises files of chats into the cache, and holds some of them out for validation if no file serves for that."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from array import array
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from pushreduce.settings.error_text import listed
+from pushreduce.workloads.fine_tuning import cache
+from pushreduce.workloads.fine_tuning.chats import Chat, read_chats
+from pushreduce.workloads.fine_tuning.progress import shown
+from pushreduce.workloads.fine_tuning.sequences import Example
+from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
+from pushreduce.workloads.fine_tuning.sources import Splits
+from pushreduce.workloads.fine_tuning.templates import ChatFormat
+
+MAX_CHAT_BYTES = 10**6
+"""A chat is tokenised whole, which takes about 150 times its size in memory."""
+_VALIDATION_SHARE, _MAX_VALIDATION_CHATS = 0.05, 1000
+_MAX_NAMED_FIELDS = 12
+
+
+def write(splits: Splits, settings: FineTuningSettings, tokenizer: Any, folder: Path) -> dict[str, Any]:
+    """Writes the sequences into `folder`, and returns the warnings and the stop token. Raises ValueError."""
+    reader = _Reader(settings, tokenizer)
+    own_keys, given_keys = array("Q"), array("Q")
+    cache.write_examples(folder / "all.arrow", reader.examples(splits.train, own_keys))
+    keys = np.frombuffer(own_keys, np.uint64)
+    if splits.validation:
+        cache.write_examples(folder / "validation.arrow", reader.examples(splits.validation, given_keys))
+        if not (own_keys and given_keys):
+            raise reader.too_few("training and validation each need a chat")
+        reader.counts["are in both the training and the validation data"] = int(
+            np.isin(given_keys, keys).sum()
+        )
+        is_held_out = np.zeros(len(keys), bool)
+    else:
+        distinct = np.unique(keys)  # Duplicates have one key, so they stay in one split.
+        if len(distinct) < 2:
+            raise reader.too_few("training and validation need at least 2 different chats")
+        is_held_out = (
+            keys <= distinct[min(math.ceil(_VALIDATION_SHARE * len(distinct)), _MAX_VALIDATION_CHATS) - 1]
+        )
+        np.save(folder / "validation.npy", np.flatnonzero(is_held_out))
+    np.save(folder / "train.npy", rows := np.flatnonzero(~is_held_out))
+    if settings.packing:
+        # In a sorted file, the chats of one sequence would otherwise all be alike.
+        train = cache.read_sequences(folder / "all.arrow").select(rows[np.argsort(keys[rows], kind="stable")])
+        cache.write_examples(
+            folder / "train.arrow", train.examples, packed_length=settings.sequence_length + 1
+        )
+    return {"warnings": reader.warnings(), "stop_token": reader.format.stop_token}
+
+
+class _Reader:
+    def __init__(self, settings: FineTuningSettings, tokenizer: Any) -> None:
+        self._settings, self.format = settings, ChatFormat(tokenizer)
+        self.counts: Counter[str] = Counter()
+        self._unused: set[str] = set()
+
+    def examples(self, files: list[Path], keys: array[int]) -> Iterator[Example]:
+        """Yields the usable chats, and adds the hash of each to `keys`."""
+        for chat in shown((chat for file in files for chat in read_chats(file, self._settings)), "chats"):
+            content = json.dumps(chat.messages, ensure_ascii=False).encode(errors="replace")
+            if len(content) + len(json.dumps(chat.tools)) > MAX_CHAT_BYTES:
+                raise ValueError(
+                    f"{chat.place} has more than {MAX_CHAT_BYTES / 1e6:g} MB, the limit for a chat: shorten it"
+                )
+            if len(self._unused) <= _MAX_NAMED_FIELDS:
+                self._unused |= chat.unused
+            if (example := self._example_of(chat)) is not None:
+                keys.append(int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "big"))
+                yield example
+
+    def _example_of(self, chat: Chat) -> Example | None:
+        length, counts = self._settings.sequence_length, self.counts
+        if chat.is_rejected:
+            counts["are labelled false, and are not used"] += 1
+            return None
+        tokens, is_response = self.format.tokenise(chat)
+        if not is_response.any():
+            counts["have no response, and are not used"] += 1
+            return None
+        if not is_response[1 : length + 1].any():
+            counts[f"have no response within --sequence-length {length}, and are not used"] += 1
+            return None
+        counts[f"are truncated to --sequence-length {length}"] += len(tokens) > length + 1
+        counts["have reasoning that the chat template leaves out"] += self.format.drops_reasoning(chat)
+        is_response[0] &= not self._settings.packing  # It would be predicted from the chat before it.
+        return tokens[: length + 1].copy(), is_response[: length + 1].copy()
+
+    def _problems(self) -> list[str]:
+        return [f"{count:,} chats {what}" for what, count in self.counts.items() if count]
+
+    def warnings(self) -> list[str]:
+        found = self._problems()
+        if self._unused:
+            names = listed((repr(each[:40]) for each in sorted(self._unused)[:_MAX_NAMED_FIELDS]), "and")
+            found.append(f"these fields of the data are not used: {names}")
+        if self.format.stop_token is None:
+            found.append(
+                "the chat template ends responses without a special token, so the model may not learn to stop"
+            )
+        return found
+
+    def too_few(self, need: str) -> ValueError:
+        problems = self._problems()
+        remedy = ": raise --sequence-length" if any("within" in each for each in problems) else ": add some"
+        return ValueError("; ".join([need, *problems]) + remedy)

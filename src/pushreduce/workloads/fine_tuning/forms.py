@@ -1,0 +1,95 @@
+"""Decides from the names of a row's columns which of them hold a chat, and recognises data of other kinds."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+from pushreduce.settings.error_text import listed
+from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
+
+USE_TRL = "train on it with one of TRL's trainers and pushreduce's `distribute`"
+_MESSAGES = ("messages", "conversations", "conversation")
+_PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input")
+_CONTEXTS = ("input", "context")
+_RESPONSES = ("output", "completion", "response", "answer", "solution")
+_KIND_OF_COLUMN = {
+    **{
+        side + suffix: "preferences"
+        for side in ("chosen", "rejected")
+        for suffix in ("", "_response", "_messages")
+    },
+    **dict.fromkeys(("image", "images", "image_url"), "images"),
+    **dict.fromkeys(("audio", "audios"), "audio"),
+    **dict.fromkeys(("video", "videos"), "video"),
+    "completions": "several completions",
+}
+
+
+class Form(NamedTuple):
+    """The columns that hold a chat, in lower case: its messages, or else its prompt's parts and its response."""
+
+    messages: str | None = None
+    prompt: tuple[str, ...] = ()
+    response: str | None = None
+
+    @property
+    def columns(self) -> set[str]:
+        return set(filter(None, [self.messages, *self.prompt, self.response]))
+
+
+def plain(name: str) -> str:
+    return name.strip().lower()
+
+
+def form_of(names: Collection[str], settings: FineTuningSettings, *, is_json: bool = False) -> Form | None:
+    """Returns the form of a row with these `plain` names, or None if it is not a chat.
+
+    Raises:
+        ValueError: Several columns could hold the response. The message continues a row's place.
+    """
+    if settings.messages_column is not None:
+        return Form(name) if (name := plain(settings.messages_column)) in names else None
+    prompt = tuple(map(plain, settings.prompt_column or ()))
+    response = settings.response_column and plain(settings.response_column)
+    if not (prompt or response):
+        if "text" in names and not is_json:  # Tables on the Hub often repeat their rows there, formatted.
+            return None
+        if messages := next((each for each in _MESSAGES if each in names), None):
+            return Form(messages)
+        if "instruction" in names and "output" in names:
+            response = "output"
+        elif "prompt" in names and "completion" in names:
+            prompt, response = ("prompt", *(each for each in _CONTEXTS if each in names)), "completion"
+        elif "text" in names:
+            return None
+    if not prompt and (
+        first := next((each for each in _PROMPTS if each in names and each != response), None)
+    ):
+        prompt = first, *(each for each in _CONTEXTS if each in names and each not in (first, response))
+    responses = [response] if response else [each for each in _RESPONSES if each in names]
+    if not (prompt and responses and all(each in names for each in (*prompt, *responses))):
+        return None
+    if len(responses) > 1:
+        raise ValueError(
+            f"has both {listed(map(repr, responses), 'and')}: name the one to learn with --response-column"
+        )
+    return Form(None, prompt, responses[0])
+
+
+def is_filled(value: object) -> bool:
+    return value not in (None, "", [], {})
+
+
+def refuse_other_kinds(row: Mapping[str, Any], used: Collection[str], place: str) -> None:
+    """Raises ValueError if a row has columns without which it would teach something else.
+
+    Args:
+        used: The columns that are read. A user who has named `chosen` means to learn only that.
+    """
+    accepted = {_KIND_OF_COLUMN.get(each) for each in used}
+    for name, value in row.items():
+        if (kind := _KIND_OF_COLUMN.get(name)) and kind not in accepted and is_filled(value):
+            raise ValueError(
+                f"{place} holds {kind} (in {name!r}), which supervised fine-tuning on text cannot use: {USE_TRL}"
+            )

@@ -1,0 +1,24 @@
+"""Shows the progress of tokenising."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from typing import TypeVar
+
+from tqdm import tqdm
+
+T = TypeVar("T")
+
+
+def shown(items: Iterable[T], unit: str) -> Iterable[T]:
+    """A log gets a line only now and then, and short work shows nothing."""
+    seconds = 0.5 if sys.stderr.isatty() else 10.0
+    return tqdm(
+        items,
+        "tokenising, once per host",
+        unit=f" {unit}",
+        unit_scale=True,
+        mininterval=seconds,
+        delay=seconds,
+    )

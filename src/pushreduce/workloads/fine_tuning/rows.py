@@ -1,0 +1,76 @@
+"""Reads the rows of JSON, CSV, Parquet and Arrow files as dictionaries, a few at a time.
+
+JSON and CSV go through the readers of `prepare-text`. Those of `datasets` guess one type for each column, and would
+turn the response "007" into 7.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pyarrow
+import pyarrow.parquet
+from datasets import Dataset
+
+from pushreduce.workloads.components.csv_file import find_header, read_csv
+from pushreduce.workloads.components.data_file import plain_name
+from pushreduce.workloads.language.columns import read_json_rows
+from pushreduce.workloads.language.documents import format_of
+
+_TABLE_SUFFIXES = {".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow"}
+_ROWS_AT_ONCE = 256
+
+
+def is_named_as_table(path: Path) -> bool:
+    return plain_name(path).suffix.lower() in _TABLE_SUFFIXES
+
+
+def kind_of(path: Path) -> str:
+    """Returns "text", "json", "csv", "parquet" or "arrow"."""
+    return "arrow" if path.suffix == ".arrow" else format_of(path, wants_column=True)
+
+
+def read_rows(path: Path, is_header: Callable[[list[str]], bool]) -> Iterator[tuple[str, object]]:
+    """Yields the place of each row, for messages, and its value. A text file has no rows.
+
+    Args:
+        is_header: Recognises the header of a CSV file, which titles may precede. Without one, there are no rows.
+
+    Raises:
+        ValueError: The file is damaged.
+    """
+    match kind_of(path):
+        case "json":
+            yield from ((f"{path}, line {number},", row) for number, row in read_json_rows(path))
+        case "csv":
+            if names := [each for each in find_header(path, is_header) if each.strip()]:
+                for number, cells in read_csv(path, names):
+                    yield f"{path}, line {number},", dict(zip(names, cells, strict=True))
+        case "parquet" | "arrow" as kind:
+            for number, row in enumerate(_typed_rows(path, kind), 1):
+                yield f"{path}, row {number},", {name: _as_written(each) for name, each in row.items()}
+
+
+def _typed_rows(path: Path, kind: str) -> Iterator[dict[str, Any]]:
+    try:
+        if kind == "arrow":
+            for table in Dataset.from_file(str(path)).with_format("arrow").iter(_ROWS_AT_ONCE):
+                yield from table.to_pylist()
+            return
+        with pyarrow.parquet.ParquetFile(path, buffer_size=2**20, pre_buffer=False) as file:
+            for batch in file.iter_batches(_ROWS_AT_ONCE, use_threads=False):
+                yield from batch.to_pylist()
+    except (pyarrow.ArrowException, OSError) as error:
+        reason = " ".join(str(error).split())
+        raise ValueError(
+            f"{path} cannot be read as {kind.title()} ({reason}): download or copy it again"
+        ) from error
+
+
+def _as_written(value: Any) -> Any:
+    """Removes the nulls with which Arrow gives all objects of a column the same keys."""
+    if isinstance(value, dict):
+        return {name: _as_written(each) for name, each in value.items() if each is not None}
+    return list(map(_as_written, value)) if isinstance(value, list) else value

@@ -1,0 +1,108 @@
+"""Finds the files of a data set, on a disk or on the Hugging Face Hub, and tells its splits apart by their names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import datasets
+
+from pushreduce.settings.error_text import listed
+from pushreduce.workloads.components.data_file import is_system_file, plain_name
+from pushreduce.workloads.fine_tuning.rows import is_named_as_table
+
+_SPLIT_OF_WORD = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("validation", "valid", "val", "dev", "eval", "evaluation"), "validation"),
+    **dict.fromkeys(("test", "testing"), "test"),
+}
+_NAME_ON_HUB = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?::([\w.-]+))?(?:@([\w.-]+))?")
+_METADATA = {"dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json"}
+"""The `datasets` library writes these beside the data."""
+
+
+class Source(NamedTuple):
+    """The files of a data set, each with the name that says which split it belongs to."""
+
+    names: dict[Path, str]
+    folder: Path | None = None
+    """The user's folder. If there is one, the files need not all hold data."""
+
+
+class Splits(NamedTuple):
+    train: list[Path]
+    validation: list[Path]
+    test: list[Path]
+    other: list[Path]
+    """Beside named splits, a file such as all.jsonl may hold them all."""
+
+
+def open_source(path: Path, option: str) -> Source:
+    """Lists a file, a folder, or a data set such as `owner/name` or `owner/name:subset@split`, which it downloads.
+
+    Raises:
+        ValueError: There is no such data, or it is not in regular files.
+    """
+    if path.is_dir():
+        found = {
+            each: str(each.relative_to(path))
+            for each in sorted(path.rglob("*"))
+            if each.is_file()
+            and each.name not in _METADATA
+            and not any(map(is_system_file, each.relative_to(path).parts))
+            and (plain_name(each) == each or not plain_name(each).is_file())
+        }
+        return Source(found, path)
+    if path.is_file():
+        return Source({path: "train"})
+    if path.exists():
+        raise ValueError(f"{path} is not a regular file, and the data is read several times: save it first")
+    remedy = f"give the file or folder with your text or chats, or a data set's name on the Hub, as {option}"
+    name = _NAME_ON_HUB.fullmatch(str(path))
+    if name is None or path.parent.exists() or path.parent.name == "data" or is_named_as_table(path):
+        raise ValueError(f"{path} does not exist: {remedy}")
+    return Source(_download(name[1], name[2], name[3], remedy))
+
+
+def _download(name: str, subset: str | None, wanted: str | None, remedy: str) -> dict[Path, str]:
+    try:
+        splits = datasets.load_dataset(name, subset)
+    except Exception as error:  # The Hub's client and each format's reader have their own errors.
+        reason = " ".join(str(error).split())[:300] or type(error).__name__
+        if "onfig" in reason:
+            remedy = f"name a subset, as in {name}:SUBSET"
+        raise ValueError(
+            f"{name} is not in {Path.cwd()}, and cannot be loaded from the Hub ({reason}): {remedy}"
+        ) from error
+    others = {each: each for each in splits if _split_named(each) in ("validation", "test")}
+    candidates = [each for each in splits if each not in others]
+    wanted = wanted or ("train" if len(candidates) != 1 else candidates[0])
+    if wanted not in splits:
+        raise ValueError(
+            f"{name} has the splits {listed(splits, 'and')}: name one, as in {name}@{next(iter(splits))}"
+        )
+    chosen = {wanted: "train"} if wanted in others else others | {wanted: "train"}
+    return {
+        Path(file["filename"]): role for split, role in chosen.items() for file in splits[split].cache_files
+    }
+
+
+def divide(names: Mapping[Path, str]) -> Splits:
+    """Assigns each file to the split that its name, or else its folder's, mentions last. The default is training."""
+    found = {path: _split_named(name) for path, name in names.items()}
+    splits = Splits([], [], [], [])
+    has_splits = "train" in found.values() and not {"validation", "test"}.isdisjoint(found.values())
+    for path, split in found.items():
+        # Among a user's notes, "test plan.md" is not a split.
+        is_sure = is_named_as_table(path) or plain_name(path).stem.lower() in _SPLIT_OF_WORD
+        getattr(splits, (split or "other") if has_splits else split if split and is_sure else "train").append(
+            path
+        )
+    return splits
+
+
+def _split_named(name: str) -> str | None:
+    words = re.findall("[a-z]+", name.lower())
+    return next(filter(None, map(_SPLIT_OF_WORD.get, reversed(words))), None)

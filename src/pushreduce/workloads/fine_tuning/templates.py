@@ -1,0 +1,222 @@
+"""Formats a chat with a template, and finds the tokens of its responses, which alone count in the loss.
+
+If the template marks the responses, or TRL has a version of it that does, the result is that of TRL's `SFTTrainer` with
+`assistant_only_loss`. TRL refuses other templates. For those, the responses are found by formatting parts of the chat.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from jinja2 import TemplateError
+from trl.chat_template_utils import get_training_chat_template, has_generation_markers
+from trl.data_utils import common_prefix_length
+
+from pushreduce.workloads.components.data_file import read_text
+from pushreduce.workloads.fine_tuning.chats import REASONING, Chat
+from pushreduce.workloads.fine_tuning.sequences import Example
+from pushreduce.workloads.fine_tuning.settings import RAW_TEMPLATE
+
+PLAIN_TEMPLATE = (
+    "{{ bos_token if bos_token and bos_token != eos_token else '' }}"
+    "{% for message in messages %}{{ message['role'] | capitalize }}:\n{{ message['content'] }}"
+    "{{ eos_token if message['role'] == 'assistant' else '\n\n' }}{% endfor %}"
+    "{{ 'Assistant:\n' if add_generation_prompt else '' }}"
+)
+"""The chat template for a model that has none. It is saved with the result."""
+_RAW = (
+    "{% for message in messages %}{{ message['content'] }}"
+    "{{ eos_token if message['role'] == 'assistant' and not message['content'].endswith(eos_token) }}{% endfor %}"
+)
+FIXED_DATE = (
+    "{% macro strftime_now(format) %}{{ '2024-07-26' if format == '%Y-%m-%d' else '26 Jul 2024' }}"
+    "{% endmacro %}"
+)
+"""Replaces today's date in a template. Otherwise the tokens would differ between hosts and after a resume."""
+_STAND_IN = "\ue000response\ue001"
+_OTHER_TEMPLATE = "choose another --chat-template"
+_Messages = list[dict[str, Any]]
+
+
+def template_named(name: str, tokenizer: Any, load_tokenizer: Callable[[str], Any]) -> Any:
+    """Returns the template that --chat-template names, or raises ValueError."""
+    if name == RAW_TEMPLATE:
+        return "{{ bos_token }}" * len(start_tokens(tokenizer)) + _RAW
+    path = Path(name)
+    if not (path.is_file() or path.suffix in (".jinja", ".jinja2", ".j2", ".json")):
+        template = load_tokenizer(name).chat_template
+    elif (template := "".join(read_text(path))) and path.suffix == ".json":
+        try:
+            template = json.loads(template)["chat_template"]
+        except (ValueError, KeyError, TypeError):
+            template = None
+    if not template or "messages" not in str(template):
+        raise ValueError(
+            f"--chat-template {name} has no template for messages: give a Jinja file, or a model that has one"
+        )
+    return template
+
+
+def start_tokens(tokenizer: Any) -> list[int]:
+    """Returns the special token with which the model expects every sequence to start, if there is one."""
+    return [each for each in tokenizer("a")["input_ids"][:1] if each == tokenizer.bos_token_id]
+
+
+def tokenise_chat(chat: Chat, tokenizer: Any) -> Example:
+    """Returns the result of `ChatFormat.tokenise`, for a single chat."""
+    return ChatFormat(tokenizer).tokenise(chat)
+
+
+class ChatFormat:
+    """The chat template of a tokenizer, in the version that suits training."""
+
+    def __init__(self, tokenizer: Any) -> None:
+        self._tokenizer, self._patched = tokenizer, None
+        self._has_marks = has_generation_markers(tokenizer.get_chat_template())
+        if not self._has_marks:
+            try:
+                self._patched, self._has_marks = get_training_chat_template(tokenizer), True
+            except (ValueError, TemplateError):  # TRL has no version of this template.
+                self._patched = None
+
+    def tokenise(self, chat: Chat) -> Example:
+        """Returns a chat's tokens, and for each whether it belongs to a response. That includes the one that ends it.
+
+        Raises:
+            ValueError: The template does not accept the chat, leaves out its tools, or hides where the responses are.
+        """
+        responses = [number for number, each in enumerate(chat.messages) if each["role"] == "assistant"]
+        first = max(chat.num_prompt_messages, not self._has_marks)  # No prompt precedes a greeting.
+        learnt = [each for each in responses if each >= first and each not in chat.unlearnt]
+        if not learnt:
+            return np.empty(0, np.int32), np.empty(0, bool)
+        self._refuse_missing_tools(chat)
+        return self._by_marks(chat, responses) if self._has_marks else self._by_parts(chat, learnt)
+
+    def drops_reasoning(self, chat: Chat) -> bool:
+        """Returns whether the template leaves out the reasoning of the last response."""
+        last = next(
+            (each for each in reversed(chat.messages) if each["role"] == "assistant"), {"content": ""}
+        )
+        inline, has_end, _ = last["content"].partition("</think>")
+        thoughts = [*(last.get(name, "") for name in REASONING), has_end and inline.rpartition("<think>")[2]]
+        return any(
+            each.strip() not in self._text_of(chat, chat.messages) for each in thoughts if each.strip()
+        )
+
+    @cached_property
+    def stop_token(self) -> int | None:
+        """The special token with which the model learns to end a response, if there is one."""
+        pair = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
+        tokens, is_response = self.tokenise(Chat("a short chat", pair))
+        return self._end_of(tokens[is_response].tolist())
+
+    def _end_of(self, tokens: list[int]) -> int | None:
+        last = next((each for each in reversed(tokens) if self._tokenizer.decode([each]).strip()), None)
+        return last if last in self._added_tokens else None
+
+    @cached_property
+    def _added_tokens(self) -> set[int]:
+        return {*self._tokenizer.get_added_vocab().values(), self._tokenizer.eos_token_id}
+
+    def _apply(self, chat: Chat, messages: _Messages, **options: Any) -> Any:
+        template = FIXED_DATE + (self._patched or self._tokenizer.get_chat_template(tools=chat.tools))
+        try:
+            return self._tokenizer.apply_chat_template(
+                messages, tools=chat.tools, chat_template=template, **(chat.template_options or {}) | options
+            )
+        except (TemplateError, TypeError) as error:
+            reason = " ".join(str(error).split())
+            raise ValueError(
+                f"{chat.place} does not fit the model's chat template ({reason}): correct it, or {_OTHER_TEMPLATE}"
+            ) from error
+
+    def _text_of(self, chat: Chat, messages: _Messages, *, as_prompt: bool = False) -> str:
+        return str(self._apply(chat, messages, tokenize=False, add_generation_prompt=as_prompt))
+
+    def _refuse_missing_tools(self, chat: Chat) -> None:
+        has_calls = any("tool_calls" in each for each in chat.messages)
+        if has_calls and _STAND_IN not in self._text_of(chat, list(map(_with_renamed_calls, chat.messages))):
+            raise ValueError(
+                f"{chat.place} has tool_calls, which the chat template leaves out: {_OTHER_TEMPLATE}"
+            )
+        if chat.tools and self._text_of(chat, chat.messages) == self._text_of(
+            chat._replace(tools=None), chat.messages
+        ):
+            raise ValueError(
+                f"{chat.place} defines tools, which the chat template leaves out: describe them in a system message, "
+                f"or {_OTHER_TEMPLATE}"
+            )
+
+    def _by_marks(self, chat: Chat, responses: list[int]) -> Example:
+        encode = partial(self._apply, chat, return_dict=True, tokenizer_kwargs={"verbose": False})
+        encoded = encode(chat.messages, return_assistant_tokens_mask=True)
+        tokens, is_response = encoded["input_ids"], np.array(encoded["assistant_masks"], bool)
+        if unlearnt := [index for index, number in enumerate(responses) if number in chat.unlearnt]:
+            runs = np.flatnonzero(np.diff(is_response, prepend=False, append=False)).reshape(-1, 2)
+            if len(runs) != len(responses):
+                raise ValueError(
+                    f"{chat.place} has a response that is not to be learnt, but the chat template does not keep the "
+                    "responses apart: end the row before that response, or let it be learnt"
+                )
+            for start, end in runs[unlearnt]:
+                is_response[start:end] = False
+        if chat.num_prompt_messages:
+            prompt = encode(chat.messages[: chat.num_prompt_messages], add_generation_prompt=True)[
+                "input_ids"
+            ]
+            is_response[: common_prefix_length(prompt, tokens)] = False
+        return np.array(tokens, np.int32), is_response
+
+    def _by_parts(self, chat: Chat, learnt: list[int]) -> Example:
+        messages = chat.messages[: learnt[-1] + 1]
+        text = self._text_up_to_response(chat, messages)
+        encoded = self._tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
+        tokens, ends = encoded["input_ids"], np.array(encoded["offset_mapping"]).reshape(-1, 2)[:, 1]
+        is_response: np.ndarray = np.zeros(len(ends), bool)
+        for number in learnt:
+            prompt = self._text_of(chat, messages[:number], as_prompt=True)
+            whole = text if number == learnt[-1] else self._text_of(chat, messages[: number + 1])
+            is_prefix = text.startswith(whole) and whole.startswith(prompt)
+            start, end = (
+                (len(prompt), len(whole)) if is_prefix else self._locate(chat, messages, number, text)
+            )
+            is_response |= (ends > start) & (ends <= end)
+        if self._end_of(tokens) is None:  # The model would never learn to stop.
+            tokens, is_response = [*tokens, self._tokenizer.eos_token_id], np.append(is_response, True)
+        return np.array(tokens, np.int32), is_response
+
+    def _text_up_to_response(self, chat: Chat, messages: _Messages) -> str:
+        """Some templates show the system message only while the prompt is the last message, as it is in generation."""
+        text, content = self._text_of(chat, messages), messages[-1]["content"].strip()
+        system = messages[0]["content"].strip() if messages[0]["role"] == "system" else ""
+        if system in text or not content or content not in text:
+            return text
+        prompt = self._text_of(chat, messages[:-1], as_prompt=True)
+        return prompt + text[len(text[: text.rindex(content)].rstrip(" ")) :] if system in prompt else text
+
+    def _locate(self, chat: Chat, messages: _Messages, number: int, text: str) -> tuple[int, int]:
+        """Finds a response in a text whose template treats the last message differently, by replacing its content."""
+        replaced = [*messages[:number], {"role": "assistant", "content": _STAND_IN}, *messages[number + 1 :]]
+        before, found, after = self._text_up_to_response(chat, replaced).partition(_STAND_IN)
+        if not (found and text.endswith(after)):
+            raise ValueError(
+                f"{chat.place} cannot be split into prompts and responses, because the model's chat template rewrites "
+                f"its messages: give one response per row, or {_OTHER_TEMPLATE}"
+            )
+        ending = self._text_of(chat, replaced[: number + 1]).partition(_STAND_IN)[2]
+        start = common_prefix_length(before.rstrip(" "), text)
+        return start, len(text) - len(after) + common_prefix_length(ending, after)
+
+
+def _with_renamed_calls(message: dict[str, Any]) -> dict[str, Any]:
+    """A function's own name may also be in the list of tools or in the user's message."""
+    calls = [
+        each | {"function": each["function"] | {"name": _STAND_IN}} for each in message.get("tool_calls", ())
+    ]
+    return message | {"tool_calls": calls} if calls else message

@@ -1,0 +1,174 @@
+"""Tokenises text into the cache. Its documents are joined by the end-of-sequence token and split into sequences."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from pushreduce.settings.error_text import listed
+from pushreduce.workloads.components.csv_file import MissingColumnError
+from pushreduce.workloads.fine_tuning import cache
+from pushreduce.workloads.fine_tuning.chats import FORMS
+from pushreduce.workloads.fine_tuning.forms import is_filled, plain, refuse_other_kinds
+from pushreduce.workloads.fine_tuning.progress import shown
+from pushreduce.workloads.fine_tuning.rows import is_named_as_table, kind_of, read_rows
+from pushreduce.workloads.fine_tuning.sequences import Example
+from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
+from pushreduce.workloads.fine_tuning.sources import Source, Splits
+from pushreduce.workloads.fine_tuning.templates import start_tokens
+from pushreduce.workloads.language.documents import Documents, in_parts, largest_skipped
+from pushreduce.workloads.language.holdout import Holdout
+
+_VALIDATION_SHARE, _MAX_VALIDATION_CHARACTERS = 0.05, 10**6
+
+
+def select_files(source: Source, settings: FineTuningSettings, warnings: list[str]) -> list[Path]:
+    """Returns the files that hold text, and adds warnings about what is left out. Raises ValueError."""
+    column = plain(settings.text_column or "text")
+    rows = [
+        (place, {plain(name): value for name, value in row.items()})
+        for path in source.names
+        if is_named_as_table(path)
+        for place, row in _first_row(path, column, is_needed=source.folder is None)
+    ]
+    if given := [settings.messages_column, *(settings.prompt_column or ()), settings.response_column]:
+        for name in filter(None, given):
+            if rows and plain(name) not in rows[0][1]:
+                raise ValueError(f"{MissingColumnError(rows[0][0], name, rows[0][1])}: correct the option")
+        if any(given):
+            raise ValueError(
+                "the data does not have the columns of a chat: give --messages-column, or both --prompt-column and "
+                "--response-column"
+            )
+    for place, row in [each for each in rows if column in each[1]] or rows[:1]:
+        refuse_other_kinds(row, [column], place)
+    if unused := {name for _, row in rows if column in row for name in row if is_filled(row[name])} - {
+        column
+    }:
+        warnings.append(
+            f"only the column {column!r} is used, and not {listed(map(repr, sorted(unused)), 'and')}"
+        )
+    if arrow_files := [each for each in source.names if each.suffix == ".arrow"]:
+        return arrow_files
+    with _with_own_options():
+        documents = Documents(
+            [source.folder] if source.folder else [*source.names], column=settings.text_column
+        )
+    warnings += map(_translated, filter(None, [largest_skipped(documents.skipped)]))
+    return documents.files
+
+
+def _first_row(path: Path, column: str, *, is_needed: bool) -> list[tuple[str, dict[str, Any]]]:
+    try:
+        place, row = next(
+            read_rows(path, lambda names: len(names) > 1 or column in map(plain, names)), ("", None)
+        )
+    except ValueError:  # A folder's tables may be something else, and `Documents` says why it skips them.
+        if is_needed and kind_of(path) != "csv":
+            raise
+        return []
+    return [(place, row)] if isinstance(row, dict) else []
+
+
+def write(splits: Splits, settings: FineTuningSettings, tokenizer: Any, folder: Path) -> dict[str, Any]:
+    """Writes the sequences into `folder`, and returns the warnings. Raises ValueError."""
+    texts = [_Text(files, settings.text_column) for files in splits[:2] if files]
+    with _with_own_options():
+        holdout = None
+        if not splits.validation:
+            num_characters = sum(len(part) for parts in texts[0].in_parts() for part in parts)
+            share = min(_VALIDATION_SHARE, _MAX_VALIDATION_CHARACTERS / max(1, num_characters))
+            holdout = Holdout(texts[0].in_parts(), share)
+        for split, text in (("train", texts[0]), ("validation", texts[-1])):
+            documents = text.in_parts() if holdout is None else _of_split(holdout, text, split)
+            pieces = shown(_tokens_of(documents, tokenizer), "documents")
+            sequences = _cut(pieces, start_tokens(tokenizer), settings.sequence_length)
+            cache.write_examples(path := folder / f"{split}.arrow", sequences)
+            if not cache.read_sequences(path):
+                raise ValueError("the text is too short to hold some of it out for validation: use more text")
+    warnings = [_translated(warning) for text in texts for warning in text.warnings()]
+    return {
+        "warnings": warnings
+        + ["--packing has no effect on text, which fills its sequences"] * settings.packing
+    }
+
+
+class _Text:
+    """The documents of some files, which can be read several times."""
+
+    def __init__(self, files: list[Path], column: str | None) -> None:
+        self._files, self._column = files, column or "text"
+        self._documents = None if files[0].suffix == ".arrow" else Documents(files, column=column)
+
+    def in_parts(self) -> Iterator[Iterator[str]]:
+        return in_parts(self._cells() if self._documents is None else self._documents)
+
+    def warnings(self) -> list[str]:
+        if self._documents is None:
+            return []
+        found = [f"{path}: {warning}" for path, warning in self._documents.warnings.items()]
+        return [*found, *filter(None, [largest_skipped(self._documents.skipped)])]
+
+    def _cells(self) -> Iterator[str]:
+        for place, row in (each for path in self._files for each in read_rows(path, bool)):
+            assert isinstance(row, dict)
+            cell = {plain(name): value for name, value in row.items()}.get(plain(self._column), ...)
+            if not isinstance(cell, str | None):
+                names = [name for name, value in row.items() if isinstance(value, str)]
+                error = MissingColumnError(place, self._column, names if cell is not ... else row)
+                raise ValueError(f"{error}: name the column that holds the text with --column")
+            if cell and cell.strip():
+                yield cell
+
+
+def _of_split(holdout: Holdout, text: _Text, split: str) -> Iterator[Iterator[str]]:
+    for (_, its_split), parts in groupby(holdout.assign(text.in_parts()), key=lambda part: part[:2]):
+        if its_split == split:
+            yield (part for _, _, part in parts)
+
+
+def _tokens_of(documents: Iterable[Iterable[str]], tokenizer: Any) -> Iterator[list[int]]:
+    for parts in documents:
+        tokens: list[int] = []
+        for part in parts:
+            if tokens:
+                yield tokens
+            tokens = tokenizer(part, add_special_tokens=False, verbose=False)["input_ids"]
+        yield [*tokens, tokenizer.eos_token_id]
+
+
+def _cut(pieces: Iterable[list[int]], start: list[int], length: int) -> Iterator[Example]:
+    """Yields sequences with up to `length` targets each. Without a `start` token, neighbours share one token."""
+    size, waiting = length + 1 - len(start), list[int]()
+
+    def example(tokens: list[int]) -> Example:
+        return np.array(start + tokens, np.int32), np.ones(len(start) + len(tokens), bool)
+
+    for piece in pieces:
+        waiting += piece
+        firsts = range(0, len(waiting) - size + 1, length)
+        yield from (example(waiting[first : first + size]) for first in firsts)
+        del waiting[: len(firsts) * length]
+    if len(start) + len(waiting) > 1:
+        yield example(waiting)
+
+
+@contextmanager
+def _with_own_options() -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        hint = f". For chats, give --prompt-column and --response-column, or {FORMS}" * (
+            "--column" in str(error)
+        )
+        raise ValueError(_translated(str(error)) + hint) from error
+
+
+def _translated(message: str) -> str:
+    """Replaces the options of `prepare-text` in a message of its readers."""
+    return message.replace(" and --separator", "").replace("--column", "--text-column")
