@@ -83,6 +83,8 @@ class Parser(argparse.ArgumentParser):
         word = next((word for word in unknown if word != "--"), None)
         if word is None:
             return arguments
+        if word.lower() in ("true", "false"):
+            self.error(f"unexpected argument {word!r}: a switch takes no value, so write --NAME or --no-NAME")
         if not word.startswith("-") or "--" in unknown:
             self.error(f"unexpected argument {word!r}")
         word = word.partition("=")[0]

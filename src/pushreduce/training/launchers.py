@@ -20,6 +20,7 @@ _TORCHRUN = {"torchrun", "torch.distributed.run", "torch.distributed.launch"}
 _MPIRUN = {"mpirun", "mpiexec", "mpiexec.hydra", "prterun", "orterun"}
 _OF_HOROVODRUN = re.compile(r" (-l -np .* --map-by slot|--allow-run-as-root --tag-output) ")
 """horovodrun replaces itself by mpirun, with these options for MPICH and for Open MPI."""
+_SETS_VARIABLE = re.compile(r" (-x|--?g?env|env) |=")
 _START_TIME_FIELD = 19
 """The index of a process's start time in /proc/PID/stat, after its name. Unlike psutil's, it ignores clock changes."""
 
@@ -67,7 +68,8 @@ def start_command(size: int, local_size: int) -> str:
             if _OF_HOROVODRUN.search(line):
                 return f"horovodrun -np {size} {'' if is_one_host else '--hostfile FILE '}{program}"
             if not is_one_host and "-bind-to none" not in line:  # `pushreduce launch` adds that option.
-                if typed := _up_to_options(words, _MPIRUN):
+                # The values of variables may be secrets, which must stay out of the log.
+                if (typed := _up_to_options(words, _MPIRUN)) and not _SETS_VARIABLE.search(line):
                     return shlex.join(["mpirun", *typed])
                 return f"mpirun -np {size} -machinefile FILE {program}"
             break

@@ -114,25 +114,41 @@ class TrainingLoop(Run):
         self.account.begin("training")
         self._last_checkpoint_at = self.clock.now()
         try:
-            while not self.milestones.ended:
-                self._train_until_drained()
-                is_timed = progress.stop_requested and self._withdraw_timed_stop()
-                if progress.stop_requested:
-                    disk_recovered = self._pause_for_checkpoint(self.record)
-                    if not disk_recovered or any(self.communicator.allgather(self.stop_signal() is not None)):
-                        self.account.begin("exit")
-                        self.record.close()
-                        return False
-                    self.algorithm.withdraw_stop()
-                if self._is_at_milestone(is_timed=is_timed):
-                    self._act_on_milestone(is_timed=is_timed)
-                elif is_timed:
-                    self._own = None
-                    self._pause_for_checkpoint(self.record)
-            self.account.begin("exit")
-            self._save_final_model()
-            self.record.close()
-            return True
+            with self.explaining_failures():
+                while not self.milestones.ended:
+                    self._train_until_drained()
+                    is_timed = progress.stop_requested and self._withdraw_timed_stop()
+                    if progress.stop_requested:
+                        disk_recovered = self._pause_for_checkpoint(self.record)
+                        if not disk_recovered or any(
+                            self.communicator.allgather(self.stop_signal() is not None)
+                        ):
+                            self.account.begin("exit")
+                            self.record.close()
+                            return False
+                        self.algorithm.withdraw_stop()
+                    if self._is_at_milestone(is_timed=is_timed):
+                        self._act_on_milestone(is_timed=is_timed)
+                    elif is_timed:
+                        self._own = None
+                        self._pause_for_checkpoint(self.record)
+                self.account.begin("exit")
+                self._save_final_model()
+                self.record.close()
+                return True
+        finally:
+            self._profile.close()
+            # The file is still open only after an error, and that error is the one to report.
+            with suppress(OSError):
+                self.record.close()
+            if self.trace:
+                self.trace.close(self.algorithm.parameters.parameters)
+
+    @contextmanager
+    def explaining_failures(self) -> Iterator[None]:
+        """Ends the job with one line after an error that only this rank may have met."""
+        try:
+            yield
         except FloatingPointError as error:
             rate = "--learning-rate" if self.settings.optimizer.learning_rate else "--base-lr"
             # A loss, or weights that the algorithm holds, received or was about to send, are not finite.
@@ -150,13 +166,6 @@ class TrainingLoop(Run):
             # A rank that exits may terminate the others before they have written their part of a checkpoint.
             self.checkpoints.await_others(self.settings.training.grace_seconds)
             raise
-        finally:
-            self._profile.close()
-            # The file is still open only after an error, and that error is the one to report.
-            with suppress(OSError):
-                self.record.close()
-            if self.trace:
-                self.trace.close(self.algorithm.parameters.parameters)
 
     def take_trial_steps(self, limit: int) -> list[TrialStep]:
         """Takes the place of `run` in a dry run. Call it on all ranks."""

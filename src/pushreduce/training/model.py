@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from pushreduce import torch_private
-from pushreduce.training.compute.autocast import precision_on
+from pushreduce.training.compute.autocast import is_imitated, precision_on
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
@@ -25,6 +25,14 @@ def initial_model(settings: Settings, workload: Workload, device: torch.device) 
     Raises:
         ValueError: The model does not fit the data, or --channels-last would have no effect on it.
     """
+    training = settings.training
+    if getattr(settings.of_workload, "gradient_checkpointing", False) and is_imitated(
+        device, training.autocast
+    ):
+        raise ValueError(
+            f"this CPU only imitates --autocast {training.autocast}, which a repeated forward pass would not: add "
+            "--no-gradient-checkpointing or --autocast none"
+        )
     torch.manual_seed(settings.seed)
     model = workload.build_on(
         device, DTYPES[settings.training.dtype], precision_on(device, settings.training.autocast)

@@ -191,10 +191,11 @@ def run_rank(
                 loop.copy_policy.link = choice.link
         environments = communicator.allgather(environment)
         agree_with_root(communicator, lambda: console.announce(settings, loop, environments))
-        first_look.show_pretrained(loop)
-        if settings.dry_run:
-            first_look.show_forecast(loop)
-            return 0
+        with loop.explaining_failures():
+            first_look.show_pretrained(loop)
+            if settings.dry_run:
+                first_look.show_forecast(loop)
+                return 0
         _copy_records(loop)
         if communicator.local_rank == 0:  # Each host has its own torchrun.
             loop.stop_limit.check_grace()
@@ -242,12 +243,14 @@ def _completed(
 ) -> Settings:
     """Fills in the settings that depend on the data or on all ranks' devices. It is collective."""
     training = settings.training
-    if training.max_steps is not None:
+    if training.max_steps is not None and not settings.resume:
         batch_size = workload.batch_size_per_rank * settings.optimizer.accumulation_steps * communicator.size
         training = replace(training, epochs=training.max_steps * batch_size / workload.num_train_samples)
     # The ranks must keep frozen weights in one type.
     if training.autocast == "auto" and len(set(communicator.allgather(precision_on(device, "auto")))) > 1:
         training = replace(training, autocast="none")
+    elif training.fsdp and training.dtype == "float32":  # Its model is built on the CPU.
+        training = replace(training, autocast=precision_on(device, training.autocast))  # type: ignore[arg-type]
     return replace(settings, training=training)
 
 

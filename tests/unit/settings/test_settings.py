@@ -259,7 +259,11 @@ OTHER_VALUES = {
     "outer_momentum": 0.9,
     "muon_momentum": 0.9,
     "lora_rank": 8,
-    "text_column": "body",
+    **dict.fromkeys(
+        ("text_column", "messages_column", "response_column", "validation_data", "chat_template"), "a"
+    ),
+    **dict.fromkeys(("prompt_column", "lora_target_modules"), ("a",)),
+    **dict.fromkeys(("lora_alpha", "lora_dropout"), 0.5),
 }
 OF_OWN_PACE = {"outer": "whitened", "delay_steps": 1}
 NEEDED = {
@@ -268,6 +272,10 @@ NEEDED = {
     "offload": {"low_memory": True},
     "pace": OF_OWN_PACE,
     "max_staleness": OF_OWN_PACE,
+    **{
+        name: {"lora_rank": 8}
+        for name in ("load_in_4bit", "lora_alpha", "lora_dropout", "lora_target_modules", "merge_adapters")
+    },
 }
 """The further settings that a setting needs in order to have an effect, beyond those of the rules."""
 

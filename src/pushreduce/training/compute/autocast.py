@@ -31,15 +31,24 @@ def precision_on(device: torch.device, setting: str) -> str:
     )
 
 
+def is_imitated(device: torch.device, setting: str) -> bool:
+    """Returns whether `autocast` needs `RoundedProducts`."""
+    precision = precision_on(device, setting)
+    return (
+        precision != "none"
+        and device.type == "cpu"
+        and not torch_private.cpu_supports(getattr(torch, precision))
+    )
+
+
 @contextmanager
 def autocast(device: torch.device, precision: str) -> Iterator[None]:
     """Runs a float32 model's forward pass in `precision`, which is a value of --autocast."""
     if (precision := precision_on(device, precision)) == "none":
         yield
         return
-    dtype = getattr(torch, precision)
-    is_native = device.type != "cpu" or torch_private.cpu_supports(dtype)
-    with torch.autocast(device.type, dtype), nullcontext() if is_native else RoundedProducts():
+    rounding = RoundedProducts() if is_imitated(device, precision) else nullcontext()
+    with torch.autocast(device.type, getattr(torch, precision)), rounding:
         yield
 
 

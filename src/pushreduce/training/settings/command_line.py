@@ -162,7 +162,7 @@ class Request:
             # A trace cannot be resumed, and this command line must serve for every start.
             given["trace"] = False
         try:
-            return _override(base, given, saved.source)
+            settings = _override(base, given, saved.source)
         except SettingsError as error:
             if given.get("algorithm", base.algorithm) == base.algorithm:
                 raise
@@ -171,6 +171,19 @@ class Request:
                 f"{saved.run_dir} was trained with --algorithm {base.algorithm}: resume with that option, or start a "
                 "new run in another --run-dir"
             ) from error
+        return _with_end_of(saved, settings)
+
+
+def _with_end_of(saved: SavedRun, settings: Settings) -> Settings:
+    """A step keeps the size that it had at the start, so that other numbers of ranks do not move the run's end."""
+    before, num_steps = saved.load().training, settings.training.max_steps
+    if num_steps is None:
+        return settings
+    if before.max_steps is None:
+        raise SettingsError(
+            f"{saved.run_dir} was started without --max-steps: give its new length as --epochs"
+        )
+    return with_values(settings, {"epochs": before.epochs * (num_steps / before.max_steps)})
 
 
 def parse(argv: list[str]) -> Settings:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import json
 import shutil
@@ -12,7 +13,6 @@ from typing import Any
 
 import datasets
 import pyarrow
-from filelock import FileLock
 from trl.data_utils import pack_dataset
 
 from pushreduce.settings.atomic_file import write_atomically
@@ -44,7 +44,8 @@ def cached(
     folder = Path(datasets.config.HF_DATASETS_CACHE) / "pushreduce" / key
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        with FileLock(folder.with_suffix(".lock")):
+        with folder.with_suffix(".lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
             if (facts := _facts_in(folder)) is None:
                 facts = _fill(folder, fill)
     except OSError as error:

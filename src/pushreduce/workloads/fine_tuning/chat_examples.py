@@ -69,7 +69,9 @@ class _Reader:
     def examples(self, files: list[Path], keys: array[int]) -> Iterator[Example]:
         """Yields the usable chats, and adds the hash of each to `keys`."""
         for chat in shown((chat for file in files for chat in read_chats(file, self._settings)), "chats"):
-            content = json.dumps(chat.messages, ensure_ascii=False).encode(errors="replace")
+            # A stored run must keep its split, which has never depended on the speakers' names.
+            said = [{key: value for key, value in each.items() if key != "name"} for each in chat.messages]
+            content = json.dumps(said, ensure_ascii=False).encode(errors="replace")
             if len(content) + len(json.dumps(chat.tools)) > MAX_CHAT_BYTES:
                 raise ValueError(
                     f"{chat.place} has more than {MAX_CHAT_BYTES / 1e6:g} MB, the limit for a chat: shorten it"
@@ -93,6 +95,10 @@ class _Reader:
             counts[f"have no response within --sequence-length {length}, and are not used"] += 1
             return None
         counts[f"are truncated to --sequence-length {length}"] += len(tokens) > length + 1
+        counts["have an empty response, which teaches the model to say nothing"] += any(
+            each["role"] == "assistant" and not ("tool_calls" in each or each["content"].strip())
+            for each in chat.messages
+        )
         counts["have reasoning that the chat template leaves out"] += self.format.drops_reasoning(chat)
         is_response[0] &= not self._settings.packing  # It would be predicted from the chat before it.
         return tokens[: length + 1].copy(), is_response[: length + 1].copy()

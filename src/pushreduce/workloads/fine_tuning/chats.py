@@ -95,19 +95,25 @@ def _form_of(row: object, settings: FineTuningSettings, place: str, *, is_json: 
 
 
 def _in_lower_case(fields: dict[str, Any]) -> dict[str, Any]:
-    return {plain(name): value for name, value in fields.items()}
+    """It also replaces NaN by None."""
+    return {
+        plain(name): None if isinstance(value, float) and not is_filled(value) else value
+        for name, value in fields.items()
+    }
 
 
 def _chat_of(row: dict[str, Any], form: Form, place: str) -> Chat:
     refuse_other_kinds(row, form.columns, place)
-    before = [{"role": "system", "content": row[name]} for name in _SYSTEM if row.get(name)]
+    before = [{"role": "system", "content": row[name]} for name in _SYSTEM if is_filled(row.get(name))]
     before += _earlier_turns(_parsed(row.get("history")) or [], place)
     prompt, rest = _turns_of(row, form, place)
     turns = [*before, *prompt, *rest]
     if not all(isinstance(each, dict) for each in turns):
         raise ValueError(f"{place} has a message that is not a JSON object: {FORMS}")
     turns = [_without_typed_parts(_in_lower_case(each)) for each in turns]
-    labels = {name: _TRUTH[word] for name in _LABELS if (word := plain(str(row.get(name)))) in _TRUTH}
+    # A number may be a class, so that 0 would not mean a bad example.
+    words = {name: plain(str(row.get(name))) for name in _LABELS}
+    labels = {name: word == "true" for name, word in words.items() if word in ("true", "false")}
     known = form.columns | _OF_ROW | labels.keys()
     unused = {name for name, value in row.items() if name not in known and is_filled(value)}
     unused |= {name for turn in turns for name in turn.keys() - _OF_MESSAGE if is_filled(turn[name])}
@@ -134,7 +140,7 @@ def _turns_of(row: dict[str, Any], form: Form, place: str) -> tuple[list[Any], l
         return [], turns
     assert form.response is not None
     first, *contexts = (row[name] for name in form.prompt)
-    response = row[form.response]
+    first, response = _with_messages_parsed(first), _with_messages_parsed(row[form.response])
     rest = response if _are_messages(response) else [{"role": "assistant", "content": response}]
     if _are_messages(first) and not any(map(is_filled, contexts)):
         return first, rest
@@ -160,6 +166,17 @@ def _without_typed_parts(turn: dict[str, Any]) -> dict[str, Any]:
         "tool_calls": list(map(_parsed, by_type["tool_call"])),
     }
     return turn | {"content": "".join(by_type["text"])} | {name: each for name, each in found.items() if each}
+
+
+def _with_messages_parsed(cell: object) -> Any:
+    """A CSV file holds a list of messages as text. Any other JSON in a cell is the text to learn."""
+    value = _parsed(cell)
+    is_list = isinstance(value, list) and value
+    return (
+        value
+        if is_list and all(isinstance(each, dict) and {"role", "content"} <= set(each) for each in value)
+        else cell
+    )
 
 
 def _are_messages(value: object) -> bool:
@@ -221,7 +238,7 @@ def _text_of(content: object, place: str) -> str:
                 f"{place} has a message with a part of type {kinds[0]!r}, which is not text: {USE_TRL}"
             )
         content = "".join(each["text"] for each in content)
-    if type(content) in (int, float):
+    if type(content) in (int, float) and is_filled(content):
         content = str(content)
     if not isinstance(content, str):
         raise ValueError(f"{place} has a message whose content is not text: {FORMS}")

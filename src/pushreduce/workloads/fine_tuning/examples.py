@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from importlib.metadata import version
@@ -14,7 +14,7 @@ import numpy as np
 from pushreduce.workloads.components.fingerprint import fingerprint
 from pushreduce.workloads.fine_tuning import cache, chat_examples, text_examples
 from pushreduce.workloads.fine_tuning.chats import holds_chats
-from pushreduce.workloads.fine_tuning.rows import is_named_as_table
+from pushreduce.workloads.fine_tuning.rows import is_document, is_named_as_table, kind_of
 from pushreduce.workloads.fine_tuning.sequences import TokenSequences
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 from pushreduce.workloads.fine_tuning.sources import Source, Splits, divide, open_source
@@ -83,14 +83,13 @@ def read_examples(path: Path, settings: FineTuningSettings, tokenizer: Any) -> E
         raise ValueError(
             f"{path} has only validation and test files: give the file to train on as --data-dir"
         )
-    unused = {"a test split": splits.test, "in none of the named splits": splits.other}
-    notes = [
+    unused = {"named as a test split": splits.test, "in none of the named splits": splits.other}
+    warnings += [
         _listing(files, source, f"{role}, and not trained on") for role, files in unused.items() if files
     ]
     if settings.validation_data is not None:
         splits, source = _with_validation(splits, Path(settings.validation_data), select, settings, warnings)
-    if splits.validation:
-        notes.append(_listing(splits.validation, source, "used only for validation"))
+    notes = [_listing(splits.validation, source, "used only for validation")] if splits.validation else []
     if are_chats and not tokenizer.chat_template:
         tokenizer.chat_template = PLAIN_TEMPLATE
         warnings.append(
@@ -113,12 +112,30 @@ def read_examples(path: Path, settings: FineTuningSettings, tokenizer: Any) -> E
 
 def _chat_files(source: Source, settings: FineTuningSettings, warnings: list[str]) -> list[Path]:
     candidates = [each for each in source.names if source.folder is None or is_named_as_table(each)]
-    files = [each for each in candidates if holds_chats(each, settings)]
+    has_columns = settings.messages_column or settings.prompt_column or settings.response_column
+    if not has_columns and _bytes_of(each for each in source.names if is_document(each)) > _bytes_of(
+        candidates
+    ):
+        # A small table among a user's notes is not the data, unless it is JSON.
+        candidates = [each for each in candidates if source.folder is None or kind_of(each) == "json"]
+    files, errors = [], {}
+    for each in candidates:
+        try:
+            files += [each] * holds_chats(each, settings)
+        except ValueError as error:
+            errors[each] = error
+    for each, problem in errors.items():  # Beside chats, a table of another format is something else.
+        if not files or kind_of(each) in ("json", *map(kind_of, files)):
+            raise problem
     if files and (unused := [each for each in source.names if each not in files]):
         warnings.append(
             f"{len(unused)} files in {source.folder} hold no chats and are not used, such as {unused[0]}"
         )
     return files
+
+
+def _bytes_of(files: Iterable[Path]) -> int:
+    return sum(each.stat().st_size for each in files)
 
 
 def _with_validation(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
@@ -9,7 +10,7 @@ from pushreduce.settings.error_text import listed
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 
 USE_TRL = "train on it with one of TRL's trainers and pushreduce's `distribute`"
-_MESSAGES = ("messages", "conversations", "conversation")
+_MESSAGES = ("messages", "conversations")
 _PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input")
 _CONTEXTS = ("input", "context")
 _RESPONSES = ("output", "completion", "response", "answer", "solution")
@@ -19,7 +20,7 @@ _KIND_OF_COLUMN = {
         for side in ("chosen", "rejected")
         for suffix in ("", "_response", "_messages")
     },
-    **dict.fromkeys(("image", "images", "image_url"), "images"),
+    **dict.fromkeys(("image", "images"), "images"),
     **dict.fromkeys(("audio", "audios"), "audio"),
     **dict.fromkeys(("video", "videos"), "video"),
     "completions": "several completions",
@@ -63,6 +64,8 @@ def form_of(names: Collection[str], settings: FineTuningSettings, *, is_json: bo
             prompt, response = ("prompt", *(each for each in _CONTEXTS if each in names)), "completion"
         elif "text" in names:
             return None
+        elif "conversation" in names:
+            return Form("conversation")
     if not prompt and (
         first := next((each for each in _PROMPTS if each in names and each != response), None)
     ):
@@ -78,7 +81,8 @@ def form_of(names: Collection[str], settings: FineTuningSettings, *, is_json: bo
 
 
 def is_filled(value: object) -> bool:
-    return value not in (None, "", [], {})
+    """pandas writes an empty cell as NaN."""
+    return value not in (None, "", [], {}) and not (isinstance(value, float) and math.isnan(value))
 
 
 def refuse_other_kinds(row: Mapping[str, Any], used: Collection[str], place: str) -> None:

@@ -59,8 +59,8 @@ class Pretrained:
             )
         if (path / "adapter_config.json").is_file() and not (path / "config.json").is_file():
             raise ValueError(
-                f"--model {name} holds only LoRA adapters: continue their run with --resume, or merge them into their "
-                "base model with peft's merge_and_unload()"
+                f"--model {name} holds only LoRA adapters: continue their run with --resume, and add --merge-adapters "
+                "for a whole model"
             )
         if lora_rank is not None:
             import peft  # noqa: F401  # A missing package should be reported before a long download.
@@ -119,6 +119,10 @@ class Pretrained:
                 bnb_4bit_compute_dtype=dtype,
             )
         model = self._load(**options)
+        for each in model.modules():
+            # At its first evaluation on such a CPU, bitsandbytes would switch for good to a kernel without gradients.
+            if hasattr(each, "support_avx512bf16_for_cpu"):
+                each.support_avx512bf16_for_cpu = False
         _skip_search_for_padding(model)
         self._add_stop_token(model)
         if self.settings.gradient_checkpointing:
@@ -150,14 +154,23 @@ class Pretrained:
                 raise ValueError(
                     f"--lora-target-modules has {target}, but the model has no such layer: use {known}"
                 )
+        is_tied = model.get_output_embeddings().weight is model.get_input_embeddings().weight
         config = LoraConfig(
             r=rank,
             lora_alpha=self.settings.lora_alpha or _LORA_ALPHA_PER_RANK * rank,
             target_modules="all-linear" if targets in ([], ["all-linear"]) else targets,
+            lora_dropout=self.settings.lora_dropout,
             task_type="CAUSAL_LM",
         )
         with _without_layout_warning():
-            return get_peft_model(model, config)
+            adapted = get_peft_model(model, config)
+        ends = model.get_input_embeddings(), model.get_output_embeddings()
+        if is_tied and self.settings.merge_adapters and any(hasattr(each, "base_layer") for each in ends):
+            raise ValueError(
+                "the embedding and the output layer share their weights, so an adapter on one of them cannot be "
+                "merged: add --no-merge-adapters, or leave it out of --lora-target-modules"
+            )
+        return adapted
 
     def _add_stop_token(self, model: Any) -> None:
         """A base model knows only the end of a document, and not the token with which its template ends a turn."""

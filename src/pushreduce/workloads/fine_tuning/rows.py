@@ -27,6 +27,13 @@ def is_named_as_table(path: Path) -> bool:
     return plain_name(path).suffix.lower() in _TABLE_SUFFIXES
 
 
+def is_document(path: Path) -> bool:
+    """Returns whether a file is named as plain text, and is not one that describes a data set."""
+    name = plain_name(path)
+    is_text = name.suffix.lower() in (".txt", ".text", ".md", ".markdown", ".rst")
+    return is_text and name.stem.lower() not in ("readme", "license", "licence")
+
+
 def kind_of(path: Path) -> str:
     """Returns "text", "json", "csv", "parquet" or "arrow"."""
     return "arrow" if path.suffix == ".arrow" else format_of(path, wants_column=True)

@@ -45,6 +45,8 @@ class FineTuningSettings(Section):
     """Keep the frozen linear layers in 4 bits, as QLoRA does. It needs --lora-rank."""
     lora_alpha: float | None = None
     """The adapters' outputs are scaled by this value over --lora-rank. The default is twice the rank."""
+    lora_dropout: float = 0.0
+    """The dropout probability for the adapters' inputs."""
     lora_target_modules: tuple[str, ...] | None = None
     """The names of the layers that get adapters, such as q_proj v_proj. The default is all hidden linear layers."""
     merge_adapters: bool = False
@@ -54,10 +56,11 @@ class FineTuningSettings(Section):
         "sequence_length": "[2, inf)",
         "lora_rank": "[1, 4096]",
         "lora_alpha": "(0, inf)",
+        "lora_dropout": "[0, 1)",
     }
 
     def check(self) -> None:
-        for name in ("load_in_4bit", "lora_alpha", "lora_target_modules", "merge_adapters"):
+        for name in ("load_in_4bit", "lora_alpha", "lora_dropout", "lora_target_modules", "merge_adapters"):
             if getattr(self, name) and self.lora_rank is None:
                 raise SettingsError(f"{option(name)} needs adapters: add --lora-rank 16, or remove it")
         for name in ("prompt_column", "lora_target_modules"):

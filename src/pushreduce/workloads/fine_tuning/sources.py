@@ -18,6 +18,7 @@ _SPLIT_OF_WORD = {
     **dict.fromkeys(("validation", "valid", "val", "dev", "eval", "evaluation"), "validation"),
     **dict.fromkeys(("test", "testing"), "test"),
 }
+_NAME_OF_TEXT_SPLIT = re.compile(rf"(^|[/.])({'|'.join(_SPLIT_OF_WORD)})([/.]|$)")
 _NAME_ON_HUB = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?::([\w.-]+))?(?:@([\w.-]+))?")
 _METADATA = {"dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json"}
 """The `datasets` library writes these beside the data."""
@@ -51,6 +52,7 @@ def open_source(path: Path, option: str) -> Source:
             for each in sorted(path.rglob("*"))
             if each.is_file()
             and each.name not in _METADATA
+            and not each.match("cache-*.arrow")  # `map` leaves its results beside saved data.
             and not any(map(is_system_file, each.relative_to(path).parts))
             and (plain_name(each) == each or not plain_name(each).is_file())
         }
@@ -92,12 +94,16 @@ def _download(name: str, subset: str | None, wanted: str | None, remedy: str) ->
 def divide(names: Mapping[Path, str]) -> Splits:
     """Assigns each file to the split that its name, or else its folder's, mentions last. The default is training."""
     found = {path: _split_named(name) for path, name in names.items()}
-    splits = Splits([], [], [], [])
+    for path, name in names.items():
+        # Among a user's notes, "blood test.md" and "training_plan.md" are not splits.
+        if not is_named_as_table(path) and not _NAME_OF_TEXT_SPLIT.search(
+            str(plain_name(Path(name))).lower()
+        ):
+            found[path] = None
     has_splits = "train" in found.values() and not {"validation", "test"}.isdisjoint(found.values())
+    splits = Splits([], [], [], [])
     for path, split in found.items():
-        # Among a user's notes, "test plan.md" is not a split.
-        is_sure = is_named_as_table(path) or plain_name(path).stem.lower() in _SPLIT_OF_WORD
-        getattr(splits, (split or "other") if has_splits else split if split and is_sure else "train").append(
+        getattr(splits, split or ("other" if has_splits and is_named_as_table(path) else "train")).append(
             path
         )
     return splits

@@ -39,7 +39,7 @@ FIXED_DATE = (
 )
 """Replaces today's date in a template. Otherwise the tokens would differ between hosts and after a resume."""
 _STAND_IN = "\ue000response\ue001"
-_OTHER_TEMPLATE = "choose another --chat-template"
+_OTHER_TEMPLATE = "give a --chat-template that suits the data"
 _Messages = list[dict[str, Any]]
 
 

@@ -16,7 +16,7 @@ from pushreduce.workloads.fine_tuning import cache
 from pushreduce.workloads.fine_tuning.chats import FORMS
 from pushreduce.workloads.fine_tuning.forms import is_filled, plain, refuse_other_kinds
 from pushreduce.workloads.fine_tuning.progress import shown
-from pushreduce.workloads.fine_tuning.rows import is_named_as_table, kind_of, read_rows
+from pushreduce.workloads.fine_tuning.rows import is_document, is_named_as_table, kind_of, read_rows
 from pushreduce.workloads.fine_tuning.sequences import Example
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 from pushreduce.workloads.fine_tuning.sources import Source, Splits
@@ -45,8 +45,10 @@ def select_files(source: Source, settings: FineTuningSettings, warnings: list[st
                 "the data does not have the columns of a chat: give --messages-column, or both --prompt-column and "
                 "--response-column"
             )
-    for place, row in [each for each in rows if column in each[1]] or rows[:1]:
-        refuse_other_kinds(row, [column], place)
+    if settings.text_column is None:  # A user who names the column means to learn only that.
+        has_documents = any(map(is_document, source.names))
+        for place, row in [each for each in rows if column in each[1]] or rows[: not has_documents]:
+            refuse_other_kinds(row, [column], place)
     if unused := {name for _, row in rows if column in row for name in row if is_filled(row[name])} - {
         column
     }:

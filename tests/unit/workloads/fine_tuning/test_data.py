@@ -87,7 +87,7 @@ def test_splits_are_recognised_by_their_names(names, read, learnt, tmp_path):
         save(tmp_path / name, [chat(f"{word} {n}", word) for n in range(5)])
     found = read(tmp_path)
     assert (learnt(found.train), learnt(found.validation)) == (["train"] * 5, ["validation"] * 5)
-    assert f"{tmp_path / names[2]} is a test split, and not trained on" in found.notes
+    assert f"{tmp_path / names[2]} is named as a test split, and not trained on" in found.warnings
     assert learnt(read(tmp_path, validation_data=str(tmp_path / names[2])).validation) == ["test"] * 5
     (tmp_path / names[1]).unlink()
     found = read(tmp_path)
@@ -103,16 +103,16 @@ def test_a_file_beside_named_splits_is_not_trained_on(read, learnt, tmp_path):
     assert len(read(tmp_path).train) == 1  # The other is held out.
     save(tmp_path / "valid.jsonl", [chat("Q", "valid")])
     assert learnt((found := read(tmp_path)).train) == ["train"]
-    assert "all.jsonl is in none of the named splits" in found.notes[0]
+    assert "all.jsonl is in none of the named splits" in found.warnings[0]
 
 
 def test_text_has_splits_too_but_notes_about_tests_are_not_one(read, learnt, tmp_path):
-    for name in ("notes.md", "test plan.md", "valid.txt", "test.txt"):
+    for name in ("training_log.md", "test plan.md", "wiki.valid.txt", "test.txt"):
         (tmp_path / name).write_text(f" {name}")
     found = read(tmp_path)
     assert (learnt(found.train), learnt(found.validation)) == (
-        [f" notes.md{END} test plan.md"],
-        [" valid.txt"],
+        [f" test plan.md{END} training_log.md"],
+        [" wiki.valid.txt"],
     )
 
 
@@ -162,6 +162,47 @@ def test_bad_examples_are_left_out_and_unused_fields_are_named(suffix, read, lea
 def test_data_of_another_kind_is_refused(row, message, read, tmp_path):
     with pytest.raises(ValueError, match=f"line 1, .*{message}"):
         read(save_rows(tmp_path / "a.jsonl", [row] * 2))
+
+
+def test_tables_among_notes_do_not_replace_them(read, tmp_path):
+    (tmp_path / "notes.md").write_text(" ".join(map(str, range(500))))
+    expected = read(tmp_path).totals
+    save(tmp_path / "faq.csv", [{"question": "Q", "answer": n} for n in range(3)])
+    save(tmp_path / "sums.csv", [{"problem": "Q", "answer": 1, "solution": "A"}])
+    (tmp_path / "package.json").write_text('{"image": "a.png"}')
+    assert read(tmp_path).totals == expected
+    save_chats(tmp_path / "chats.jsonl")
+    (tmp_path / "other.parquet").write_text("damaged")
+    (tmp_path / "faq.csv").unlink()
+    assert read(tmp_path).totals == read(tmp_path / "chats.jsonl").totals
+
+
+def test_cells_that_are_empty_or_hold_messages(read, learnt, tmp_path):
+    def all_learnt(name, rows):
+        found = read(save(tmp_path / name, rows))
+        return sorted(learnt(found.train) + learnt(found.validation)), found.warnings[1:]
+
+    rows = [{"instruction": "Q", "input": float("nan"), "output": each, "label": 0} for each in ("", "A")]
+    assert next(read_chats(save(tmp_path / "a.jsonl", rows))).messages[0]["content"] == "Q"
+    assert all_learnt("a.jsonl", rows) == (
+        ["", "A"],
+        [
+            "1 chats have an empty response, which teaches the model to say nothing",
+            "these fields of the data are not used: 'label'",
+        ],
+    )
+    with pytest.raises(ValueError, match="content is not text"):
+        all_learnt("a.jsonl", [rows[0] | {"output": float("nan")}])
+    question, answer = chat("Q", "A")["messages"]
+    rows = [{"prompt": [question], "completion": each} for each in ([answer], '[{"a": 1}]')]
+    assert all_learnt("a.csv", rows) == (["A", '[{"a": 1}]'], [])
+
+
+def test_what_map_leaves_beside_saved_data_is_not_read(read, tmp_path):
+    expected = read(path := save(tmp_path / "saved", CLEAN)).totals
+    datasets.load_from_disk(path).map(lambda row: {"n": 1})
+    assert list(path.glob("cache-*"))
+    assert read(path).totals == expected
 
 
 def test_a_misspelt_column_is_named(read, tmp_path):

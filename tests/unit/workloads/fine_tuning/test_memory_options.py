@@ -132,6 +132,29 @@ def test_a_misspelt_target_is_refused(folder):
         set_up(folder, "--lora-target-modules v_proj qproj", "lora")[1].build_model()
 
 
+@pytest.mark.slow
+def test_an_adapter_on_tied_weights_is_not_merged(folder, tmp_path):
+    options, data = "--lora-target-modules wte --merge-adapters", folder.parent / "a.jsonl"
+    with pytest.raises(ValueError, match="cannot be merged"):
+        set_up(save_model(tmp_path, "gpt2"), options, "lora", data)[1].build_model()
+
+
+@pytest.mark.slow
+def test_an_evaluation_leaves_the_gradients_in_4_bits_alone_on_any_cpu(folder, monkeypatch):
+    monkeypatch.setattr("bitsandbytes.nn.modules.has_avx512bf16", lambda: True)
+    settings, workload = set_up(folder, "", "qlora")
+    model, batch = initial_model(settings, workload, torch.device("cpu")), workload.largest_batch()
+    expected = gradients_of(model, workload.loss(model, batch))
+    workload.score(model.eval(), batch)
+    torch.testing.assert_close(gradients_of(model, workload.loss(model.train(), batch)), expected)
+
+
+def test_checkpointing_is_refused_where_a_cpu_only_imitates_16_bits(folder, monkeypatch):
+    monkeypatch.setattr("pushreduce.torch_private.cpu_supports", lambda _: False)
+    with pytest.raises(ValueError, match="add --no-gradient-checkpointing"):
+        initial_model(*set_up(folder, "--gradient-checkpointing --autocast bfloat16"), torch.device("cpu"))
+
+
 def test_a_job_that_does_not_fit_is_told_the_options_that_it_lacks(folder, monkeypatch):
     settings, workload = set_up(folder, "--gradient-checkpointing", "lora")
     model, state = workload.build_model(), torch.get_rng_state()
