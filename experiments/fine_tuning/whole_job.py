@@ -1,0 +1,116 @@
+"""Times QLoRA from its command to its exit on two unequal emulated hosts, beside TRL on the faster. It needs root.
+
+    python -m experiments.fine_tuning.whole_job
+
+Each seed adds its rows to whole_job.csv.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import sys
+import tempfile
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from experiments.fine_tuning import data
+from experiments.harness import timing
+from experiments.harness.emulated_cluster import Emulated, sent_by
+from experiments.harness.table_files import markdown_table, read_rows, write_rows, write_table
+from pushreduce.training.reporting.summary import read_summary
+
+RESULTS = Path(__file__).with_suffix(".csv")
+_NUM_CHATS, _NUM_VALIDATION_CHATS, _WORDS_PER_MESSAGE, _SLOWNESS, _TIMEOUT_SECONDS = 160, 32, 6, 2, 3600
+_OPTIONS = (
+    "--recipe qlora --data-dir train.jsonl --validation-data validation.jsonl --sequence-length 128 "
+    "--learning-rate 5e-4"
+)
+_TRL, _OURS = "TRL on the faster host", "pushreduce on both hosts"
+
+
+def measure(seed: int) -> list[dict[str, Any]]:
+    cluster = Emulated("tuning")
+    options = [*_OPTIONS.split(), "--seed", str(seed), "--model", data.model_folder()]
+    options += ["--chat-template", str(data.TEMPLATE)]
+
+    def run(system: str, commands: list[list[str]]) -> tuple[dict[str, Any], str]:
+        start, processes = timing.now(), []
+        for host, command in enumerate(commands):
+            variables = ["env", "HF_DATASETS_CACHE=cache", "HF_HUB_OFFLINE=1"]
+            processes.append(
+                cluster.start("run", "--host", str(host), "--", *variables, *command, cwd=cluster.disks)
+            )
+        finished = [cluster.finish(each, _TIMEOUT_SECONDS) for each in processes]
+        for each in finished:
+            print(each.stdout, each.stderr, flush=True)
+            each.check_returncode()
+        return {"system": system, "seed": seed, "seconds": timing.now() - start}, finished[0].stdout
+
+    with tempfile.TemporaryDirectory() as disks:
+        try:
+            cluster.up("--hosts", "2", "--rate", "100mbit", "--private-disks", f"{disks}/disks")
+            for host in (0, 1):
+                rows = data.chats(_WORDS_PER_MESSAGE)
+                data.save(
+                    cluster.disk(host) / "validation.jsonl", islice(rows, 0, 50 * _NUM_VALIDATION_CHATS, 50)
+                )
+                data.save(cluster.disk(host) / "train.jsonl", islice(rows, 0, 5 * _NUM_CHATS, 5))
+            alone, output = run(_TRL, [[sys.executable, str(RESULTS.with_name("with_trl.py")), *options]])
+            results = json.loads(output.splitlines()[-1])
+            alone |= {"validation_loss": results["validation_loss"], "link_bytes": 0}
+            # Only the second host's steps are padded, to a multiple of TRL's on the first.
+            seconds = _SLOWNESS * statistics.fmean(results["step_seconds"])
+            options += f"--emulated-step-seconds {seconds} --emulated-rank-slowness 1e-6 1".split()
+            program = ["-m", "pushreduce", "train", "--algorithm", "auto", "--run-dir", "run", *options]
+            launch = "torchrun --nnodes 2 --master-addr node0 --node-rank".split()
+            both, _ = run(_OURS, [[*launch, str(host), *program] for host in (0, 1)])
+            both["validation_loss"] = read_summary(cluster.disk(0) / "run")["validation_loss"]
+            both["link_bytes"] = sent_by(cluster.name, 0).num_bytes
+            print("The result generates:", repr(_generated(cluster.disk(0) / "run" / "model")))
+            return [alone, both]
+        finally:
+            cluster.remove()
+
+
+def _generated(folder: Path) -> str:
+    tokenizer, model = AutoTokenizer.from_pretrained(folder), AutoModelForCausalLM.from_pretrained(folder)
+    prompt = next(data.chats(_WORDS_PER_MESSAGE))["messages"][:1]
+    inputs = tokenizer.apply_chat_template(prompt, add_generation_prompt=True, return_tensors="pt")
+    return tokenizer.decode(model.generate(**inputs, max_new_tokens=24)[0, inputs["input_ids"].shape[1] :])
+
+
+def table_of(rows: list[dict[str, Any]]) -> str:
+    columns = ("seconds", 1, 0), ("validation_loss", 1, 3), ("link_bytes", 1e6, 0)
+    lines = []
+    for system in (_TRL, _OURS):
+        own = [row for row in rows if row["system"] == system]
+        cells = (
+            timing.median_and_range([float(row[name]) / unit for row in own], num_decimals)
+            for name, unit, num_decimals in columns
+        )
+        lines.append([system, len(own), *cells])
+    return markdown_table(
+        ["", "n", "From start to exit, s", "Validation loss", "Sent by the first host, MB"], lines
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
+    for seed in parser.parse_args().seeds:
+        new = measure(seed)
+        kept = [row for row in read_rows(RESULTS) if int(row["seed"]) != seed] if RESULTS.exists() else []
+        write_rows(RESULTS, kept + new, num_digits=5)
+    write_table(RESULTS.with_suffix(".md"), table := table_of(read_rows(RESULTS)))
+    print(table)
+
+
+if __name__ == "__main__":
+    main()
