@@ -41,9 +41,8 @@ def test_bytes_are_booked_to_the_phase_that_sent_them(num_hosts):
                 transfer(sender, receiver, 5_000)
         costs = account.costs()
     expected = {"training": 20_000, "checkpoints": 10_000, "evaluation": 5_000}
-    sent = {
-        phase: cost.bytes_sent for phase, cost in costs.items() if phase != "start_up" and cost.bytes_sent
-    }
+    del costs["start_up"]  # An earlier test may have left a connection of this process open.
+    sent = {phase: cost.bytes_sent for phase, cost in costs.items() if cost.bytes_sent}
     assert sent == (pytest.approx(expected, abs=2) if num_hosts == 1 else {})
     assert ("MB sent" in str(costs)) == (num_hosts == 1)
 
