@@ -71,6 +71,6 @@ part "the comparisons with DDP" "${pytest[@]}" tests/conformance -k torch-2
 # The conftest.py of that folder skips all tests if there is no mpirun.
 part "the examples" "${pytest[@]}" --noconftest tests/end_to_end/test_examples.py -k torchrun
 
-python -m pip list --format freeze | grep -E '^(torch|torchvision|lightning|transformers|accelerate|peft|trl)=='
+python -m pip list --format freeze | grep -E '^(torch|torchvision|lightning|transformers|accelerate|peft|trl|datasets|bitsandbytes)=='
 [ ${#failed[@]} = 0 ] || fail "these parts failed:$(printf '\n  %s' "${failed[@]}")"
 echo "All parts passed."

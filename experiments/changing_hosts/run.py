@@ -31,8 +31,7 @@ from experiments.changing_hosts.schedule import Event
 from experiments.harness import peers, timing
 from experiments.harness.checkout import python_path
 from experiments.harness.emulated_cluster import Emulated
-from experiments.harness.rank_jobs import replace_rows
-from experiments.harness.table_files import markdown_table, read_rows, write_table
+from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.task_suite import data
 from pushreduce.communication.runtime.environment import find_commit
 

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from experiments.fine_tuning import data
 from experiments.harness import timing
-from experiments.harness.table_files import markdown_table, read_rows, write_rows, write_table
+from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from pushreduce.training.reporting.metrics import read_records
 
 HERE = Path(__file__).parent
@@ -137,23 +137,24 @@ def main() -> None:
     parser.add_argument("part", choices=["steps", "tokenising"])
     parser.add_argument("--num-seeds", type=int, default=3)
     parser.add_argument("--recipes", nargs="+", default=_RECIPES, help="the others keep their rows")
-    given, rows = parser.parse_args(), []
-    if given.part == "steps" and (HERE / "steps.csv").exists():
-        kept = [row for row in read_rows(HERE / "steps.csv") if row["recipe"] not in given.recipes]
-        rows = [
-            {name: each if name == "recipe" else float(each) for name, each in row.items()} for row in kept
-        ]
+    given = parser.parse_args()
     steps = [(recipe, seed) for seed in range(given.num_seeds) for recipe in given.recipes]
-    measure, cases, table_of = {
-        "steps": (measure_steps, steps, steps_table),
-        "tokenising": (measure_tokenising, [(3_500,), (35_000,)], tokenising_table),
+    measure, cases, key, table_of = {
+        "steps": (measure_steps, steps, ["recipe", "seed"], steps_table),
+        "tokenising": (measure_tokenising, [(3_500,), (35_000,)], ["file_bytes"], tokenising_table),
     }[given.part]
+    path = HERE / f"{given.part}.csv"
+    if given.part == "tokenising":  # Other libraries' documentation gives files of other sizes.
+        path.unlink(missing_ok=True)
     for case in cases:
         with tempfile.TemporaryDirectory() as folder:
-            rows.append(measure(*case, Path(folder)))
-        print(rows[-1], flush=True)
-    write_rows(HERE / f"{given.part}.csv", rows, num_digits=4)
-    write_table(HERE / f"{given.part}.md", table := table_of(rows))
+            replace_rows(path, [row := measure(*case, Path(folder))], key)
+        print(row, flush=True)
+    rows = [
+        {name: each if name == "recipe" else float(each) for name, each in row.items()}
+        for row in read_rows(path)
+    ]
+    write_table(path.with_suffix(".md"), table := table_of(rows))
     print(table)
 
 

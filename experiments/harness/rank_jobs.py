@@ -17,7 +17,6 @@ from typing import Any
 from experiments.harness import emulated_cluster
 from experiments.harness.checkout import python_path
 from experiments.harness.jobs import environment
-from experiments.harness.table_files import read_rows, write_rows
 
 _MARK = "rows: "
 _SILENCE_SECONDS = 900.0
@@ -85,14 +84,6 @@ def _next_line(process: subprocess.Popen[str], cluster: str) -> str:
         return process.stdout.readline()
     finally:
         timer.cancel()
-
-
-def replace_rows(path: Path, rows: Sequence[Mapping[str, Any]], key: Sequence[str]) -> None:
-    """Writes `rows` to a CSV file, in place of its rows that have the same values in the `key` columns."""
-    replaced = {tuple(str(row[name]) for name in key) for row in rows}
-    earlier = read_rows(path) if path.exists() else []
-    kept = [row for row in earlier if tuple(row[name] for name in key) not in replaced]
-    write_rows(path, [*kept, *rows], list(rows[0]), num_digits=5)
 
 
 class Rank:

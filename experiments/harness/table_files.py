@@ -36,6 +36,14 @@ def write_rows(
         writer.writerows({key: _rounded(value, num_digits) for key, value in row.items()} for row in rows)
 
 
+def replace_rows(path: Path, rows: Sequence[Mapping[str, Any]], key: Sequence[str]) -> None:
+    """Writes `rows` to a CSV file, in place of its rows that have the same values in the `key` columns."""
+    replaced = {tuple(str(row[name]) for name in key) for row in rows}
+    earlier = read_rows(path) if path.exists() else []
+    kept = [row for row in earlier if tuple(row[name] for name in key) not in replaced]
+    write_rows(path, [*kept, *rows], list(rows[0]), num_digits=5)
+
+
 def _rounded(value: Any, num_digits: int | None) -> Any:
     return float(f"{value:.{num_digits}g}") if num_digits and isinstance(value, float) else value
 

@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 
 from experiments.harness import emulated_cluster, rank_jobs
-from experiments.harness.table_files import markdown_table, read_rows, write_table
+from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.real_size.memory_rank import RESERVE_BYTES
 from experiments.real_size.systems import BACKENDS, FAST_LINK_MBIT, OF_AUTO, algorithm_of
 from pushreduce import algorithms
@@ -140,7 +140,7 @@ def main() -> None:
                 for row in measure(hostfile, size, backend, list(documented)):
                     row = {"size": size, "backend": backend, **row}
                     row |= {"documented_copies": documented[row["system"]], "commit": commit}
-                    rank_jobs.replace_rows(path, [row], ("size", "backend", "system"))
+                    replace_rows(path, [row], ("size", "backend", "system"))
                     write_table(path.with_suffix(".md"), table_of(read_rows(path)))
                     has_bad_case |= is_bad(row)
                     print(size, backend, row["system"], row["note"] or f"{row['copies']:.2f}", flush=True)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from experiments.harness import emulated_cluster, peers, rank_jobs, timing
-from experiments.harness.table_files import markdown_table, read_rows, write_table
+from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.real_size.models import MODELS
 from experiments.real_size.systems import BACKENDS, PAYLOAD_SHARE, PEERS, algorithm_of
 from pushreduce.communication.runtime.environment import find_commit
@@ -119,7 +119,7 @@ def measure(arguments: argparse.Namespace) -> None:
                     | {"commit": commit}
                     for row in rows
                 ]
-                rank_jobs.replace_rows(path, rows, KEY)
+                replace_rows(path, rows, KEY)
                 write_table(arguments.output / "steps.md", tables_of(read_rows(path)))
                 if len(rows) == arguments.rounds:
                     print(f"{rows[0]['system']}, {rows[0]['backend']}: {ratio_of(rows)}", file=sys.stderr)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from experiments.harness import emulated_cluster, rank_jobs, timing
-from experiments.harness.table_files import markdown_table, read_rows, write_table
+from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.real_size.systems import PAYLOAD_SHARE
 
 HERE = Path(__file__).parent
@@ -110,7 +110,7 @@ def main() -> None:
         parser.error(f"there is no case {unknown[0]}: choose from {', '.join(CASES)}")
     for name in arguments.cases or CASES:
         for backend in arguments.backends:
-            rank_jobs.replace_rows(
+            replace_rows(
                 HERE / "transfers.csv", measure(name, backend, arguments.rounds), ("case", "backend")
             )
             write_table(HERE / "transfers.md", table_of(read_rows(HERE / "transfers.csv")))

@@ -11,7 +11,7 @@ import argparse
 import statistics
 
 from experiments.harness import timing
-from experiments.harness.rank_jobs import replace_rows
+from experiments.harness.table_files import replace_rows
 from experiments.time_to_loss import job, plan, tune
 from experiments.time_to_loss.report import CURVES, RUNS, write_report
 from pushreduce.communication.runtime.environment import find_commit

@@ -17,8 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from experiments.harness import peers
-from experiments.harness.rank_jobs import replace_rows
-from experiments.harness.table_files import read_rows
+from experiments.harness.table_files import read_rows, replace_rows
 from experiments.real_size.systems import PAYLOAD_SHARE
 from experiments.task_suite import data
 from experiments.time_to_loss import job, plan

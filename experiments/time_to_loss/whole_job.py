@@ -17,7 +17,7 @@ from typing import Any
 
 from experiments.harness import timing
 from experiments.harness.emulated_cluster import Emulated, sent_by
-from experiments.harness.table_files import markdown_table, read_rows, write_rows, write_table
+from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.real_size.steps import KEEP_FREED_MEMORY
 from experiments.task_suite import data
 from experiments.time_to_loss.plan import HERE
@@ -123,8 +123,7 @@ def main() -> None:
     model = snapshot_download(MODEL, allow_patterns=["*.safetensors", "*.json", "merges.txt"])
     for seed in seeds:
         new = [measure(num_hosts, seed, model) for num_hosts in timing.in_turn((2, 1), seed)]
-        kept = [row for row in read_rows(RESULTS) if int(row["seed"]) != seed] if RESULTS.exists() else []
-        write_rows(RESULTS, kept + new, num_digits=5)
+        replace_rows(RESULTS, new, ["seed"])
     write_table(RESULTS.with_suffix(".md"), table := table_of(read_rows(RESULTS)))
     print(table)
 

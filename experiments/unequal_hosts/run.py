@@ -16,8 +16,7 @@ from typing import Any, NamedTuple
 
 from experiments.harness import timing
 from experiments.harness.emulated_cluster import Emulated
-from experiments.harness.rank_jobs import replace_rows
-from experiments.harness.table_files import markdown_table, read_rows, write_table
+from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.reporting.summary import read_summary
 

@@ -62,7 +62,7 @@ def test_a_lost_host_is_left_out_and_used_again_when_it_is_back(own, tmp_path, h
     assert "rank 1 on node1 is gone" in said
     assert said.count("left out: host node1") == 1
     assert said.index("ranks: 1 instead of 2, from the consensus") < said.index("ranks: 2 instead of 1")
-    assert f"horovodrun -np 2 --hostfile FILE python {TRAIN} --run-dir run --resume" in said
+    assert f"horovodrun -np 2 -H node0:1,node1:1 python {TRAIN} --run-dir run --resume" in said
     assert checkpoints(own.disk(1) / "run")[-1] == checkpoints(run_dir)[-1]
     records = read_records(run_dir / "metrics.rank0.jsonl")
     steps = [record["step"] for record in records if record["kind"] == "step"]

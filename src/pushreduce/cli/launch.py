@@ -27,7 +27,7 @@ from pushreduce.cluster.launch import (
     read_hosts,
     unreachable,
 )
-from pushreduce.settings.command_line import Parser
+from pushreduce.settings.command_line import HOSTFILE_VARIABLE, Parser
 
 
 def build_parser() -> Parser:
@@ -65,6 +65,8 @@ def main() -> None:
         hosts = read_hosts(arguments.hostfile, arguments.num_ranks)
         num_ranks = number_of_ranks(hosts, arguments.num_ranks)
         is_open_mpi = mpirun_is_open_mpi()
+        if arguments.hostfile is not None and not arguments.dry_run:
+            os.environ.setdefault(HOSTFILE_VARIABLE, str(arguments.hostfile))  # A supervisor may have set it.
         command = mpirun_command(is_open_mpi, hosts, num_ranks, arguments.program)
     if arguments.dry_run:
         print(shlex.join(command))

@@ -24,7 +24,7 @@ import psutil
 from pushreduce.cluster import hostfile
 from pushreduce.cluster.hostfile import Host
 from pushreduce.cluster.launch import Launcher, reached_by_ssh, ssh_command, unreachable
-from pushreduce.settings.command_line import Parser
+from pushreduce.settings.command_line import HOSTFILE_VARIABLE, Parser
 from pushreduce.settings.section import BAD_INPUT
 from pushreduce.training.checkpointing.names import complete_checkpoints, in_order
 
@@ -44,6 +44,8 @@ _CHOSEN_BACKEND = re.compile(rb"^ +backend: (?!auto)(\w+)", re.MULTILINE)
 def run_supervised(command: JobCommand, launcher: Launcher, max_restarts: int) -> int:
     """Calls `supervise` with a temporary hostfile, after marking the environment that the jobs inherit."""
     os.environ[_MARK] = secrets.token_hex(8)
+    if command.hostfile is not None:  # The temporary one is gone when the user resumes the run.
+        os.environ[HOSTFILE_VARIABLE] = command.hostfile
     with tempfile.TemporaryDirectory(prefix="supervise-") as folder:
         return supervise(command, launcher, max_restarts, Path(folder) / "hosts")
 
@@ -171,7 +173,8 @@ class JobCommand:
         self.num_ranks = None if num_ranks is None else int(num_ranks)
         """The number of ranks, or None if the command does not give it."""
         self._host_lines = self._read_host_lines()
-        where = self._value_of(_HOSTFILE) or "hosts"
+        self.hostfile = self._value_of(_HOSTFILE)
+        where = self.hostfile or "hosts"
         self.hosts = hostfile.parse("\n".join(self._host_lines), where) if self._host_lines else []
         """The hosts that the command names. If there are none, the job runs here or under a batch system."""
 

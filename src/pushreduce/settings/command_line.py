@@ -27,6 +27,8 @@ from pushreduce.settings.spelling import meant_name, meant_value, number_advice,
 
 T = TypeVar("T")
 
+HOSTFILE_VARIABLE = "PUSHREDUCE_LAUNCH_HOSTFILE"
+"""With it, `pushreduce launch` tells the ranks which hostfile belongs in the command that resumes their run."""
 _METAVARS = {int: "N", float: "X", str: "TEXT", Path: "PATH"}
 
 
@@ -88,8 +90,10 @@ class Parser(argparse.ArgumentParser):
         if not word.startswith("-") or "--" in unknown:
             self.error(f"unexpected argument {word!r}")
         word = word.partition("=")[0]
-        if advice := self.advice.get(meant_name(word, self.advice)):
-            raise SettingsError(f"unknown option {word}: {advice}")
+        if meant_name(word, self.advice) in self.advice:  # A command from another program has several.
+            flags = dict.fromkeys(each.partition("=")[0] for each in unknown if each.startswith("--"))
+            found = ((each, self.advice.get(meant_name(each, self.advice))) for each in flags)
+            raise SettingsError("; ".join(f"unknown option {each}: {text}" for each, text in found if text))
         shown = [
             flag for each in self._actions if each.help != argparse.SUPPRESS for flag in each.option_strings
         ]

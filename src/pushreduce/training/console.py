@@ -101,7 +101,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
     logger.info(
         "training %s (%s parameters) on %s (%s training %s) until epoch %g",
         settings.data.model,
-        f"{num_parameters:,}",
+        f"{num_parameters:,}" + " trainable" * (workload.is_pretrained and not workload.is_full_fine_tuning),
         settings.data.dataset,
         f"{workload.num_train_samples:,}",
         workload.sample_noun,

@@ -13,14 +13,15 @@ from pathlib import Path
 
 import psutil
 
-from pushreduce.settings.command_line import program_command
+from pushreduce.settings.command_line import HOSTFILE_VARIABLE, program_command
 
 _TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
 _TORCHRUN = {"torchrun", "torch.distributed.run", "torch.distributed.launch"}
 _MPIRUN = {"mpirun", "mpiexec", "mpiexec.hydra", "prterun", "orterun"}
 _OF_HOROVODRUN = re.compile(r" (-l -np .* --map-by slot|--allow-run-as-root --tag-output) ")
 """horovodrun replaces itself by mpirun, with these options for MPICH and for Open MPI."""
-_SETS_VARIABLE = re.compile(r" (-x|--?g?env|env) |=")
+_HOSTS_OF_HOROVODRUN = re.compile(r" -np \d+ +(?:-ppn (\d+) +-hosts|-H) (\S+)")
+_SETS_VARIABLE = re.compile(r"(-x|--?g?env|env)(=|$)|[A-Z]\w*=")
 _START_TIME_FIELD = 19
 """The index of a process's start time in /proc/PID/stat, after its name. Unlike psutil's, it ignores clock changes."""
 
@@ -66,17 +67,25 @@ def start_command(size: int, local_size: int) -> str:
             return f"srun -n {size} {program}"
         if _MPIRUN & _names(words[:1]):
             if _OF_HOROVODRUN.search(line):
-                return f"horovodrun -np {size} {'' if is_one_host else '--hostfile FILE '}{program}"
+                return f"horovodrun -np {size} {'' if is_one_host else _hosts_of_horovodrun(line)}{program}"
             if not is_one_host and "-bind-to none" not in line:  # `pushreduce launch` adds that option.
-                # The values of variables may be secrets, which must stay out of the log.
-                if (typed := _up_to_options(words, _MPIRUN)) and not _SETS_VARIABLE.search(line):
+                if typed := _up_to_options(words, _MPIRUN):
                     return shlex.join(["mpirun", *typed])
                 return f"mpirun -np {size} -machinefile FILE {program}"
             break
     if is_one_host:
         return f"mpirun -np {size} {program}" if size > 1 else program
     installed = re.fullmatch(r"((?:python -m )?pushreduce) [a-z-]+", program)
-    return f"{installed[1] if installed else 'pushreduce'} launch -np {size} --hostfile FILE {program}"
+    hostfile = shlex.quote(os.environ.get(HOSTFILE_VARIABLE, "FILE"))
+    return f"{installed[1] if installed else 'pushreduce'} launch -np {size} --hostfile {hostfile} {program}"
+
+
+def _hosts_of_horovodrun(line: str) -> str:
+    """Returns horovodrun's option for the hosts that it has passed to mpirun, and a space."""
+    if (found := _HOSTS_OF_HOROVODRUN.search(line)) is None:
+        return "--hostfile FILE "
+    slots, hosts = found.groups()
+    return f"-H {shlex.quote(','.join(f'{each}:{slots}' for each in hosts.split(',')) if slots else hosts)} "
 
 
 def _up_to_options(words: list[str], launchers: set[str]) -> list[str]:
@@ -84,7 +93,9 @@ def _up_to_options(words: list[str], launchers: set[str]) -> list[str]:
     end, last = len(words) - len(sys.argv[1:]), shlex.split(program_command())[-1]
     if end < 1 or words[end - 1 :] != [last, *sys.argv[1:]]:
         return []
-    return words[1 + next(index for index, each in enumerate(words) if Path(each).name in launchers) : end]
+    typed = words[1 + next(index for index, each in enumerate(words) if Path(each).name in launchers) : end]
+    # The values of variables may be secrets, which must stay out of the log.
+    return [] if any(map(_SETS_VARIABLE.match, typed)) else typed
 
 
 def _ancestors() -> Iterator[tuple[int, list[str]]]:

@@ -7,8 +7,7 @@ from math import prod
 import pytest
 import torch
 
-from experiments.harness.rank_jobs import replace_rows
-from experiments.harness.table_files import read_rows
+from experiments.harness.table_files import read_rows, replace_rows
 from experiments.real_size import memory, memory_rank, steps
 from experiments.real_size.systems import PEERS, algorithm_of, period_of
 from pushreduce.communication.interface.flat import FlatParameters

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pushreduce.settings.command_line import program_command
+from pushreduce.settings.command_line import HOSTFILE_VARIABLE, program_command
 from pushreduce.training import launchers
 from pushreduce.training.console import launcher_command
 
@@ -50,8 +50,9 @@ def test_a_shell_splits_the_program_into_the_right_words(monkeypatch, argv0, wor
         (
             "mpirun -l -np 4 -ppn 2 -hosts a,b --bind-to none --map-by slot x",
             2,
-            "horovodrun -np 4 --hostfile FILE",
+            "horovodrun -np 4 -H a:2,b:2",
         ),
+        ("mpirun --allow-run-as-root --tag-output -np 4 -H a:3,b:1 x", 3, "horovodrun -np 4 -H a:3,b:1"),
         ("mpirun --allow-run-as-root --tag-output -np 4 x", 4, "horovodrun -np 4"),
         ("/bin/mpirun -np 4 -f hosts x", 2, "mpirun -np 4 -machinefile FILE"),
         ("mpirun -np 4 -hosts a:2,b:2 -bind-to none x", 2, "pushreduce launch -np 4 --hostfile FILE"),
@@ -83,7 +84,7 @@ def test_torchrun_is_named_with_its_own_syntax(monkeypatch, argv0, target):
     ("typed", "prefix"),
     [
         ("torchrun --nnodes 2 --node-rank 1 --master-addr node0 -m pushreduce train", "/bin/python /bin/"),
-        ("mpirun -np 2 -f 'my hosts' pushreduce train", "/bin/"),
+        ("mpirun -np 2 -f 'my hosts' -ppn=1 pushreduce train", "/bin/"),
     ],
 )
 def test_a_launcher_of_several_hosts_is_repeated_as_it_was_typed(monkeypatch, typed, prefix):
@@ -92,6 +93,23 @@ def test_a_launcher_of_several_hosts_is_repeated_as_it_was_typed(monkeypatch, ty
     if typed.startswith("torchrun"):
         monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
     assert launchers.start_command(2, 1) == typed
+
+
+def test_the_hostfile_of_launch_is_repeated(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["pushreduce train"])
+    monkeypatch.setenv(HOSTFILE_VARIABLE, "my hosts")
+    assert launchers.start_command(4, 2) == "pushreduce launch -np 4 --hostfile 'my hosts' pushreduce train"
+
+
+@pytest.mark.parametrize(
+    "launcher", ["torchrun --nnodes=2 --no-python env TOKEN=secret", "mpirun -np 2 -genv token secret"]
+)
+def test_the_values_of_variables_are_not_repeated(monkeypatch, launcher):
+    monkeypatch.setattr(sys, "argv", ["pushreduce train"])
+    monkeypatch.setattr(launchers, "_ancestors", lambda: [(2, f"{launcher} pushreduce train".split())])
+    if launcher.startswith("torchrun"):
+        monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
+    assert "secret" not in launchers.start_command(2, 1)
 
 
 def test_a_torchrun_job_is_its_agent_and_its_options(monkeypatch):

@@ -16,7 +16,6 @@ import pyarrow
 from trl.data_utils import pack_dataset
 
 from pushreduce.settings.atomic_file import write_atomically
-from pushreduce.workloads.components.data_file import open_bytes
 from pushreduce.workloads.fine_tuning.sequences import Example, TokenSequences
 
 _SCHEMA = pyarrow.schema(
@@ -57,11 +56,8 @@ def cached(
 
 
 def _digest_of(path: Path) -> bytes:
-    digest = hashlib.sha256()
-    with open_bytes(path) as file:
-        while part := file.read(2**20):
-            digest.update(part)
-    return digest.digest()
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
 
 
 def _sizes_in(folder: Path) -> dict[str, int]:

@@ -38,7 +38,7 @@ def write(splits: Splits, settings: FineTuningSettings, tokenizer: Any, folder: 
         cache.write_examples(folder / "validation.arrow", reader.examples(splits.validation, given_keys))
         if not (own_keys and given_keys):
             raise reader.too_few("training and validation each need a chat")
-        reader.counts["are in both the training and the validation data"] = int(
+        reader.counts["that are in both the training and the validation data"] = int(
             np.isin(given_keys, keys).sum()
         )
         is_held_out = np.zeros(len(keys), bool)
@@ -85,26 +85,27 @@ class _Reader:
     def _example_of(self, chat: Chat) -> Example | None:
         length, counts = self._settings.sequence_length, self.counts
         if chat.is_rejected:
-            counts["are labelled false, and are not used"] += 1
+            counts["that are not used, because they are labelled false"] += 1
             return None
         tokens, is_response = self.format.tokenise(chat)
         if not is_response.any():
-            counts["have no response, and are not used"] += 1
+            counts["that are not used, because they have no response"] += 1
             return None
         if not is_response[1 : length + 1].any():
-            counts[f"have no response within --sequence-length {length}, and are not used"] += 1
+            counts[f"that are not used, because they have no response within --sequence-length {length}"] += 1
             return None
-        counts[f"are truncated to --sequence-length {length}"] += len(tokens) > length + 1
-        counts["have an empty response, which teaches the model to say nothing"] += any(
+        counts[f"that are truncated to --sequence-length {length}"] += len(tokens) > length + 1
+        counts["with an empty response, which teaches the model to say nothing"] += any(
             each["role"] == "assistant" and not ("tool_calls" in each or each["content"].strip())
-            for each in chat.messages
+            for index, each in enumerate(chat.messages)
+            if index not in chat.unlearnt and index >= chat.num_prompt_messages
         )
-        counts["have reasoning that the chat template leaves out"] += self.format.drops_reasoning(chat)
+        counts["with reasoning that the chat template leaves out"] += self.format.drops_reasoning(chat)
         is_response[0] &= not self._settings.packing  # It would be predicted from the chat before it.
         return tokens[: length + 1].copy(), is_response[: length + 1].copy()
 
     def _problems(self) -> list[str]:
-        return [f"{count:,} chats {what}" for what, count in self.counts.items() if count]
+        return [f"chats {what}: {count:,}" for what, count in self.counts.items() if count]
 
     def warnings(self) -> list[str]:
         found = self._problems()
@@ -120,4 +121,4 @@ class _Reader:
     def too_few(self, need: str) -> ValueError:
         problems = self._problems()
         remedy = ": raise --sequence-length" if any("within" in each for each in problems) else ": add some"
-        return ValueError("; ".join([need, *problems]) + remedy)
+        return ValueError(need + f" ({'; '.join(problems)})" * bool(problems) + remedy)

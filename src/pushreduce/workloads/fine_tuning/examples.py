@@ -14,11 +14,12 @@ import numpy as np
 from pushreduce.workloads.components.fingerprint import fingerprint
 from pushreduce.workloads.fine_tuning import cache, chat_examples, text_examples
 from pushreduce.workloads.fine_tuning.chats import holds_chats
-from pushreduce.workloads.fine_tuning.rows import is_document, is_named_as_table, kind_of
+from pushreduce.workloads.fine_tuning.rows import is_named_as_table, kind_of
 from pushreduce.workloads.fine_tuning.sequences import TokenSequences
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 from pushreduce.workloads.fine_tuning.sources import Source, Splits, divide, open_source
 from pushreduce.workloads.fine_tuning.templates import PLAIN_TEMPLATE
+from pushreduce.workloads.language.documents import is_document
 
 _Write = Callable[[Splits, FineTuningSettings, Any, Path], dict[str, Any]]
 """Writes the splits into a folder, as `_open` reads them, and returns further fields of `Examples`."""
@@ -75,9 +76,10 @@ def read_examples(path: Path, settings: FineTuningSettings, tokenizer: Any) -> E
         ValueError: The data is missing, damaged, too small or of another kind.
     """
     source, warnings = open_source(path, "--data-dir"), list[str]()
-    are_chats = settings.text_column is None and bool(_chat_files(source, settings, []))
+    files = _chat_files(source, settings, warnings) if settings.text_column is None else []
+    are_chats = bool(files)
     select = _chat_files if are_chats else text_examples.select_files
-    files = select(source, settings, warnings)
+    files = files or select(source, settings, warnings)
     splits = divide({each: source.names.get(each, each.name) for each in files})
     if not splits.train:
         raise ValueError(
@@ -128,9 +130,7 @@ def _chat_files(source: Source, settings: FineTuningSettings, warnings: list[str
         if not files or kind_of(each) in ("json", *map(kind_of, files)):
             raise problem
     if files and (unused := [each for each in source.names if each not in files]):
-        warnings.append(
-            f"{len(unused)} files in {source.folder} hold no chats and are not used, such as {unused[0]}"
-        )
+        warnings.append(_listing(unused, source, "not used, because it holds no chats"))
     return files
 
 
@@ -160,7 +160,8 @@ def _with_validation(
 
 def _listing(files: list[Path], source: Source, role: str) -> str:
     first = files[0] if source.folder or len(source.names) == 1 else f"the split {source.names[files[0]]!r}"
-    return f"{first} is {role}" + f", like {len(files) - 1} further files" * (len(files) > 1)
+    others = {1: "", 2: f", like {files[-1].name}"}.get(len(files), f", like {len(files) - 1} further files")
+    return f"{first} is {role}{others}"
 
 
 def _describe(tokenizer: Any) -> list[object]:

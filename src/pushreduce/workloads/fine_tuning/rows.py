@@ -15,23 +15,14 @@ import pyarrow.parquet
 from datasets import Dataset
 
 from pushreduce.workloads.components.csv_file import find_header, read_csv
-from pushreduce.workloads.components.data_file import plain_name
 from pushreduce.workloads.language.columns import read_json_rows
-from pushreduce.workloads.language.documents import format_of
+from pushreduce.workloads.language.documents import format_of, named_format
 
-_TABLE_SUFFIXES = {".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow"}
 _ROWS_AT_ONCE = 256
 
 
 def is_named_as_table(path: Path) -> bool:
-    return plain_name(path).suffix.lower() in _TABLE_SUFFIXES
-
-
-def is_document(path: Path) -> bool:
-    """Returns whether a file is named as plain text, and is not one that describes a data set."""
-    name = plain_name(path)
-    is_text = name.suffix.lower() in (".txt", ".text", ".md", ".markdown", ".rst")
-    return is_text and name.stem.lower() not in ("readme", "license", "licence")
+    return path.suffix == ".arrow" or named_format(path) not in (None, "text")
 
 
 def kind_of(path: Path) -> str:

@@ -16,12 +16,12 @@ from pushreduce.workloads.fine_tuning import cache
 from pushreduce.workloads.fine_tuning.chats import FORMS
 from pushreduce.workloads.fine_tuning.forms import is_filled, plain, refuse_other_kinds
 from pushreduce.workloads.fine_tuning.progress import shown
-from pushreduce.workloads.fine_tuning.rows import is_document, is_named_as_table, kind_of, read_rows
+from pushreduce.workloads.fine_tuning.rows import is_named_as_table, kind_of, read_rows
 from pushreduce.workloads.fine_tuning.sequences import Example
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 from pushreduce.workloads.fine_tuning.sources import Source, Splits
 from pushreduce.workloads.fine_tuning.templates import start_tokens
-from pushreduce.workloads.language.documents import Documents, in_parts, largest_skipped
+from pushreduce.workloads.language.documents import Documents, in_parts, is_document, largest_skipped
 from pushreduce.workloads.language.holdout import Holdout
 
 _VALIDATION_SHARE, _MAX_VALIDATION_CHARACTERS = 0.05, 10**6
@@ -30,32 +30,38 @@ _VALIDATION_SHARE, _MAX_VALIDATION_CHARACTERS = 0.05, 10**6
 def select_files(source: Source, settings: FineTuningSettings, warnings: list[str]) -> list[Path]:
     """Returns the files that hold text, and adds warnings about what is left out. Raises ValueError."""
     column = plain(settings.text_column or "text")
-    rows = [
-        (place, {plain(name): value for name, value in row.items()})
+    tables = {
+        path: (place, {plain(name): value for name, value in row.items()})
         for path in source.names
         if is_named_as_table(path)
         for place, row in _first_row(path, column, is_needed=source.folder is None)
-    ]
-    if given := [settings.messages_column, *(settings.prompt_column or ()), settings.response_column]:
-        for name in filter(None, given):
-            if rows and plain(name) not in rows[0][1]:
-                raise ValueError(f"{MissingColumnError(rows[0][0], name, rows[0][1])}: correct the option")
-        if any(given):
-            raise ValueError(
-                "the data does not have the columns of a chat: give --messages-column, or both --prompt-column and "
-                "--response-column"
-            )
+    }
+    has_documents = any(map(is_document, source.names))
+    arrow_files = [each for each in source.names if each.suffix == ".arrow"]
+    if has_documents or any(column in row for path, (_, row) in tables.items() if path not in arrow_files):
+        warnings += [
+            f"{each} is skipped beside other text, and read only if you name it" for each in arrow_files[:1]
+        ]
+        tables, arrow_files = {path: tables[path] for path in tables if path not in arrow_files}, []
+    rows = list(tables.values())
+    chat_columns = [settings.messages_column, *(settings.prompt_column or ()), settings.response_column]
+    for name in filter(None, chat_columns):
+        if rows and plain(name) not in rows[0][1]:
+            raise ValueError(f"{MissingColumnError(rows[0][0], name, rows[0][1])}: correct the option")
+    if any(chat_columns):
+        raise ValueError(
+            "the data does not have the columns of a chat: give --messages-column, or both --prompt-column and "
+            "--response-column"
+        )
     if settings.text_column is None:  # A user who names the column means to learn only that.
-        has_documents = any(map(is_document, source.names))
         for place, row in [each for each in rows if column in each[1]] or rows[: not has_documents]:
             refuse_other_kinds(row, [column], place)
-    if unused := {name for _, row in rows if column in row for name in row if is_filled(row[name])} - {
-        column
-    }:
+    filled = {name for _, row in rows if column in row for name in row if is_filled(row[name])}
+    if unused := filled - {column}:
         warnings.append(
             f"only the column {column!r} is used, and not {listed(map(repr, sorted(unused)), 'and')}"
         )
-    if arrow_files := [each for each in source.names if each.suffix == ".arrow"]:
+    if arrow_files:
         return arrow_files
     with _with_own_options():
         documents = Documents(

@@ -39,13 +39,23 @@ _UP_TO_LAST_WORD = re.compile(f".*{_END_OF_WORD.pattern}", re.DOTALL)
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
+def named_format(path: Path) -> str | None:
+    """Returns the format that a file's suffix stands for, if any."""
+    return _FORMAT_OF_SUFFIX.get(_suffix(path))
+
+
+def is_document(path: Path) -> bool:
+    """Returns whether a file is named as plain text, and is not one that describes a data set."""
+    return named_format(path) == "text" and plain_name(path).stem.lower() not in _DESCRIPTIONS
+
+
 def format_of(path: Path, *, wants_column: bool) -> str:
     """Returns "text", or the table format of `read_column`. The content decides if the suffix is unknown.
 
     Args:
         wants_column: Whether the user has named a column. JSON is then recognised even in a file named like text.
     """
-    named = _FORMAT_OF_SUFFIX.get(_suffix(path))
+    named = named_format(path)
     if named is not None and not (named == "text" and wants_column):
         return named
     with open_bytes(path) as file:
@@ -118,7 +128,7 @@ def largest_skipped(skipped: dict[Path, str]) -> str | None:
 
 
 def _may_hold_data(path: Path) -> bool:
-    is_table = _FORMAT_OF_SUFFIX.get(_suffix(path), "text") != "text"
+    is_table = named_format(path) not in (None, "text")
     return (is_table or _is_archive(path)) and not is_system_file(path.name)
 
 
@@ -127,7 +137,7 @@ def _is_archive(path: Path) -> bool:
 
 
 def _reason_to_skip(path: Path, column: str) -> str | None:
-    named = _FORMAT_OF_SUFFIX.get(_suffix(path))
+    named = named_format(path)
     if not path.is_file():
         return "it is a broken link or not a regular file"
     if _is_archive(path):

@@ -143,7 +143,7 @@ def test_bad_examples_are_left_out_and_unused_fields_are_named(suffix, read, lea
     found = read(save(tmp_path / f"a{suffix}", rows))
     assert learnt(found.train) + learnt(found.validation) == ["good"] * 5
     assert found.warnings[1:] == [
-        "5 chats are labelled false, and are not used",
+        "chats that are not used, because they are labelled false: 5",
         "these fields of the data are not used: 'id' and 'score'",
     ]
 
@@ -187,7 +187,7 @@ def test_cells_that_are_empty_or_hold_messages(read, learnt, tmp_path):
     assert all_learnt("a.jsonl", rows) == (
         ["", "A"],
         [
-            "1 chats have an empty response, which teaches the model to say nothing",
+            "chats with an empty response, which teaches the model to say nothing: 1",
             "these fields of the data are not used: 'label'",
         ],
     )
@@ -196,6 +196,18 @@ def test_cells_that_are_empty_or_hold_messages(read, learnt, tmp_path):
     question, answer = chat("Q", "A")["messages"]
     rows = [{"prompt": [question], "completion": each} for each in ([answer], '[{"a": 1}]')]
     assert all_learnt("a.csv", rows) == (["A", '[{"a": 1}]'], [])
+    silence = {"role": "assistant", "content": "", "weight": 0}
+    rows = [{"messages": [question, silence, *chat("Q", each)["messages"]]} for each in "AB"]
+    assert all_learnt("a.jsonl", rows) == (["A", "B"], [])
+
+
+def test_saved_data_among_notes_does_not_replace_them(read, tmp_path):
+    (tmp_path / "notes.md").write_text(" ".join(map(str, range(500))))
+    expected = read(tmp_path).totals
+    save(tmp_path / "saved", [{"text": f"Row {n}"} for n in range(50)])
+    found = read(tmp_path)
+    assert found.totals == expected != read(tmp_path / "saved").totals
+    assert ".arrow is skipped" in found.warnings[0]
 
 
 def test_what_map_leaves_beside_saved_data_is_not_read(read, tmp_path):

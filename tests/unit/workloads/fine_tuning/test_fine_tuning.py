@@ -143,10 +143,10 @@ def test_duplicates_stay_in_one_split_and_unusable_chats_are_counted(tokenizer, 
     found = read(save_rows(tmp_path / "a.jsonl", rows), tokenizer, sequence_length=30)
     assert not set(targets_of(found.train, tokenizer)) & set(targets_of(found.validation, tokenizer))
     assert len(found.train) + len(found.validation) == 21
-    assert sorted(each for each in found.warnings if each.startswith("1 chats")) == [
-        "1 chats are truncated to --sequence-length 30",
-        "1 chats have no response within --sequence-length 30, and are not used",
-        "1 chats have no response, and are not used",
+    assert sorted(each for each in found.warnings if each.endswith(": 1")) == [
+        "chats that are not used, because they have no response within --sequence-length 30: 1",
+        "chats that are not used, because they have no response: 1",
+        "chats that are truncated to --sequence-length 30: 1",
     ]
 
 

@@ -163,4 +163,4 @@ def test_reasoning_that_the_template_leaves_out_is_reported(name, is_dropped, fo
     tokenizer = tokenizer_with((TEMPLATES / f"{name}.jinja").read_text(), folder)
     path = save_rows(tmp_path / "a.jsonl", [ROWS["reasoning"], ROWS["two turns"]])
     warnings = read_examples(path, FineTuningSettings(), tokenizer).warnings
-    assert warnings == ["1 chats have reasoning that the chat template leaves out"] * is_dropped
+    assert warnings == ["chats with reasoning that the chat template leaves out: 1"] * is_dropped
