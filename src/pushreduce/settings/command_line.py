@@ -89,17 +89,21 @@ class Parser(argparse.ArgumentParser):
             self.error(f"unexpected argument {word!r}: a switch takes no value, so write --NAME or --no-NAME")
         if not word.startswith("-") or "--" in unknown:
             self.error(f"unexpected argument {word!r}")
-        word = word.partition("=")[0]
-        if meant_name(word, self.advice) in self.advice:  # A command from another program has several.
-            flags = dict.fromkeys(each.partition("=")[0] for each in unknown if each.startswith("--"))
-            found = ((each, self.advice.get(meant_name(each, self.advice))) for each in flags)
-            raise SettingsError("; ".join(f"unknown option {each}: {text}" for each, text in found if text))
+        # A command that is copied from another program has several.
+        flags = [word, *(each for each in unknown if each.startswith("--"))]
+        raise SettingsError(
+            "; ".join(map(self._about_unknown, dict.fromkeys(each.partition("=")[0] for each in flags)))
+        )
+
+    def _about_unknown(self, word: str) -> str:
+        if advice := self.advice.get(meant_name(word, self.advice)):
+            return f"unknown option {word}: {advice}"
         shown = [
             flag for each in self._actions if each.help != argparse.SUPPRESS for flag in each.option_strings
         ]
         similar = _similar_options(word, shown)
         remedy = f": did you mean {listed(similar, 'or')}?" if similar else f"; see `{self.prog} --help`"
-        raise SettingsError(f"unknown option {word}{remedy}")
+        return f"unknown option {word}{remedy}"
 
     def parse_given(self, argv: Sequence[str]) -> dict[str, Any]:
         """Returns the values that `argv` gives for the options of `add_settings`, by name.

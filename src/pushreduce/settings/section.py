@@ -61,6 +61,8 @@ class Section:
     INTERVALS: ClassVar[Mapping[str, str]] = {}
     """The allowed range of each number, such as "[0, inf)". For a tuple, it applies to every element."""
     ONLY_WITH: ClassVar[tuple[OnlyWith, ...]] = ()
+    CHOICES: ClassVar[Mapping[str, str]] = {}
+    """For a condition of `OnlyWith` that users forget to set, how to set it."""
     ALIASES: ClassVar[tuple[Alias, ...]] = ()
     FORMER_DEFAULTS: ClassVar[Mapping[str, Any]] = {}
     """Values that earlier versions saved for settings without an effect. `OnlyWith` treats them as defaults."""
@@ -178,6 +180,8 @@ def _check_only_with(
                 remedy = "remove it" + (
                     "" if defaults[name] is None else f" (its default is {defaults[name]})"
                 )
+            if values[rule.condition] == defaults[rule.condition] and rule.condition in settings.CHOICES:
+                remedy += f", or {settings.CHOICES[rule.condition]}"
             # A shared name may be valid here for another field, so the message names the field itself.
             subject = (
                 option(name) if documented_option(settings, name) == option(name) else f"the setting {name}"

@@ -115,6 +115,8 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         workload.sample_noun,
     )
     logger.info("the learning rate peaks at %.3g%s", run.learning_rate.peak, _origin_of_rate(run))
+    if settings.training.compile:
+        logger.info("the first step and the first evaluation compile the model, which can take minutes")
     if settings.join is not None:
         logger.info("this host joins %s, and its sample counts are those of all hosts", settings.join)
     elif run.communicator.size == 1:

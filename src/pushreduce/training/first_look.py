@@ -60,10 +60,10 @@ def show_forecast(loop: TrainingLoop) -> None:
         "this was a dry run, which has saved nothing. Judging by %d steps, the run would need:", len(steps)
     )
     logger.info("  memory:  %.2f GB of %s per rank", max(peaks) / 1e9, "the GPU" if is_on_gpu else "the host")
-    if any(traffic) or ranks.size == 1:
+    if ranks.size > 1 and any(traffic):
         logger.info(
-            "  traffic: %s from the busiest rank", tqdm.format_sizeof(max(traffic) * total_seconds, " B")
+            "  traffic: %s from the busiest rank", tqdm.format_sizeof(max(traffic) * total_seconds, "B")
         )
-    else:
+    elif ranks.size > 1:
         logger.info("  traffic: unknown, because the workers exchange less often than that")
     logger.info("  time:    %s, without evaluations and checkpoints", tqdm.format_interval(total_seconds))

@@ -21,7 +21,10 @@ _MPIRUN = {"mpirun", "mpiexec", "mpiexec.hydra", "prterun", "orterun"}
 _OF_HOROVODRUN = re.compile(r" (-l -np .* --map-by slot|--allow-run-as-root --tag-output) ")
 """horovodrun replaces itself by mpirun, with these options for MPICH and for Open MPI."""
 _HOSTS_OF_HOROVODRUN = re.compile(r" -np \d+ +(?:-ppn (\d+) +-hosts|-H) (\S+)")
-_SETS_VARIABLE = re.compile(r"(-x|--?g?env|env)(=|$)|[A-Z]\w*=")
+_MAY_HOLD_SECRET = re.compile(
+    r"(-x|--?g?env|env)$|(?!--(nnodes|nproc|node|master|local|max|rdzv[-_](id|backend|endpoint))[\w-]*=|\w+_timeout=).*="
+)
+"""Matches a word that sets a variable, and any assignment other than torchrun's usual options."""
 _START_TIME_FIELD = 19
 """The index of a process's start time in /proc/PID/stat, after its name. Unlike psutil's, it ignores clock changes."""
 
@@ -94,8 +97,8 @@ def _up_to_options(words: list[str], launchers: set[str]) -> list[str]:
     if end < 1 or words[end - 1 :] != [last, *sys.argv[1:]]:
         return []
     typed = words[1 + next(index for index, each in enumerate(words) if Path(each).name in launchers) : end]
-    # The values of variables may be secrets, which must stay out of the log.
-    return [] if any(map(_SETS_VARIABLE.match, typed)) else typed
+    # The command goes into the log.
+    return [] if any(map(_MAY_HOLD_SECRET.match, typed)) else typed
 
 
 def _ancestors() -> Iterator[tuple[int, list[str]]]:

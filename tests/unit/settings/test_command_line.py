@@ -120,6 +120,8 @@ def test_evaluate_takes_the_settings_beside_the_model_if_there_are_any(tmp_path:
         ("--seed None", "'None' is not a whole number"),
         ("--lr 5", "unknown option --lr: use --learning-rate"),
         ("--lr=1 --bf16", "unknown option --lr: use --learning-rate; unknown option --bf16: use --autocast"),
+        ("--xyz 1 --bf16", "--help`; unknown option --bf16: use --autocast"),
+        ("--lora-rank 4", "not with digits: remove it, or choose the kind of data with --recipe"),
         ("--save-steps 5", "unknown option --save-steps: use --checkpoint-every-steps"),
         ("--lora_r=8", "unknown option --lora_r: use --lora-rank"),
         ("--learning-rate 1 --base-lr 1", "--learning-rate takes the place of --base-lr"),

@@ -83,8 +83,8 @@ def test_torchrun_is_named_with_its_own_syntax(monkeypatch, argv0, target):
 @pytest.mark.parametrize(
     ("typed", "prefix"),
     [
-        ("torchrun --nnodes 2 --node-rank 1 --master-addr node0 -m pushreduce train", "/bin/python /bin/"),
-        ("mpirun -np 2 -f 'my hosts' -ppn=1 pushreduce train", "/bin/"),
+        ("torchrun --nnodes=2 --node_rank=1 --master-addr node0 -m pushreduce train", "/bin/python /bin/"),
+        ("mpirun -np 2 -f 'my hosts' pushreduce train", "/bin/"),
     ],
 )
 def test_a_launcher_of_several_hosts_is_repeated_as_it_was_typed(monkeypatch, typed, prefix):
@@ -102,7 +102,13 @@ def test_the_hostfile_of_launch_is_repeated(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "launcher", ["torchrun --nnodes=2 --no-python env TOKEN=secret", "mpirun -np 2 -genv token secret"]
+    "launcher",
+    [
+        "torchrun --nnodes=2 --no-python env TOKEN=secret",
+        "mpirun -np 2 -genv token secret",
+        "mpirun /bin/env token=secret",
+        "mpirun wrap --token=secret",
+    ],
 )
 def test_the_values_of_variables_are_not_repeated(monkeypatch, launcher):
     monkeypatch.setattr(sys, "argv", ["pushreduce train"])

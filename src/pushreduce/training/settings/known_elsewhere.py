@@ -31,11 +31,14 @@ _NAMES_BY_ADVICE = {
     "use --text-column": "dataset-text-field",
     "use --sequence-length": "max-length max-seq-length block-size cutoff-len",
     "use --chat-template": "chat-template-path",
-    "use --lora-rank": "lora-r use-peft",
+    "use --lora-rank": "lora-r",
+    "use --recipe lora or qlora": "use-peft",
     "use --num-loader-workers": "dataloader-num-workers",
     "use --fsdp": "deepspeed",
     "remove it, because only the responses of chats are ever learnt": "assistant-only-loss completion-only-loss",
     "remove it, because every run writes all its steps for TensorBoard": "logging-steps logging-strategy report-to",
+    "remove it, because the chat template's own stop token is learnt": "eos-token",
+    "remove it, and upload the folder model in --run-dir afterwards": "push-to-hub hub-model-id",
     "remove it, because every run trains and evaluates": "do-train do-eval",
 }
 

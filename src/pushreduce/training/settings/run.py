@@ -53,6 +53,7 @@ class Settings(Section):
     emulation: EmulationSettings = field(default_factory=EmulationSettings)
 
     INTERVALS: ClassVar[dict[str, str]] = {"seed": "[0, 4294967296)"}
+    CHOICES: ClassVar[dict[str, str]] = {"dataset": "choose the kind of data with --recipe or --dataset"}
 
     @property
     def of_algorithm(self) -> Any:

@@ -56,8 +56,11 @@ def cached(
 
 
 def _digest_of(path: Path) -> bytes:
+    digest = hashlib.sha256()
     with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").digest()
+        while part := file.read(2**20):
+            digest.update(part)
+    return digest.digest()
 
 
 def _sizes_in(folder: Path) -> dict[str, int]:

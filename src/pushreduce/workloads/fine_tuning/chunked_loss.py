@@ -33,13 +33,23 @@ def summed_loss(
     return loss
 
 
+def _as_computed(weight: Tensor) -> Tensor:
+    """Casts as autocast would. Its own cast would turn each chunk's gradient into a further float32 matrix."""
+    device = weight.device.type
+    is_cast = weight.dtype == torch.float32 and torch.is_autocast_enabled(device)
+    return weight.detach().to(torch.get_autocast_dtype(device) if is_cast else weight.dtype)
+
+
 class _SummedLoss(torch.autograd.Function):
     @staticmethod
     def forward(
         ctx: Any, loss_of: Callable[..., Tensor], targets: Tensor, hidden: Tensor, *weights: Tensor
     ) -> Tensor:
         wants_hidden, *wanted = ctx.needs_input_grad[2:]
-        leaves = [each.detach().requires_grad_(wants) for each, wants in zip(weights, wanted, strict=True)]
+        leaves = [
+            _as_computed(each).requires_grad_(wants) for each, wants in zip(weights, wanted, strict=True)
+        ]
+        of_weights: list[Tensor | None] = [None] * len(weights)
         total, of_hidden = at_least_float32(hidden.new_zeros(())), []
         size = max(1, _LOGITS_PER_CHUNK // len(weights[0]))
         for rows, its_targets in zip(hidden.split(size), targets.split(size), strict=True):
@@ -49,8 +59,13 @@ class _SummedLoss(torch.autograd.Function):
             if loss.requires_grad:
                 loss.backward()
             of_hidden.append(chunk.grad)
+            for index, (leaf, so_far) in enumerate(zip(leaves, of_weights, strict=True)):
+                if leaf.grad is not None:
+                    dtype = weights[index].dtype
+                    of_weights[index] = leaf.grad.to(dtype) if so_far is None else so_far.add_(leaf.grad)
+                    leaf.grad = None
             total = total + loss.detach()
-        ctx.gradients = [torch.cat(of_hidden) if wants_hidden else None, *(each.grad for each in leaves)]
+        ctx.gradients = [torch.cat(of_hidden) if wants_hidden else None, *of_weights]
         return total
 
     @staticmethod

@@ -21,13 +21,17 @@ from pushreduce.workloads.language.documents import format_of, named_format
 _ROWS_AT_ONCE = 256
 
 
+def is_arrow(path: Path) -> bool:
+    return path.suffix == ".arrow"
+
+
 def is_named_as_table(path: Path) -> bool:
-    return path.suffix == ".arrow" or named_format(path) not in (None, "text")
+    return is_arrow(path) or named_format(path) not in (None, "text")
 
 
 def kind_of(path: Path) -> str:
     """Returns "text", "json", "csv", "parquet" or "arrow"."""
-    return "arrow" if path.suffix == ".arrow" else format_of(path, wants_column=True)
+    return "arrow" if is_arrow(path) else format_of(path, wants_column=True)
 
 
 def read_rows(path: Path, is_header: Callable[[list[str]], bool]) -> Iterator[tuple[str, object]]:

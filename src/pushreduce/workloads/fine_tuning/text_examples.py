@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import groupby
+from itertools import chain, groupby
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,7 @@ from pushreduce.workloads.fine_tuning import cache
 from pushreduce.workloads.fine_tuning.chats import FORMS
 from pushreduce.workloads.fine_tuning.forms import is_filled, plain, refuse_other_kinds
 from pushreduce.workloads.fine_tuning.progress import shown
-from pushreduce.workloads.fine_tuning.rows import is_named_as_table, kind_of, read_rows
+from pushreduce.workloads.fine_tuning.rows import is_arrow, is_named_as_table, kind_of, read_rows
 from pushreduce.workloads.fine_tuning.sequences import Example
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 from pushreduce.workloads.fine_tuning.sources import Source, Splits
@@ -37,12 +37,6 @@ def select_files(source: Source, settings: FineTuningSettings, warnings: list[st
         for place, row in _first_row(path, column, is_needed=source.folder is None)
     }
     has_documents = any(map(is_document, source.names))
-    arrow_files = [each for each in source.names if each.suffix == ".arrow"]
-    if has_documents or any(column in row for path, (_, row) in tables.items() if path not in arrow_files):
-        warnings += [
-            f"{each} is skipped beside other text, and read only if you name it" for each in arrow_files[:1]
-        ]
-        tables, arrow_files = {path: tables[path] for path in tables if path not in arrow_files}, []
     rows = list(tables.values())
     chat_columns = [settings.messages_column, *(settings.prompt_column or ()), settings.response_column]
     for name in filter(None, chat_columns):
@@ -61,14 +55,23 @@ def select_files(source: Source, settings: FineTuningSettings, warnings: list[st
         warnings.append(
             f"only the column {column!r} is used, and not {listed(map(repr, sorted(unused)), 'and')}"
         )
-    if arrow_files:
+    with_text = [path for path, (_, row) in tables.items() if column in row]
+    arrow_files = [each for each in source.names if is_arrow(each)]
+    if arrow_files and not has_documents and all(map(is_arrow, with_text)):
         return arrow_files
     with _with_own_options():
         documents = Documents(
             [source.folder] if source.folder else [*source.names], column=settings.text_column
         )
+    if saved := [each for each in with_text if is_arrow(each)]:  # Their metadata is no data either.
+        folders = {each.parent for each in saved}
+        documents.skipped = {
+            path: reason
+            for path, reason in documents.skipped.items()
+            if path not in saved and (path in source.names or path.parent not in folders)
+        }
     warnings += map(_translated, filter(None, [largest_skipped(documents.skipped)]))
-    return documents.files
+    return documents.files + saved
 
 
 def _first_row(path: Path, column: str, *, is_needed: bool) -> list[tuple[str, dict[str, Any]]]:
@@ -110,11 +113,12 @@ class _Text:
     """The documents of some files, which can be read several times."""
 
     def __init__(self, files: list[Path], column: str | None) -> None:
-        self._files, self._column = files, column or "text"
-        self._documents = None if files[0].suffix == ".arrow" else Documents(files, column=column)
+        self._arrow_files, self._column = list(filter(is_arrow, files)), column or "text"
+        others = [each for each in files if not is_arrow(each)]
+        self._documents = Documents(others, column=column) if others else None
 
     def in_parts(self) -> Iterator[Iterator[str]]:
-        return in_parts(self._cells() if self._documents is None else self._documents)
+        return chain(in_parts(self._documents or ()), in_parts(self._cells()))
 
     def warnings(self) -> list[str]:
         if self._documents is None:
@@ -123,7 +127,7 @@ class _Text:
         return [*found, *filter(None, [largest_skipped(self._documents.skipped)])]
 
     def _cells(self) -> Iterator[str]:
-        for place, row in (each for path in self._files for each in read_rows(path, bool)):
+        for place, row in (each for path in self._arrow_files for each in read_rows(path, bool)):
             assert isinstance(row, dict)
             cell = {plain(name): value for name, value in row.items()}.get(plain(self._column), ...)
             if not isinstance(cell, str | None):

@@ -201,13 +201,14 @@ def test_cells_that_are_empty_or_hold_messages(read, learnt, tmp_path):
     assert all_learnt("a.jsonl", rows) == (["A", "B"], [])
 
 
-def test_saved_data_among_notes_does_not_replace_them(read, tmp_path):
-    (tmp_path / "notes.md").write_text(" ".join(map(str, range(500))))
-    expected = read(tmp_path).totals
-    save(tmp_path / "saved", [{"text": f"Row {n}"} for n in range(50)])
-    found = read(tmp_path)
-    assert found.totals == expected != read(tmp_path / "saved").totals
-    assert ".arrow is skipped" in found.warnings[0]
+def test_saved_data_and_other_text_are_read_together(read, tmp_path):
+    rows = [{"text": f"Row {n}"} for n in range(50)]
+    for name, saved in (("first", "saved"), ("second", "saved.jsonl")):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "notes.md").write_text(" ".join(map(str, range(500))))
+        save(tmp_path / name / saved, rows)
+    found = read(tmp_path / "first")
+    assert (found.totals, found.warnings) == (read(tmp_path / "second").totals, [])
 
 
 def test_what_map_leaves_beside_saved_data_is_not_read(read, tmp_path):

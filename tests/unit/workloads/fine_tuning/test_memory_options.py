@@ -74,6 +74,25 @@ def test_the_chunked_loss_has_the_gradients_of_the_whole_one(kind, options, is_c
         torch.testing.assert_close(gradients_of(chunked, chunked(tokens, targets, places, 0.1)), expected)
 
 
+@pytest.mark.parametrize("precision", [torch.bfloat16, slow(torch.float16)])
+def test_the_chunks_gradients_are_summed_in_float32_under_autocast(precision, monkeypatch):
+    monkeypatch.setattr(chunked_loss, "_LOGITS_PER_CHUNK", 1)
+    weight = torch.ones(1, 1, requires_grad=True)
+    hidden, targets = (
+        torch.ones(3001, 1, requires_grad=True),
+        torch.zeros(3001),
+    )  # 16 bits cannot count so far.
+
+    def loss_of(rows, _, matrix):
+        assert matrix.dtype == precision
+        return torch.nn.functional.linear(rows, matrix).float().sum()
+
+    with torch.autocast("cpu", precision):
+        loss = chunked_loss.summed_loss(loss_of, hidden, targets, [weight])
+    loss.backward()
+    assert (loss.item(), weight.grad.item(), hidden.grad.sum().item()) == (3001, 3001, 3001)
+
+
 @pytest.mark.parametrize("option", ["--packing", "--gradient-checkpointing"])
 @pytest.mark.parametrize("recipe", ["fine-tune", slow("lora")])
 def test_an_option_leaves_the_gradient_of_an_epoch_as_it_is(option, recipe, folder):
