@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from functools import cached_property, partial
+from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +41,10 @@ FIXED_DATE = (
 """Replaces today's date in a template. Otherwise the tokens would differ between hosts and after a resume."""
 _STAND_IN = "\ue000response\ue001"
 _OTHER_TEMPLATE = "give a --chat-template that suits the data"
+_OF_NEWER_TRL: dict[str, Any] = dict.fromkeys(
+    {"require_prefix_preservation"} & set(signature(get_training_chat_template).parameters), False
+)
+"""A TRL with this option also corrects templates that mark their responses, and its trainer passes it."""
 _Messages = list[dict[str, Any]]
 
 
@@ -78,9 +83,10 @@ class ChatFormat:
     def __init__(self, tokenizer: Any) -> None:
         self._tokenizer, self._patched = tokenizer, None
         self._has_marks = has_generation_markers(tokenizer.get_chat_template())
-        if not self._has_marks:
+        self._shows_text = False
+        if not self._has_marks or _OF_NEWER_TRL:
             try:
-                self._patched, self._has_marks = get_training_chat_template(tokenizer), True
+                self._patched, self._has_marks = get_training_chat_template(tokenizer, **_OF_NEWER_TRL), True
             except (ValueError, TemplateError):  # TRL has no version of this template.
                 self._patched = None
 
@@ -95,6 +101,7 @@ class ChatFormat:
         learnt = [each for each in responses if each >= first and each not in chat.unlearnt]
         if not learnt:
             return np.empty(0, np.int32), np.empty(0, bool)
+        self._refuse_missing_text(chat, learnt[0])
         self._refuse_missing_tools(chat)
         return self._by_marks(chat, responses) if self._has_marks else self._by_parts(chat, learnt)
 
@@ -138,6 +145,15 @@ class ChatFormat:
 
     def _text_of(self, chat: Chat, messages: _Messages, *, as_prompt: bool = False) -> str:
         return str(self._apply(chat, messages, tokenize=False, add_generation_prompt=as_prompt))
+
+    def _refuse_missing_text(self, chat: Chat, response: int) -> None:
+        """The templates of some vision models take only lists of parts, and drop a text without an error."""
+        probe = [*chat.messages[:response], {"role": "assistant", "content": _STAND_IN}]
+        self._shows_text = self._shows_text or _STAND_IN in self._text_of(chat, probe)
+        if not self._shows_text:
+            raise ValueError(
+                f"{chat.place} has a response that the chat template leaves out: {_OTHER_TEMPLATE}"
+            )
 
     def _refuse_missing_tools(self, chat: Chat) -> None:
         has_calls = any("tool_calls" in each for each in chat.messages)

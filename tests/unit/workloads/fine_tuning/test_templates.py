@@ -130,6 +130,12 @@ def test_every_template_learns_the_responses_and_their_end(name, is_known, folde
     assert ChatFormat(tokenizer).stop_token is not None
 
 
+@pytest.mark.parametrize("name", sorted(OF_IMAGES))
+def test_a_template_that_drops_plain_text_is_refused(name, folder, tmp_path):
+    with pytest.raises(ValueError, match="give a --chat-template"):
+        ours(tokenizer_with((TEMPLATES / f"{name}.jinja").read_text(), folder), ROWS["one turn"], tmp_path)
+
+
 @pytest.mark.parametrize("name", ["qwen3", "llama3_1"])
 def test_a_response_without_weight_is_only_context(name, folder, tmp_path):
     tokenizer = tokenizer_with((TEMPLATES / f"{name}.jinja").read_text(), folder)
