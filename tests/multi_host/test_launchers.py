@@ -75,6 +75,22 @@ def test_two_hosts_with_private_disks_match_the_oracle(cluster, tmp_path, backen
     assert len(list(run_dir.glob("checkpoints/*/rank*.pt"))) == 2
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "launcher", ["mpirun -np 2 -host node0:1,node1:1", "pushreduce launch -np 2 --hostfile HOSTFILE"]
+)
+def test_the_command_for_resuming_works_as_printed(cluster, tmp_path, launcher):
+    def output_of(command):
+        done = cluster.finish(cluster.start("run", "--", *shlex.split(command), cwd=cluster.disks))
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    launcher = launcher.replace("HOSTFILE", f"{cluster.directory}/hostfile")
+    first = output_of(f"{launcher} pushreduce train --model mlp --epochs 1 --run-dir {tmp_path.name}")
+    (printed,) = re.findall(rf"({re.escape(launcher)} .* --resume --epochs) N", first)
+    assert "resumed at epoch 1.0" in output_of(f"{printed} 2")
+
+
 COUNT_OWN_LISTENERS = """
 import os, subprocess
 from mpi4py import MPI

@@ -6,9 +6,11 @@ import hashlib
 import os
 import re
 import shlex
+import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 
 import psutil
@@ -20,6 +22,7 @@ _TORCHRUN = {"torchrun", "torch.distributed.run", "torch.distributed.launch"}
 _MPIRUN = {"mpirun", "mpiexec", "mpiexec.hydra", "prterun", "orterun"}
 _OF_HOROVODRUN = re.compile(r" (-l -np .* --map-by slot|--allow-run-as-root --tag-output) ")
 """horovodrun replaces itself by mpirun, with these options for MPICH and for Open MPI."""
+_HOST_LISTS = {"-host", "-hosts", "-hostlist", "--host", "--hosts"}
 _HOSTS_OF_HOROVODRUN = re.compile(r" -np \d+ +(?:-ppn (\d+) +-hosts|-H) (\S+)")
 _MAY_HOLD_SECRET = re.compile(
     r"(-x|--?g?env|env)$|(?!--(nnodes|nproc|node|master|local|max|rdzv[-_](id|backend|endpoint))[\w-]*=|\w+_timeout=).*="
@@ -64,14 +67,14 @@ def start_command(size: int, local_size: int) -> str:
             else "[each host's options as before]"
         )
         return f"torchrun {options} {target}"
-    for depth, (_, words) in enumerate(_ancestors()):
-        line = " ".join(words)
+    for depth, (_, split_words) in enumerate(_ancestors()):
+        line = " ".join(words := _with_whole_host_list(split_words))
         if depth == 0 and size > 1 and line.startswith("slurmstepd"):
             return f"srun -n {size} {program}"
         if _MPIRUN & _names(words[:1]):
             if _OF_HOROVODRUN.search(line):
                 return f"horovodrun -np {size} {'' if is_one_host else _hosts_of_horovodrun(line)}{program}"
-            if not is_one_host and "-bind-to none" not in line:  # `pushreduce launch` adds that option.
+            if not (is_one_host or (HOSTFILE_VARIABLE in os.environ and "-bind-to none" in line)):
                 if typed := _up_to_options(words, _MPIRUN):
                     return shlex.join(["mpirun", *typed])
                 return f"mpirun -np {size} -machinefile FILE {program}"
@@ -81,6 +84,18 @@ def start_command(size: int, local_size: int) -> str:
     installed = re.fullmatch(r"((?:python -m )?pushreduce) [a-z-]+", program)
     hostfile = shlex.quote(os.environ.get(HOSTFILE_VARIABLE, "FILE"))
     return f"{installed[1] if installed else 'pushreduce'} launch -np {size} --hostfile {hostfile} {program}"
+
+
+def _with_whole_host_list(words: list[str]) -> list[str]:
+    """MPICH's mpirun splits `a:2,b:2` within its own command line, where it then looks like four words."""
+    start = next((index + 1 for index, each in enumerate(words) if each in _HOST_LISTS), len(words))
+    parts = list(takewhile(lambda each: not (each.startswith("-") or shutil.which(each)), words[start + 1 :]))
+    rest = "".join(f":{each}" if each.isdigit() else f",{each}" for each in parts)
+    return [
+        *words[:start],
+        *(each + rest for each in words[start : start + 1]),
+        *words[start + 1 + len(parts) :],
+    ]
 
 
 def _hosts_of_horovodrun(line: str) -> str:

@@ -48,14 +48,16 @@ def test_a_shell_splits_the_program_into_the_right_words(monkeypatch, argv0, wor
     ("parent", "local_size", "expected"),
     [
         (
-            "mpirun -l -np 4 -ppn 2 -hosts a,b --bind-to none --map-by slot x",
+            "mpirun -l -np 4 -ppn 2 -hosts a b --bind-to none --map-by slot x",
             2,
             "horovodrun -np 4 -H a:2,b:2",
         ),
         ("mpirun --allow-run-as-root --tag-output -np 4 -H a:3,b:1 x", 3, "horovodrun -np 4 -H a:3,b:1"),
         ("mpirun --allow-run-as-root --tag-output -np 4 x", 4, "horovodrun -np 4"),
         ("/bin/mpirun -np 4 -f hosts x", 2, "mpirun -np 4 -machinefile FILE"),
-        ("mpirun -np 4 -hosts a:2,b:2 -bind-to none x", 2, "pushreduce launch -np 4 --hostfile FILE"),
+        ("mpirun -hosts a 2 b 2 -np 4 pushreduce train", 2, "mpirun -hosts a:2,b:2 -np 4"),
+        ("mpirun -np 4 -hosts a b 3 env pushreduce train", 2, "mpirun -np 4 -machinefile FILE"),
+        ("mpirun -np 4 -hosts a b 3 nice pushreduce train", 2, "mpirun -np 4 -hosts a,b:3 nice"),
         ("slurmstepd: [7.0]", 2, "srun -n 4"),
     ],
 )
@@ -98,6 +100,8 @@ def test_a_launcher_of_several_hosts_is_repeated_as_it_was_typed(monkeypatch, ty
 def test_the_hostfile_of_launch_is_repeated(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["pushreduce train"])
     monkeypatch.setenv(HOSTFILE_VARIABLE, "my hosts")
+    parent = "mpirun -np 4 -hosts a 2 b 2 -bind-to none pushreduce train"
+    monkeypatch.setattr(launchers, "_ancestors", lambda: [(2, parent.split())])
     assert launchers.start_command(4, 2) == "pushreduce launch -np 4 --hostfile 'my hosts' pushreduce train"
 
 
