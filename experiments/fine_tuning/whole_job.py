@@ -2,7 +2,7 @@
 
     python -m experiments.fine_tuning.whole_job
 
-Each seed and learning rate adds its rows to whole_job.csv.
+Each seed adds its rows to whole_job.csv.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import json
 import statistics
 import sys
 import tempfile
-from itertools import islice, product
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -26,14 +26,17 @@ from pushreduce.training.reporting.summary import read_summary
 
 RESULTS = Path(__file__).with_suffix(".csv")
 _NUM_CHATS, _NUM_VALIDATION_CHATS, _WORDS_PER_MESSAGE, _SLOWNESS, _TIMEOUT_SECONDS = 160, 32, 6, 2, 3600
-_OPTIONS = "--recipe qlora --data-dir train.jsonl --validation-data validation.jsonl --sequence-length 128"
+_OPTIONS = (
+    "--recipe qlora --data-dir train.jsonl --validation-data validation.jsonl --sequence-length 128 "
+    "--learning-rate 5e-4"
+)
 _TRL, _OURS = "TRL on the faster host", "pushreduce on both hosts"
 
 
-def measure(seed: int, rate: float) -> list[dict[str, Any]]:
+def measure(seed: int) -> list[dict[str, Any]]:
     cluster = Emulated("tuning")
     options = [*_OPTIONS.split(), "--seed", str(seed), "--model", data.model_folder()]
-    options += ["--chat-template", str(data.TEMPLATE), "--learning-rate", str(rate)]
+    options += ["--chat-template", str(data.TEMPLATE)]
 
     def run(system: str, commands: list[list[str]]) -> tuple[dict[str, Any], str]:
         start, processes = timing.now(), []
@@ -46,9 +49,7 @@ def measure(seed: int, rate: float) -> list[dict[str, Any]]:
         for each in finished:
             print(each.stdout, each.stderr, flush=True)
             each.check_returncode()
-        return {"system": system, "rate": rate, "seed": seed, "seconds": timing.now() - start}, finished[
-            0
-        ].stdout
+        return {"system": system, "seed": seed, "seconds": timing.now() - start}, finished[0].stdout
 
     with tempfile.TemporaryDirectory() as disks:
         try:
@@ -86,23 +87,15 @@ def _generated(folder: Path) -> str:
 def table_of(rows: list[dict[str, Any]]) -> str:
     columns = ("seconds", 1, 0), ("validation_loss", 1, 3), ("link_bytes", 1e6, 0)
     lines = []
-    for rate, system in product(sorted({float(row["rate"]) for row in rows}), (_TRL, _OURS)):
-        own = [row for row in rows if (float(row["rate"]), row["system"]) == (rate, system)]
+    for system in (_TRL, _OURS):
+        own = [row for row in rows if row["system"] == system]
         cells = (
             timing.median_and_range([float(row[name]) / unit for row in own], num_decimals)
             for name, unit, num_decimals in columns
         )
-        lines.append([rate, system, len(own), *cells])
+        lines.append([system, len(own), *cells])
     return markdown_table(
-        [
-            "Learning rate",
-            "System",
-            "n",
-            "From start to exit, s",
-            "Validation loss",
-            "Sent by the first host, MB",
-        ],
-        lines,
+        ["", "n", "From start to exit, s", "Validation loss", "Sent by the first host, MB"], lines
     )
 
 
@@ -111,10 +104,8 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
-    parser.add_argument("--rates", nargs="+", type=float, default=[5e-4, 2e-3])
-    given = parser.parse_args()
-    for seed, rate in product(given.seeds, given.rates):
-        replace_rows(RESULTS, measure(seed, rate), ["rate", "seed"])
+    for seed in parser.parse_args().seeds:
+        replace_rows(RESULTS, measure(seed), ["seed"])
     write_table(RESULTS.with_suffix(".md"), table := table_of(read_rows(RESULTS)))
     print(table)
 

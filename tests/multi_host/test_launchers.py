@@ -25,7 +25,7 @@ from pushreduce.training.reporting.metrics import read_records
 HOSTS = [f"node{index}" for index in range(NUM_HOSTS)]
 NUM_WATCHED_HOSTS = 2
 SECONDS_BETWEEN_LOOKS = 1.0
-STRAGGLER_WARNING = rb"warning: rank \d+ on \S+ takes "
+NAMING_HOSTS = rb"warning: rank \d+ on \S+ takes |mpirun .* --resume "
 TRAINING = "--epochs 1 --checkpoint-every-epochs 1 --trace --dtype float64".split()
 
 
@@ -129,9 +129,9 @@ def test_only_mpi_and_its_launcher_listen_and_results_name_no_host(cluster, tmp_
     naming = [
         path.name
         for path in run_dir.rglob("*")
-        # On a busy machine, the log may have the warning about a slow host, which has to name it.
+        # The log's command for resuming may name hosts, and so does a busy machine's warning about a slow one.
         if path.is_file()
-        and any(host.encode() in re.sub(STRAGGLER_WARNING, b"", path.read_bytes()) for host in HOSTS)
+        and any(host.encode() in re.sub(NAMING_HOSTS, b"", path.read_bytes()) for host in HOSTS)
     ]
     assert naming == ["environment.json"], (run_dir / "log.txt").read_text()
 
