@@ -90,11 +90,7 @@ def _make_fake(model: torch.nn.Module) -> None:
 
 def use_loss_of_trl(model: CausalModel) -> None:
     """Patches the model as `SFTTrainer` does. Its layers are the same Transformers and peft code as ours."""
-    inner = model.inner
-    add_fused_lm_head(
-        inner.get_base_model() if hasattr(inner, "get_base_model") else inner,
-        outputs=("log_probs", "entropy", "is_top1"),
-    )
+    add_fused_lm_head(model.without_wrapper(), outputs=("log_probs", "entropy", "is_top1"))
 
 
 def _kernels_of_gpu() -> Any:

@@ -24,7 +24,7 @@ import psutil
 from pushreduce.cluster import hostfile
 from pushreduce.cluster.hostfile import Host
 from pushreduce.cluster.launch import Launcher, reached_by_ssh, ssh_command, unreachable
-from pushreduce.settings.command_line import HOSTFILE_VARIABLE, Parser
+from pushreduce.settings.command_line import HOST_LIST_OPTIONS, HOSTFILE_VARIABLE, Parser
 from pushreduce.settings.section import BAD_INPUT
 from pushreduce.training.checkpointing.names import complete_checkpoints, in_order
 
@@ -35,7 +35,6 @@ _SECONDS_TO_END = 60.0
 _SECONDS_TO_LIST = 60.0
 
 _NUM_RANKS = ("-np", "--np", "-n", "--n", "--num-proc")
-_HOST_LIST = ("-H", "-host", "--host", "-hosts", "--hosts")
 _HOSTFILE = ("-hostfile", "--hostfile", "-machinefile", "--machinefile", "-f")
 _CHOSEN_BACKEND = re.compile(rb"^ +backend: (?!auto)(\w+)", re.MULTILINE)
 """Finds the backend in a run's saved settings. Loading them would need the workloads that the job's program adds."""
@@ -202,7 +201,7 @@ class JobCommand:
         if hosts != self.hosts:
             lines = hostfile.lines_of(hosts, self._host_lines)
             new_hostfile.write_text("".join(line + "\n" for line in lines))
-            _replace(launcher, _HOST_LIST, ",".join(lines))
+            _replace(launcher, HOST_LIST_OPTIONS, ",".join(lines))
             _replace(launcher, _HOSTFILE, str(new_hostfile))
             _replace(launcher, _NUM_RANKS, str(self.num_ranks_on(hosts)))
         if self._is_resumed:
@@ -217,7 +216,7 @@ class JobCommand:
         return [*launcher, self._program[0], *options]
 
     def _read_host_lines(self) -> list[str]:
-        if (hosts := self._value_of(_HOST_LIST)) is not None:
+        if (hosts := self._value_of(HOST_LIST_OPTIONS)) is not None:
             return hosts.split(",")
         if (path := self._value_of(_HOSTFILE)) is None:
             return []
@@ -241,7 +240,7 @@ def _index_of_program(words: list[str]) -> int | None:
 def _split_option(word: str) -> list[str]:
     """Splits a launcher option such as `--hostfile=FILE` into two words."""
     name, equals, value = word.partition("=")
-    return [name, value] if equals and name in _NUM_RANKS + _HOST_LIST + _HOSTFILE else [word]
+    return [name, value] if equals and name in _NUM_RANKS + HOST_LIST_OPTIONS + _HOSTFILE else [word]
 
 
 def _place(words: list[str], names: tuple[str, ...]) -> int | None:

@@ -29,6 +29,8 @@ T = TypeVar("T")
 
 HOSTFILE_VARIABLE = "PUSHREDUCE_LAUNCH_HOSTFILE"
 """With it, `pushreduce launch` tells the ranks which hostfile belongs in the command that resumes their run."""
+HOST_LIST_OPTIONS = ("-H", "-host", "--host", "-hosts", "--hosts", "-hostlist")
+"""With these, horovodrun and both kinds of mpirun take a list of hosts."""
 _METAVARS = {int: "N", float: "X", str: "TEXT", Path: "PATH"}
 
 

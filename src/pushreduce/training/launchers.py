@@ -15,14 +15,14 @@ from pathlib import Path
 
 import psutil
 
-from pushreduce.settings.command_line import HOSTFILE_VARIABLE, program_command
+from pushreduce.settings.command_line import HOST_LIST_OPTIONS, HOSTFILE_VARIABLE, program_command
 
 _TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
 _TORCHRUN = {"torchrun", "torch.distributed.run", "torch.distributed.launch"}
 _MPIRUN = {"mpirun", "mpiexec", "mpiexec.hydra", "prterun", "orterun"}
 _OF_HOROVODRUN = re.compile(r" (-l -np .* --map-by slot|--allow-run-as-root --tag-output) ")
 """horovodrun replaces itself by mpirun, with these options for MPICH and for Open MPI."""
-_HOST_LISTS = {"-host", "-hosts", "-hostlist", "--host", "--hosts"}
+_ONLY_OF_MPIRUN = {"-np", "-ppn", "-bind-to", "--bind-to", "-genvlist", "-wdir"}
 _HOSTS_OF_HOROVODRUN = re.compile(r" -np \d+ +(?:-ppn (\d+) +-hosts|-H) (\S+)")
 _MAY_HOLD_SECRET = re.compile(
     r"(-x|--?g?env|env)$|(?!--(nnodes|nproc|node|master|local|max|rdzv[-_](id|backend|endpoint))[\w-]*=|\w+_timeout=).*="
@@ -67,15 +67,16 @@ def start_command(size: int, local_size: int) -> str:
             else "[each host's options as before]"
         )
         return f"torchrun {options} {target}"
-    for depth, (_, split_words) in enumerate(_ancestors()):
-        line = " ".join(words := _with_whole_host_list(split_words))
+    for depth, (_, words) in enumerate(_ancestors()):
+        line = " ".join(words)
         if depth == 0 and size > 1 and line.startswith("slurmstepd"):
             return f"srun -n {size} {program}"
         if _MPIRUN & _names(words[:1]):
+            whole = _with_whole_host_list(words)
             if _OF_HOROVODRUN.search(line):
-                return f"horovodrun -np {size} {'' if is_one_host else _hosts_of_horovodrun(line)}{program}"
+                return f"horovodrun -np {size} {'' if is_one_host else _hosts_of_horovodrun(whole)}{program}"
             if not (is_one_host or (HOSTFILE_VARIABLE in os.environ and "-bind-to none" in line)):
-                if typed := _up_to_options(words, _MPIRUN):
+                if typed := _up_to_options(whole, _MPIRUN):
                     return shlex.join(["mpirun", *typed])
                 return f"mpirun -np {size} -machinefile FILE {program}"
             break
@@ -87,20 +88,26 @@ def start_command(size: int, local_size: int) -> str:
 
 
 def _with_whole_host_list(words: list[str]) -> list[str]:
-    """MPICH's mpirun splits `a:2,b:2` within its own command line, where it then looks like four words."""
-    start = next((index + 1 for index, each in enumerate(words) if each in _HOST_LISTS), len(words))
-    parts = list(takewhile(lambda each: not (each.startswith("-") or shutil.which(each)), words[start + 1 :]))
+    """Joins a list such as `a:2,b:2`, which MPICH's mpirun splits into four words within its own command line.
+
+    It returns no words if the end of the list is unclear, because a word such as `head` may be a host or a program.
+    """
+    start = next((index + 1 for index, each in enumerate(words) if each in HOST_LIST_OPTIONS), len(words))
+    if start == len(words) or "," in words[start]:
+        return words
+    parts = list(takewhile(lambda each: not each.startswith("-"), words[start + 1 :]))
+    if _ONLY_OF_MPIRUN.isdisjoint(words[start + 1 + len(parts) :][:1]):
+        programs = [each for each in parts if shutil.which(each)]
+        if programs and not Path(programs[0]).name.startswith(("python", Path(sys.argv[0].split()[0]).name)):
+            return []
+        parts = parts[: parts.index(programs[0])] if programs else parts
     rest = "".join(f":{each}" if each.isdigit() else f",{each}" for each in parts)
-    return [
-        *words[:start],
-        *(each + rest for each in words[start : start + 1]),
-        *words[start + 1 + len(parts) :],
-    ]
+    return [*words[:start], words[start] + rest, *words[start + 1 + len(parts) :]]
 
 
-def _hosts_of_horovodrun(line: str) -> str:
+def _hosts_of_horovodrun(words: list[str]) -> str:
     """Returns horovodrun's option for the hosts that it has passed to mpirun, and a space."""
-    if (found := _HOSTS_OF_HOROVODRUN.search(line)) is None:
+    if (found := _HOSTS_OF_HOROVODRUN.search(" ".join(words))) is None:
         return "--hostfile FILE "
     slots, hosts = found.groups()
     return f"-H {shlex.quote(','.join(f'{each}:{slots}' for each in hosts.split(',')) if slots else hosts)} "

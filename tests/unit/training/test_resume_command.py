@@ -57,7 +57,10 @@ def test_a_shell_splits_the_program_into_the_right_words(monkeypatch, argv0, wor
         ("/bin/mpirun -np 4 -f hosts x", 2, "mpirun -np 4 -machinefile FILE"),
         ("mpirun -hosts a 2 b 2 -np 4 pushreduce train", 2, "mpirun -hosts a:2,b:2 -np 4"),
         ("mpirun -np 4 -hosts a b 3 env pushreduce train", 2, "mpirun -np 4 -machinefile FILE"),
-        ("mpirun -np 4 -hosts a b 3 nice pushreduce train", 2, "mpirun -np 4 -hosts a,b:3 nice"),
+        ("mpirun -np 4 -hosts a b 3 pushreduce train", 2, "mpirun -np 4 -hosts a,b:3"),
+        ("mpirun -hosts a 2 head 2 -np 4 nice pushreduce train", 2, "mpirun -hosts a:2,head:2 -np 4 nice"),
+        ("mpirun -np 4 -hosts a 2 head 2 pushreduce train", 2, "mpirun -np 4 -machinefile FILE"),
+        ("mpirun -np 4 --host a:2,head:2 nice pushreduce train", 2, "mpirun -np 4 --host a:2,head:2 nice"),
         ("slurmstepd: [7.0]", 2, "srun -n 4"),
     ],
 )

@@ -53,7 +53,7 @@ class CausalModel(nn.Module):
     @torch.no_grad()
     def can_chunk_loss(self) -> bool:
         """Returns whether the logits are the function of the last hidden state that this class takes them to be."""
-        plain = self._plain()
+        plain = self.without_wrapper()
         head = plain.get_output_embeddings()
         if type(head) is not nn.Linear or plain.base_model is plain:
             return False
@@ -66,20 +66,20 @@ class CausalModel(nn.Module):
         tolerance = 4 * torch.finfo(head.weight.dtype).eps
         return expected.shape == found.shape and torch.allclose(found, expected, rtol=tolerance, atol=0)
 
-    def _plain(self) -> Any:
+    def without_wrapper(self) -> Any:
         """Returns the model inside peft's wrapper. Its layers have the adapters too."""
         return self.inner.get_base_model() if hasattr(self.inner, "get_base_model") else self.inner
 
     def _hidden(self, tokens: Tensor) -> Tensor:
-        hidden: Tensor = self._plain().base_model(**_arguments_for(tokens))[0]
+        hidden: Tensor = self.without_wrapper().base_model(**_arguments_for(tokens))[0]
         return hidden
 
     def _head_weights(self) -> list[Tensor]:
-        head = self._plain().get_output_embeddings()
+        head = self.without_wrapper().get_output_embeddings()
         return [each for each in (head.weight, head.bias) if each is not None]
 
     def _logits(self, hidden: Tensor, *weights: Tensor) -> Tensor:
-        config = self._plain().config.get_text_config()
+        config = self.without_wrapper().config.get_text_config()
         logits = functional.linear(hidden.to(weights[0].dtype), *weights)
         if (factor := getattr(config, "logit_scale", None)) is not None:  # Cohere
             logits = logits * factor

@@ -96,9 +96,8 @@ class _Reader:
             return None
         counts[f"that are truncated to --sequence-length {length}"] += len(tokens) > length + 1
         counts["with an empty response, which teaches the model to say nothing"] += any(
-            each["role"] == "assistant" and not ("tool_calls" in each or each["content"].strip())
-            for index, each in enumerate(chat.messages)
-            if index not in chat.unlearnt and index >= chat.num_prompt_messages
+            not ("tool_calls" in chat.messages[index] or chat.messages[index]["content"].strip())
+            for index in chat.learnt_responses()
         )
         counts["with reasoning that the chat template leaves out"] += self.format.drops_reasoning(chat)
         is_response[0] &= not self._settings.packing  # It would be predicted from the chat before it.

@@ -54,6 +54,17 @@ class Chat(NamedTuple):
     unused: frozenset[str] = frozenset()
     """The names of the fields that have a value and are left out."""
 
+    def responses(self) -> list[int]:
+        """Returns the indices of the assistant's messages."""
+        return [index for index, each in enumerate(self.messages) if each["role"] == "assistant"]
+
+    def learnt_responses(self) -> list[int]:
+        return [
+            each
+            for each in self.responses()
+            if each >= self.num_prompt_messages and each not in self.unlearnt
+        ]
+
 
 def holds_chats(path: Path, settings: FineTuningSettings = _DEFAULTS) -> bool:
     """Returns whether a file's first row is a chat. It raises ValueError if that row is damaged."""

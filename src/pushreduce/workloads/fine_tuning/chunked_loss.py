@@ -34,7 +34,10 @@ def summed_loss(
 
 
 def _as_computed(weight: Tensor) -> Tensor:
-    """Casts as autocast would. Its own cast would turn each chunk's gradient into a further float32 matrix."""
+    """Returns a weight in the type that autocast computes in.
+
+    If autocast made this cast itself, each chunk's gradient would be cast back into a further float32 matrix.
+    """
     device = weight.device.type
     is_cast = weight.dtype == torch.float32 and torch.is_autocast_enabled(device)
     return weight.detach().to(torch.get_autocast_dtype(device) if is_cast else weight.dtype)

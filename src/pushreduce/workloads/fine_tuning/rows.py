@@ -10,19 +10,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import pyarrow
-import pyarrow.parquet
-from datasets import Dataset
-
 from pushreduce.workloads.components.csv_file import find_header, read_csv
-from pushreduce.workloads.language.columns import read_json_rows
-from pushreduce.workloads.language.documents import format_of, named_format
-
-_ROWS_AT_ONCE = 256
-
-
-def is_arrow(path: Path) -> bool:
-    return path.suffix == ".arrow"
+from pushreduce.workloads.language.columns import read_json_rows, read_typed_rows
+from pushreduce.workloads.language.documents import format_of, is_arrow, named_format
 
 
 def is_named_as_table(path: Path) -> bool:
@@ -31,7 +21,7 @@ def is_named_as_table(path: Path) -> bool:
 
 def kind_of(path: Path) -> str:
     """Returns "text", "json", "csv", "parquet" or "arrow"."""
-    return "arrow" if is_arrow(path) else format_of(path, wants_column=True)
+    return format_of(path, wants_column=True)
 
 
 def read_rows(path: Path, is_header: Callable[[list[str]], bool]) -> Iterator[tuple[str, object]]:
@@ -51,24 +41,8 @@ def read_rows(path: Path, is_header: Callable[[list[str]], bool]) -> Iterator[tu
                 for number, cells in read_csv(path, names):
                     yield f"{path}, line {number},", dict(zip(names, cells, strict=True))
         case "parquet" | "arrow" as kind:
-            for number, row in enumerate(_typed_rows(path, kind), 1):
+            for number, row in enumerate(read_typed_rows(path, kind), 1):
                 yield f"{path}, row {number},", {name: _as_written(each) for name, each in row.items()}
-
-
-def _typed_rows(path: Path, kind: str) -> Iterator[dict[str, Any]]:
-    try:
-        if kind == "arrow":
-            for table in Dataset.from_file(str(path)).with_format("arrow").iter(_ROWS_AT_ONCE):
-                yield from table.to_pylist()
-            return
-        with pyarrow.parquet.ParquetFile(path, buffer_size=2**20, pre_buffer=False) as file:
-            for batch in file.iter_batches(_ROWS_AT_ONCE, use_threads=False):
-                yield from batch.to_pylist()
-    except (pyarrow.ArrowException, OSError) as error:
-        reason = " ".join(str(error).split())
-        raise ValueError(
-            f"{path} cannot be read as {kind.title()} ({reason}): download or copy it again"
-        ) from error
 
 
 def _as_written(value: Any) -> Any:

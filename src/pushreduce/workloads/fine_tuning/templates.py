@@ -41,10 +41,8 @@ FIXED_DATE = (
 """Replaces today's date in a template. Otherwise the tokens would differ between hosts and after a resume."""
 _STAND_IN = "\ue000response\ue001"
 _OTHER_TEMPLATE = "give a --chat-template that suits the data"
-_OF_NEWER_TRL: dict[str, Any] = dict.fromkeys(
-    {"require_prefix_preservation"} & set(signature(get_training_chat_template).parameters), False
-)
-"""A TRL with this option also corrects templates that mark their responses, and its trainer passes it."""
+_IS_NEWER_TRL = "require_prefix_preservation" in signature(get_training_chat_template).parameters
+"""The trainer of such a TRL turns that option off, and also corrects templates that already mark their responses."""
 _Messages = list[dict[str, Any]]
 
 
@@ -83,10 +81,11 @@ class ChatFormat:
     def __init__(self, tokenizer: Any) -> None:
         self._tokenizer, self._patched = tokenizer, None
         self._has_marks = has_generation_markers(tokenizer.get_chat_template())
-        self._shows_text = False
-        if not self._has_marks or _OF_NEWER_TRL:
+        self._checked_shapes: set[int] = set()
+        if not self._has_marks or _IS_NEWER_TRL:
+            options: dict[str, Any] = {"require_prefix_preservation": False} if _IS_NEWER_TRL else {}
             try:
-                self._patched, self._has_marks = get_training_chat_template(tokenizer, **_OF_NEWER_TRL), True
+                self._patched, self._has_marks = get_training_chat_template(tokenizer, **options), True
             except (ValueError, TemplateError):  # TRL has no version of this template.
                 self._patched = None
 
@@ -96,14 +95,13 @@ class ChatFormat:
         Raises:
             ValueError: The template does not accept the chat, leaves out its tools, or hides where the responses are.
         """
-        responses = [number for number, each in enumerate(chat.messages) if each["role"] == "assistant"]
-        first = max(chat.num_prompt_messages, not self._has_marks)  # No prompt precedes a greeting.
-        learnt = [each for each in responses if each >= first and each not in chat.unlearnt]
+        # Without marks, a response is found by its prompt, and none precedes a greeting.
+        learnt = [each for each in chat.learnt_responses() if each > 0 or self._has_marks]
         if not learnt:
             return np.empty(0, np.int32), np.empty(0, bool)
-        self._refuse_missing_text(chat, learnt[0])
+        self._refuse_missing_text(chat, learnt)
         self._refuse_missing_tools(chat)
-        return self._by_marks(chat, responses) if self._has_marks else self._by_parts(chat, learnt)
+        return self._by_marks(chat) if self._has_marks else self._by_parts(chat, learnt)
 
     def drops_reasoning(self, chat: Chat) -> bool:
         """Returns whether the template leaves out the reasoning of the last response."""
@@ -146,14 +144,26 @@ class ChatFormat:
     def _text_of(self, chat: Chat, messages: _Messages, *, as_prompt: bool = False) -> str:
         return str(self._apply(chat, messages, tokenize=False, add_generation_prompt=as_prompt))
 
-    def _refuse_missing_text(self, chat: Chat, response: int) -> None:
-        """The templates of some vision models take only lists of parts, and drop a text without an error."""
-        probe = [*chat.messages[:response], {"role": "assistant", "content": _STAND_IN}]
-        self._shows_text = self._shows_text or _STAND_IN in self._text_of(chat, probe)
-        if not self._shows_text:
+    def _refuse_missing_text(self, chat: Chat, learnt: list[int]) -> None:
+        """Some templates drop text without an error, such as those of vision models, which take only lists of parts.
+
+        That depends on the order and the fields of the messages, so one chat of each such shape is checked.
+        """
+        shape = hash((*learnt, *((each["role"], *each) for each in chat.messages)))
+        if shape in self._checked_shapes:
+            return
+        # Many templates, also in TRL's versions, leave out the text beside a tool call.
+        marks = {each: f"{_STAND_IN}{each}." for each in learnt if "tool_calls" not in chat.messages[each]}
+        probe = [
+            each | {"content": marks.get(index, each["content"])}
+            for index, each in enumerate(chat.messages[: None if self._has_marks else learnt[-1] + 1])
+        ]
+        text = self._text_of(chat, probe)
+        if not all(each in text for each in marks.values()):
             raise ValueError(
                 f"{chat.place} has a response that the chat template leaves out: {_OTHER_TEMPLATE}"
             )
+        self._checked_shapes.add(shape)
 
     def _refuse_missing_tools(self, chat: Chat) -> None:
         has_calls = any("tool_calls" in each for each in chat.messages)
@@ -169,7 +179,8 @@ class ChatFormat:
                 f"or {_OTHER_TEMPLATE}"
             )
 
-    def _by_marks(self, chat: Chat, responses: list[int]) -> Example:
+    def _by_marks(self, chat: Chat) -> Example:
+        responses = chat.responses()
         encode = partial(self._apply, chat, return_dict=True, tokenizer_kwargs={"verbose": False})
         encoded = encode(chat.messages, return_assistant_tokens_mask=True)
         tokens, is_response = encoded["input_ids"], np.array(encoded["assistant_masks"], bool)

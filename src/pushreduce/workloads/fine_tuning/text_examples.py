@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import chain, groupby
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +16,18 @@ from pushreduce.workloads.fine_tuning import cache
 from pushreduce.workloads.fine_tuning.chats import FORMS
 from pushreduce.workloads.fine_tuning.forms import is_filled, plain, refuse_other_kinds
 from pushreduce.workloads.fine_tuning.progress import shown
-from pushreduce.workloads.fine_tuning.rows import is_arrow, is_named_as_table, kind_of, read_rows
+from pushreduce.workloads.fine_tuning.rows import is_named_as_table, kind_of, read_rows
 from pushreduce.workloads.fine_tuning.sequences import Example
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 from pushreduce.workloads.fine_tuning.sources import Source, Splits
 from pushreduce.workloads.fine_tuning.templates import start_tokens
-from pushreduce.workloads.language.documents import Documents, in_parts, is_document, largest_skipped
+from pushreduce.workloads.language.documents import (
+    Documents,
+    in_parts,
+    is_arrow,
+    is_document,
+    largest_skipped,
+)
 from pushreduce.workloads.language.holdout import Holdout
 
 _VALIDATION_SHARE, _MAX_VALIDATION_CHARACTERS = 0.05, 10**6
@@ -59,19 +65,19 @@ def select_files(source: Source, settings: FineTuningSettings, warnings: list[st
     arrow_files = [each for each in source.names if is_arrow(each)]
     if arrow_files and not has_documents and all(map(is_arrow, with_text)):
         return arrow_files
+    saved = [each for each in with_text if is_arrow(each)]
     with _with_own_options():
         documents = Documents(
-            [source.folder] if source.folder else [*source.names], column=settings.text_column
+            [source.folder, *saved] if source.folder else [*source.names], column=settings.text_column
         )
-    if saved := [each for each in with_text if is_arrow(each)]:  # Their metadata is no data either.
-        folders = {each.parent for each in saved}
-        documents.skipped = {
-            path: reason
-            for path, reason in documents.skipped.items()
-            if path not in saved and (path in source.names or path.parent not in folders)
-        }
-    warnings += map(_translated, filter(None, [largest_skipped(documents.skipped)]))
-    return documents.files + saved
+    folders = {each.parent for each in saved}  # The metadata beside Arrow files is not worth a warning.
+    skipped = {
+        path: reason
+        for path, reason in documents.skipped.items()
+        if path in source.names or path.parent not in folders
+    }
+    warnings += map(_translated, filter(None, [largest_skipped(skipped)]))
+    return documents.files
 
 
 def _first_row(path: Path, column: str, *, is_needed: bool) -> list[tuple[str, dict[str, Any]]]:
@@ -88,58 +94,34 @@ def _first_row(path: Path, column: str, *, is_needed: bool) -> list[tuple[str, d
 
 def write(splits: Splits, settings: FineTuningSettings, tokenizer: Any, folder: Path) -> dict[str, Any]:
     """Writes the sequences into `folder`, and returns the warnings. Raises ValueError."""
-    texts = [_Text(files, settings.text_column) for files in splits[:2] if files]
     with _with_own_options():
+        texts = [Documents(files, column=settings.text_column) for files in splits[:2] if files]
         holdout = None
         if not splits.validation:
-            num_characters = sum(len(part) for parts in texts[0].in_parts() for part in parts)
+            num_characters = sum(len(part) for parts in in_parts(texts[0]) for part in parts)
             share = min(_VALIDATION_SHARE, _MAX_VALIDATION_CHARACTERS / max(1, num_characters))
-            holdout = Holdout(texts[0].in_parts(), share)
+            holdout = Holdout(in_parts(texts[0]), share)
         for split, text in (("train", texts[0]), ("validation", texts[-1])):
-            documents = text.in_parts() if holdout is None else _of_split(holdout, text, split)
+            documents = in_parts(text) if holdout is None else _of_split(holdout, text, split)
             pieces = shown(_tokens_of(documents, tokenizer), "documents")
             sequences = _cut(pieces, start_tokens(tokenizer), settings.sequence_length)
             cache.write_examples(path := folder / f"{split}.arrow", sequences)
             if not cache.read_sequences(path):
                 raise ValueError("the text is too short to hold some of it out for validation: use more text")
-    warnings = [_translated(warning) for text in texts for warning in text.warnings()]
+    warnings = [_translated(warning) for text in texts for warning in _warnings_of(text)]
     return {
         "warnings": warnings
         + ["--packing has no effect on text, which fills its sequences"] * settings.packing
     }
 
 
-class _Text:
-    """The documents of some files, which can be read several times."""
-
-    def __init__(self, files: list[Path], column: str | None) -> None:
-        self._arrow_files, self._column = list(filter(is_arrow, files)), column or "text"
-        others = [each for each in files if not is_arrow(each)]
-        self._documents = Documents(others, column=column) if others else None
-
-    def in_parts(self) -> Iterator[Iterator[str]]:
-        return chain(in_parts(self._documents or ()), in_parts(self._cells()))
-
-    def warnings(self) -> list[str]:
-        if self._documents is None:
-            return []
-        found = [f"{path}: {warning}" for path, warning in self._documents.warnings.items()]
-        return [*found, *filter(None, [largest_skipped(self._documents.skipped)])]
-
-    def _cells(self) -> Iterator[str]:
-        for place, row in (each for path in self._arrow_files for each in read_rows(path, bool)):
-            assert isinstance(row, dict)
-            cell = {plain(name): value for name, value in row.items()}.get(plain(self._column), ...)
-            if not isinstance(cell, str | None):
-                names = [name for name, value in row.items() if isinstance(value, str)]
-                error = MissingColumnError(place, self._column, names if cell is not ... else row)
-                raise ValueError(f"{error}: name the column that holds the text with --column")
-            if cell and cell.strip():
-                yield cell
+def _warnings_of(text: Documents) -> list[str]:
+    found = [f"{path}: {warning}" for path, warning in text.warnings.items()]
+    return [*found, *filter(None, [largest_skipped(text.skipped)])]
 
 
-def _of_split(holdout: Holdout, text: _Text, split: str) -> Iterator[Iterator[str]]:
-    for (_, its_split), parts in groupby(holdout.assign(text.in_parts()), key=lambda part: part[:2]):
+def _of_split(holdout: Holdout, text: Documents, split: str) -> Iterator[Iterator[str]]:
+    for (_, its_split), parts in groupby(holdout.assign(in_parts(text)), key=lambda part: part[:2]):
         if its_split == split:
             yield (part for _, _, part in parts)
 

@@ -1,11 +1,13 @@
-"""Reads the text column of JSON Lines, JSON, CSV and Parquet files, a few rows at a time."""
+"""Reads the text column of JSON Lines, JSON, CSV, Parquet and Arrow files, a few rows at a time."""
 
 from __future__ import annotations
 
 import json
 import re
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from pushreduce.settings.error_text import explain_missing_extras
 from pushreduce.workloads.components.csv_file import MissingColumnError, find_column, read_csv
@@ -15,7 +17,7 @@ Cells = Iterator[tuple[str, object]]
 """The place of each row, such as "line 7", and the value in its text column."""
 
 _READ_CHARACTERS = 2**18
-_PARQUET_ROWS = 256
+_ROWS_AT_ONCE = 256
 _BETWEEN_VALUES = re.compile(r"[\s\ufeff]*")
 """Byte-order marks occur between values if files were concatenated."""
 _LONGEST_LITERAL = 16
@@ -26,7 +28,7 @@ def read_column(path: Path, table_format: str, column: str) -> Iterator[str | No
     """Yields the text in one column of each row, or None for a null.
 
     Args:
-        table_format: "json", "csv" or "parquet".
+        table_format: "json", "csv", "parquet" or "arrow".
 
     Raises:
         ValueError: The file is damaged, a row lacks the column, or the column does not hold text.
@@ -49,34 +51,56 @@ def read_json_rows(path: Path) -> Iterator[tuple[int, object]]:
     return _JsonStream(path).rows()
 
 
-def _csv_cells(path: Path, column: str) -> Cells:
-    return ((f"line {number}", cell) for number, (cell,) in read_csv(path, [column]))
-
-
-def _parquet_cells(path: Path, column: str) -> Cells:
+def read_typed_rows(path: Path, table_format: str, column: str | None = None) -> Iterator[dict[str, Any]]:
+    """Yields the rows of a "parquet" or "arrow" file, with all columns or only one, or raises ValueError."""
     with explain_missing_extras():
         import pyarrow
         import pyarrow.parquet
 
-    number = 0
+    def chosen(names: list[str]) -> list[str]:
+        if column is None:
+            return names
+        if (index := find_column(names, column)) is None:
+            raise MissingColumnError(path, column, names)
+        return [names[index]]
+
     try:
-        # Without a buffer size, a whole row group would be read at once, and it may be the whole file.
-        with pyarrow.parquet.ParquetFile(path, buffer_size=2**20, pre_buffer=False) as file:
-            names = file.schema_arrow.names
-            if (index := find_column(names, column)) is None:
-                raise MissingColumnError(path, column, names)
-            for batch in file.iter_batches(_PARQUET_ROWS, columns=[names[index]], use_threads=False):
-                for value in batch.column(0).to_pylist():
-                    number += 1
-                    # Some writers do not mark their strings as such.
-                    yield f"row {number}", value.decode() if isinstance(value, bytes) else value
+        if table_format == "parquet":
+            # Without a buffer size, a whole row group would be read at once, and it may be the whole file.
+            with pyarrow.parquet.ParquetFile(path, buffer_size=2**20, pre_buffer=False) as file:
+                names = chosen(file.schema_arrow.names)
+                for batch in file.iter_batches(_ROWS_AT_ONCE, columns=names, use_threads=False):
+                    yield from batch.to_pylist()
+            return
+        with pyarrow.memory_map(str(path)) as file:
+            # `datasets` writes a bare stream. Other programs put this word and two bytes before it.
+            file.seek(8 if file.read(6) == b"ARROW1" else 0)
+            batches = pyarrow.ipc.open_stream(file)
+            names = chosen(batches.schema.names)
+            for batch in batches:
+                for start in range(0, len(batch), _ROWS_AT_ONCE):
+                    yield from batch.select(names).slice(start, _ROWS_AT_ONCE).to_pylist()
+    except (pyarrow.ArrowException, OSError) as error:
+        reason = " ".join(str(error).split())
+        raise ValueError(
+            f"{path} cannot be read as {table_format.title()} ({reason}): download or copy it again"
+        ) from error
+
+
+def _csv_cells(path: Path, column: str) -> Cells:
+    return ((f"line {number}", cell) for number, (cell,) in read_csv(path, [column]))
+
+
+def _typed_cells(table_format: str, path: Path, column: str) -> Cells:
+    try:
+        for number, row in enumerate(read_typed_rows(path, table_format, column), 1):
+            (value,) = row.values()
+            # Some writers do not mark their strings as such.
+            yield f"row {number}", value.decode() if isinstance(value, bytes) else value
     except UnicodeDecodeError as error:
         raise ValueError(
             f"the column {column!r} of {path} is not UTF-8 text: choose another --column"
         ) from error
-    except (pyarrow.ArrowException, OSError) as error:
-        reason = " ".join(str(error).split())
-        raise ValueError(f"{path} cannot be read as Parquet ({reason}): download or copy it again") from error
 
 
 def _json_cells(path: Path, column: str) -> Cells:
@@ -168,5 +192,6 @@ class _JsonStream:
 _READERS: dict[str, Callable[[Path, str], Cells]] = {
     "json": _json_cells,
     "csv": _csv_cells,
-    "parquet": _parquet_cells,
+    "parquet": partial(_typed_cells, "parquet"),
+    "arrow": partial(_typed_cells, "arrow"),
 }

@@ -44,6 +44,11 @@ def named_format(path: Path) -> str | None:
     return _FORMAT_OF_SUFFIX.get(_suffix(path))
 
 
+def is_arrow(path: Path) -> bool:
+    """Arrow files are read only if they are named, because `datasets` leaves its cached results beside the data."""
+    return path.suffix == ".arrow"
+
+
 def is_document(path: Path) -> bool:
     """Returns whether a file is named as plain text, and is not one that describes a data set."""
     return named_format(path) == "text" and plain_name(path).stem.lower() not in _DESCRIPTIONS
@@ -55,6 +60,8 @@ def format_of(path: Path, *, wants_column: bool) -> str:
     Args:
         wants_column: Whether the user has named a column. JSON is then recognised even in a file named like text.
     """
+    if is_arrow(path):
+        return "arrow"
     named = named_format(path)
     if named is not None and not (named == "text" and wants_column):
         return named
@@ -164,7 +171,7 @@ class Documents:
     Args:
         paths: Files and directories. A directory contributes the files that `select_files` chooses.
         separator: The line that separates documents, ignoring whitespace around it.
-        column: The column of JSON, CSV and Parquet files that holds the text. The default is "text".
+        column: The column of a table that holds the text. The default is "text".
 
     Raises:
         ValueError: A path does not exist or is a pipe, or there are no files.

@@ -136,6 +136,15 @@ def test_a_data_set_is_loaded_from_the_hub_by_its_name(is_text, read, learnt, tm
         read("owner/chats.jsonl")
 
 
+@pytest.mark.parametrize("other", ["README.md", "notes.txt"])
+def test_saved_text_is_read_beside_other_text_and_without_its_metadata(other, read, learnt, tmp_path):
+    saved = save(tmp_path / "data", [{"text": "saved words " * 50}] * 5 + [{"text": "end " * 100}])
+    (saved / other).write_text("other words " * 50)
+    found = read(saved)
+    text = "".join(learnt(found.train) + learnt(found.validation))
+    assert ("saved" in text, "other" in text, found.warnings) == (True, other == "notes.txt", [])
+
+
 @pytest.mark.parametrize("suffix", [".jsonl", ".csv"])
 def test_bad_examples_are_left_out_and_unused_fields_are_named(suffix, read, learnt, tmp_path):
     rows = [chat(f"Q{n}", "good" if n % 2 else "bad") | {"label": bool(n % 2), "id": n} for n in range(10)]

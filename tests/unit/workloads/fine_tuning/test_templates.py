@@ -136,6 +136,17 @@ def test_a_template_that_drops_plain_text_is_refused(name, folder, tmp_path):
         ours(tokenizer_with((TEMPLATES / f"{name}.jinja").read_text(), folder), ROWS["one turn"], tmp_path)
 
 
+def test_a_template_that_drops_only_earlier_responses_is_refused_at_the_first_such_chat(folder, tmp_path):
+    tokenizer = tokenizer_with(
+        "{% for m in messages %}{% if m.role == 'user' %}[{{ m.content }}]{% else %}"
+        "{% generation %}{{ m.content if loop.last }}{{ eos_token }}{% endgeneration %}{% endif %}{% endfor %}",
+        folder,
+    )
+    path = save_rows(tmp_path / "a.jsonl", [ROWS["one turn"], ROWS["two turns"]])
+    with pytest.raises(ValueError, match="line 2, has a response that the chat template leaves out"):
+        read_examples(path, FineTuningSettings(), tokenizer)
+
+
 @pytest.mark.parametrize("name", ["qwen3", "llama3_1"])
 def test_a_response_without_weight_is_only_context(name, folder, tmp_path):
     tokenizer = tokenizer_with((TEMPLATES / f"{name}.jinja").read_text(), folder)

@@ -36,6 +36,13 @@ def as_parquet(**table: list) -> bytes:
     return file.getvalue()
 
 
+def as_arrow(new_writer, **columns: list) -> bytes:
+    table = pyarrow.table(columns)
+    with new_writer(file := io.BytesIO(), table.schema) as writer:
+        writer.write_table(table, max_chunksize=2)
+    return file.getvalue()
+
+
 def read(path: Path, content: bytes, **options) -> list[str]:
     path.write_bytes(content)
     return list(Documents([path], **options))
@@ -91,8 +98,10 @@ def test_a_piece_of_a_long_line_is_not_a_separator(tmp_path: Path, monkeypatch) 
         ("a.parquet", as_parquet(text=[1, 2, 3], body=TEXTS)),
         ("a.parquet.gzip", as_parquet(body=[text.encode() for text in TEXTS])),
         ("a.txt", JSON_LINES.replace('"text"', '"body"').encode()),
+        ("a.arrow", as_arrow(pyarrow.ipc.new_stream, text=[1, 2, 3], body=TEXTS)),
+        ("a.arrow", as_arrow(pyarrow.ipc.new_file, body=TEXTS)),
     ],
-    ids=["parquet", "binary parquet", "json named txt"],
+    ids=["parquet", "binary parquet", "json named txt", "arrow stream", "arrow file"],
 )
 def test_the_column_can_be_chosen(name: str, content: bytes, tmp_path: Path) -> None:
     assert read(tmp_path / name, content, column="body") == TEXTS
@@ -127,6 +136,7 @@ def test_doubtful_content_is_reported(tmp_path: Path) -> None:
         ("a.csv", b'id,text\n1,"a\n2,b', "line 2, is not valid CSV"),
         ("a.parquet", as_parquet(body=TEXTS), "no column 'text'"),
         ("a.parquet", as_parquet(text=TEXTS)[:-20], "cannot be read as Parquet"),
+        ("a.arrow", as_arrow(pyarrow.ipc.new_stream, text=TEXTS)[:-20], "cannot be read as Arrow"),
         ("a.txt", "one\ntw\u00f6".encode("cp1252"), "line 2, is not UTF-8"),
         ("a.txt", "one two".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
         ("a.txt.gz", gzip.compress(b"one two")[:-5], "is damaged"),
