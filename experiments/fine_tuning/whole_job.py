@@ -1,17 +1,19 @@
-"""Times QLoRA from its command to its exit on two unequal emulated hosts, beside TRL on the faster. It needs root.
+"""Times QLoRA from its command to its exit on two unequal emulated hosts, beside one host alone. It needs root.
 
     python -m experiments.fine_tuning.whole_job
 
-Each seed adds its rows to whole_job.csv.
+TRL and pushreduce first run alone and at the same time, on one host each and at full speed. Each seed adds its rows to whole_job.csv.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import shutil
 import statistics
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -30,7 +32,7 @@ _OPTIONS = (
     "--recipe qlora --data-dir train.jsonl --validation-data validation.jsonl --sequence-length 128 "
     "--learning-rate 5e-4"
 )
-_TRL, _OURS = "TRL on the faster host", "pushreduce on both hosts"
+_TRL, _ALONE, _OURS = "TRL on the faster host", "pushreduce on the faster host", "pushreduce on both hosts"
 
 
 def measure(seed: int) -> list[dict[str, Any]]:
@@ -38,18 +40,27 @@ def measure(seed: int) -> list[dict[str, Any]]:
     options = [*_OPTIONS.split(), "--seed", str(seed), "--model", data.model_folder()]
     options += ["--chat-template", str(data.TEMPLATE)]
 
-    def run(system: str, commands: list[list[str]]) -> tuple[dict[str, Any], str]:
-        start, processes = timing.now(), []
-        for host, command in enumerate(commands):
-            variables = ["env", "HF_DATASETS_CACHE=cache", "HF_HUB_OFFLINE=1"]
-            processes.append(
-                cluster.start("run", "--host", str(host), "--", *variables, *command, cwd=cluster.disks)
-            )
-        finished = [cluster.finish(each, _TIMEOUT_SECONDS) for each in processes]
-        for each in finished:
-            print(each.stdout, each.stderr, flush=True)
-            each.check_returncode()
-        return {"system": system, "seed": seed, "seconds": timing.now() - start}, finished[0].stdout
+    def run(host: int, command: list[str]) -> tuple[float, str]:
+        start, variables = timing.now(), ["env", "HF_DATASETS_CACHE=cache", "HF_HUB_OFFLINE=1"]
+        process = cluster.start("run", "--host", str(host), "--", *variables, *command, cwd=cluster.disks)
+        done = cluster.finish(process, _TIMEOUT_SECONDS)
+        print(done.stdout, done.stderr, flush=True)
+        done.check_returncode()
+        return timing.now() - start, done.stdout
+
+    def on_each_host(*commands: list[str]) -> list[tuple[float, str]]:
+        with ThreadPoolExecutor(len(commands)) as pool:
+            return list(pool.map(run, range(len(commands)), commands))
+
+    def row(system: str, seconds: float, results: dict[str, Any], link_bytes: int = 0) -> dict[str, Any]:
+        loss = results["validation_loss"]
+        return {
+            "system": system,
+            "seed": seed,
+            "seconds": seconds,
+            "validation_loss": loss,
+            "link_bytes": link_bytes,
+        }
 
     with tempfile.TemporaryDirectory() as disks:
         try:
@@ -60,19 +71,27 @@ def measure(seed: int) -> list[dict[str, Any]]:
                     cluster.disk(host) / "validation.jsonl", islice(rows, 0, 50 * _NUM_VALIDATION_CHATS, 50)
                 )
                 data.save(cluster.disk(host) / "train.jsonl", islice(rows, 0, 5 * _NUM_CHATS, 5))
-            alone, output = run(_TRL, [[sys.executable, str(RESULTS.with_name("with_trl.py")), *options]])
-            results = json.loads(output.splitlines()[-1])
-            alone |= {"validation_loss": results["validation_loss"], "link_bytes": 0}
+            train = ["-m", "pushreduce", "train", "--algorithm", "auto", *options]
+            (trl_seconds, output), (own_seconds, _) = on_each_host(
+                [sys.executable, str(RESULTS.with_name("with_trl.py")), *options],
+                [sys.executable, *train, "--run-dir", "alone"],
+            )
+            of_trl = json.loads(output.splitlines()[-1])
+            for host in (0, 1):
+                shutil.rmtree(cluster.disk(host) / "cache")
             # Only the second host's steps are padded, to a multiple of TRL's on the first.
-            seconds = _SLOWNESS * statistics.fmean(results["step_seconds"])
-            options += f"--emulated-step-seconds {seconds} --emulated-rank-slowness 1e-6 1".split()
-            program = ["-m", "pushreduce", "train", "--algorithm", "auto", "--run-dir", "run", *options]
+            padded = _SLOWNESS * statistics.fmean(of_trl["step_seconds"])
+            train += f"--run-dir run --emulated-step-seconds {padded} --emulated-rank-slowness 1e-6 1".split()
             launch = "torchrun --nnodes 2 --master-addr node0 --node-rank".split()
-            both, _ = run(_OURS, [[*launch, str(host), *program] for host in (0, 1)])
-            both["validation_loss"] = read_summary(cluster.disk(0) / "run")["validation_loss"]
-            both["link_bytes"] = sent_by(cluster.name, 0).num_bytes
+            seconds, _ = max(on_each_host(*([*launch, str(host), *train] for host in (0, 1))))
             print("The result generates:", repr(_generated(cluster.disk(0) / "run" / "model")))
-            return [alone, both]
+            return [
+                row(_TRL, trl_seconds, of_trl),
+                row(_ALONE, own_seconds, read_summary(cluster.disk(1) / "alone")),
+                row(
+                    _OURS, seconds, read_summary(cluster.disk(0) / "run"), sent_by(cluster.name, 0).num_bytes
+                ),
+            ]
         finally:
             cluster.remove()
 
@@ -87,7 +106,7 @@ def _generated(folder: Path) -> str:
 def table_of(rows: list[dict[str, Any]]) -> str:
     columns = ("seconds", 1, 0), ("validation_loss", 1, 3), ("link_bytes", 1e6, 0)
     lines = []
-    for system in (_TRL, _OURS):
+    for system in (_TRL, _ALONE, _OURS):
         own = [row for row in rows if row["system"] == system]
         cells = (
             timing.median_and_range([float(row[name]) / unit for row in own], num_decimals)
