@@ -2,7 +2,8 @@
 
     python -m experiments.fine_tuning.whole_job
 
-TRL and pushreduce first run alone and at the same time, on one host each and at full speed. Each seed adds its rows to whole_job.csv.
+TRL and pushreduce first run alone and at the same time, on one host each and at full speed.
+Each seed adds its rows to whole_job.csv.
 """
 
 from __future__ import annotations
