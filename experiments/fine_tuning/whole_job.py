@@ -2,7 +2,7 @@
 
     python -m experiments.fine_tuning.whole_job
 
-TRL and pushreduce first run alone and at the same time, on one host each and at full speed.
+First, TRL and pushreduce each train on one host, at the same time and without padding.
 Each seed adds its rows to whole_job.csv.
 """
 
@@ -33,7 +33,7 @@ _OPTIONS = (
     "--recipe qlora --data-dir train.jsonl --validation-data validation.jsonl --sequence-length 128 "
     "--learning-rate 5e-4"
 )
-_TRL, _ALONE, _OURS = "TRL on the faster host", "pushreduce on the faster host", "pushreduce on both hosts"
+_TRL, _ALONE, _OURS = "TRL on the faster host", "pushreduce on one fast host", "pushreduce on both hosts"
 
 
 def measure(seed: int) -> list[dict[str, Any]]:
@@ -51,7 +51,11 @@ def measure(seed: int) -> list[dict[str, Any]]:
 
     def on_each_host(*commands: list[str]) -> list[tuple[float, str]]:
         with ThreadPoolExecutor(len(commands)) as pool:
-            return list(pool.map(run, range(len(commands)), commands))
+            try:
+                return list(pool.map(run, range(len(commands)), commands))
+            except BaseException:
+                cluster.remove()  # The pool would wait for the jobs to end.
+                raise
 
     def row(system: str, seconds: float, results: dict[str, Any], link_bytes: int = 0) -> dict[str, Any]:
         loss = results["validation_loss"]

@@ -23,6 +23,7 @@ _MPIRUN = {"mpirun", "mpiexec", "mpiexec.hydra", "prterun", "orterun"}
 _OF_HOROVODRUN = re.compile(r" (-l -np .* --map-by slot|--allow-run-as-root --tag-output) ")
 """horovodrun replaces itself by mpirun, with these options for MPICH and for Open MPI."""
 _ONLY_OF_MPIRUN = {"-np", "-ppn", "-bind-to", "--bind-to", "-genvlist", "-wdir"}
+"""If one of these follows the list of hosts, the program's command has not begun."""
 _HOSTS_OF_HOROVODRUN = re.compile(r" -np \d+ +(?:-ppn (\d+) +-hosts|-H) (\S+)")
 _MAY_HOLD_SECRET = re.compile(
     r"(-x|--?g?env|env)$|(?!--(nnodes|nproc|node|master|local|max|rdzv[-_](id|backend|endpoint))[\w-]*=|\w+_timeout=).*="
@@ -98,7 +99,9 @@ def _with_whole_host_list(words: list[str]) -> list[str]:
     parts = list(takewhile(lambda each: not each.startswith("-"), words[start + 1 :]))
     if _ONLY_OF_MPIRUN.isdisjoint(words[start + 1 + len(parts) :][:1]):
         programs = [each for each in parts if shutil.which(each)]
-        if programs and not Path(programs[0]).name.startswith(("python", Path(sys.argv[0].split()[0]).name)):
+        if programs and not Path(programs[0]).name.startswith(
+            ("python", Path(sys.argv[0].partition(" ")[0]).name)
+        ):
             return []
         parts = parts[: parts.index(programs[0])] if programs else parts
     rest = "".join(f":{each}" if each.isdigit() else f",{each}" for each in parts)

@@ -42,7 +42,7 @@ FIXED_DATE = (
 _STAND_IN = "\ue000response\ue001"
 _OTHER_TEMPLATE = "give a --chat-template that suits the data"
 _IS_NEWER_TRL = "require_prefix_preservation" in signature(get_training_chat_template).parameters
-"""The trainer of such a TRL turns that option off, and also corrects templates that already mark their responses."""
+"""A newer TRL trains without prefix preservation, and also corrects templates that already mark their responses."""
 _Messages = list[dict[str, Any]]
 
 
@@ -149,7 +149,14 @@ class ChatFormat:
 
         That depends on the order and the fields of the messages, so one chat of each such shape is checked.
         """
-        shape = hash((*learnt, *((each["role"], *each) for each in chat.messages)))
+        shape = hash(
+            (
+                bool(chat.tools),
+                str(chat.template_options),
+                *learnt,
+                *((each["role"], *each) for each in chat.messages),
+            )
+        )
         if shape in self._checked_shapes:
             return
         # Many templates, also in TRL's versions, leave out the text beside a tool call.

@@ -55,36 +55,44 @@ def read_typed_rows(path: Path, table_format: str, column: str | None = None) ->
     """Yields the rows of a "parquet" or "arrow" file, with all columns or only one, or raises ValueError."""
     with explain_missing_extras():
         import pyarrow
-        import pyarrow.parquet
-
-    def chosen(names: list[str]) -> list[str]:
-        if column is None:
-            return names
-        if (index := find_column(names, column)) is None:
-            raise MissingColumnError(path, column, names)
-        return [names[index]]
 
     try:
-        if table_format == "parquet":
-            # Without a buffer size, a whole row group would be read at once, and it may be the whole file.
-            with pyarrow.parquet.ParquetFile(path, buffer_size=2**20, pre_buffer=False) as file:
-                names = chosen(file.schema_arrow.names)
-                for batch in file.iter_batches(_ROWS_AT_ONCE, columns=names, use_threads=False):
-                    yield from batch.to_pylist()
-            return
-        with pyarrow.memory_map(str(path)) as file:
-            # `datasets` writes a bare stream. Other programs put this word and two bytes before it.
-            file.seek(8 if file.read(6) == b"ARROW1" else 0)
-            batches = pyarrow.ipc.open_stream(file)
-            names = chosen(batches.schema.names)
-            for batch in batches:
-                for start in range(0, len(batch), _ROWS_AT_ONCE):
-                    yield from batch.select(names).slice(start, _ROWS_AT_ONCE).to_pylist()
+        for batch in (_parquet_batches if table_format == "parquet" else _arrow_batches)(path, column):
+            for start in range(0, len(batch), _ROWS_AT_ONCE):
+                yield from batch.slice(start, _ROWS_AT_ONCE).to_pylist()
     except (pyarrow.ArrowException, OSError) as error:
         reason = " ".join(str(error).split())
         raise ValueError(
             f"{path} cannot be read as {table_format.title()} ({reason}): download or copy it again"
         ) from error
+
+
+def _parquet_batches(path: Path, column: str | None) -> Iterator[Any]:
+    import pyarrow.parquet
+
+    # Without a buffer size, a whole row group would be read at once, and it may be the whole file.
+    with pyarrow.parquet.ParquetFile(path, buffer_size=2**20, pre_buffer=False) as file:
+        names = file.schema_arrow.names
+        wanted = None if column is None else [names[_index_of(column, names, path)]]
+        for batch in file.iter_batches(_ROWS_AT_ONCE, columns=wanted, use_threads=False):
+            yield batch if column is None else batch.select([0])  # Several columns may have the name.
+
+
+def _arrow_batches(path: Path, column: str | None) -> Iterator[Any]:
+    import pyarrow
+
+    with pyarrow.memory_map(str(path)) as file:
+        is_stream = file.read_at(6, 0) != b"ARROW1"  # `datasets` writes streams.
+        reader = (pyarrow.ipc.open_stream if is_stream else pyarrow.ipc.open_file)(file)
+        wanted = None if column is None else [_index_of(column, reader.schema.names, path)]
+        for batch in reader if is_stream else map(reader.get_batch, range(reader.num_record_batches)):
+            yield batch if wanted is None else batch.select(wanted)
+
+
+def _index_of(column: str, names: list[str], path: Path) -> int:
+    if (index := find_column(names, column)) is None:
+        raise MissingColumnError(path, column, names)
+    return index
 
 
 def _csv_cells(path: Path, column: str) -> Cells:

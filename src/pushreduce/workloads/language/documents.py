@@ -45,7 +45,7 @@ def named_format(path: Path) -> str | None:
 
 
 def is_arrow(path: Path) -> bool:
-    """Arrow files are read only if they are named, because `datasets` leaves its cached results beside the data."""
+    """`select_files` leaves these out, because `datasets` keeps its cached results beside the data."""
     return path.suffix == ".arrow"
 
 

@@ -107,6 +107,14 @@ def test_the_column_can_be_chosen(name: str, content: bytes, tmp_path: Path) -> 
     assert read(tmp_path / name, content, column="body") == TEXTS
 
 
+def test_the_first_of_two_columns_with_one_name_is_read(tmp_path: Path) -> None:
+    table = pyarrow.table([["first"], ["second"]], names=["text", "text"])
+    pyarrow.parquet.write_table(table, tmp_path / "a.parquet")
+    with pyarrow.ipc.new_stream(str(tmp_path / "a.arrow"), table.schema) as writer:
+        writer.write_table(table)
+    assert list(Documents([tmp_path / "a.parquet", tmp_path / "a.arrow"])) == ["first", "first"]
+
+
 def test_doubtful_content_is_reported(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"text": null}\n{"text": " "}\n{"text": "cut \\ud83d"}\n')
     (tmp_path / "b.txt").write_text(JSON_LINES)
@@ -137,6 +145,7 @@ def test_doubtful_content_is_reported(tmp_path: Path) -> None:
         ("a.parquet", as_parquet(body=TEXTS), "no column 'text'"),
         ("a.parquet", as_parquet(text=TEXTS)[:-20], "cannot be read as Parquet"),
         ("a.arrow", as_arrow(pyarrow.ipc.new_stream, text=TEXTS)[:-20], "cannot be read as Arrow"),
+        ("a.arrow", as_arrow(pyarrow.ipc.new_file, text=TEXTS)[:-20], "cannot be read as Arrow"),
         ("a.txt", "one\ntw\u00f6".encode("cp1252"), "line 2, is not UTF-8"),
         ("a.txt", "one two".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
         ("a.txt.gz", gzip.compress(b"one two")[:-5], "is damaged"),
