@@ -167,9 +167,9 @@ class ChatFormat:
         ]
         text = self._text_of(chat, probe)
         if not all(each in text for each in marks.values()):
-            raise ValueError(
-                f"{chat.place} has a response that the chat template leaves out: {_OTHER_TEMPLATE}"
-            )
+            shows_some = any(each in text for each in marks.values())
+            remedy = "give one response per row, or " * shows_some + _OTHER_TEMPLATE
+            raise ValueError(f"{chat.place} has a response that the chat template leaves out: {remedy}")
         self._checked_shapes.add(shape)
 
     def _refuse_missing_tools(self, chat: Chat) -> None:

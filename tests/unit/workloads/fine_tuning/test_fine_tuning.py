@@ -71,11 +71,16 @@ def test_only_responses_and_their_ends_count(tokenizer, template):
     assert tokenizer.decode(tokens[is_response]) == f"Yes?{END}猫{END}"
 
 
-def test_a_template_that_rewrites_earlier_responses_is_refused(tokenizer):
-    tokenizer.chat_template = TAGGED.replace(
-        "m.content", "m.content if loop.last or m.role == 'user' else ''"
-    )
-    with pytest.raises(ValueError, match="rewrites its messages"):
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        ("m.content if loop.last or m.role == 'user' else ''", "leaves out"),
+        ("m.content ~ ('' if loop.last else m.content | length)", "rewrites its messages"),
+    ],
+)
+def test_a_template_that_rewrites_earlier_responses_is_refused(content, cause, tokenizer):
+    tokenizer.chat_template = TAGGED.replace("m.content", content)
+    with pytest.raises(ValueError, match=f"{cause}: give one response per row"):
         tokenise_chat(Chat("here", chat("a", "b", "c", "d")["messages"]), tokenizer)
 
 
