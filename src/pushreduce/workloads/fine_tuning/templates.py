@@ -41,6 +41,7 @@ FIXED_DATE = (
 """Replaces today's date in a template. Otherwise the tokens would differ between hosts and after a resume."""
 _STAND_IN = "\ue000response\ue001"
 _OTHER_TEMPLATE = "give a --chat-template that suits the data"
+_ONE_RESPONSE_OR_OTHER_TEMPLATE = f"give one response per row, or {_OTHER_TEMPLATE}"
 _IS_NEWER_TRL = "require_prefix_preservation" in signature(get_training_chat_template).parameters
 """A newer TRL trains without prefix preservation, and also corrects templates that already mark their responses."""
 _Messages = list[dict[str, Any]]
@@ -166,9 +167,9 @@ class ChatFormat:
             for index, each in enumerate(chat.messages[: None if self._has_marks else learnt[-1] + 1])
         ]
         text = self._text_of(chat, probe)
-        if not all(each in text for each in marks.values()):
-            shows_some = any(each in text for each in marks.values())
-            remedy = "give one response per row, or " * shows_some + _OTHER_TEMPLATE
+        is_shown = [each in text for each in marks.values()]
+        if not all(is_shown):
+            remedy = _ONE_RESPONSE_OR_OTHER_TEMPLATE if any(is_shown) else _OTHER_TEMPLATE
             raise ValueError(f"{chat.place} has a response that the chat template leaves out: {remedy}")
         self._checked_shapes.add(shape)
 
@@ -241,7 +242,7 @@ class ChatFormat:
         if not (found and text.endswith(after)):
             raise ValueError(
                 f"{chat.place} cannot be split into prompts and responses, because the model's chat template rewrites "
-                f"its messages: give one response per row, or {_OTHER_TEMPLATE}"
+                f"its messages: {_ONE_RESPONSE_OR_OTHER_TEMPLATE}"
             )
         ending = self._text_of(chat, replaced[: number + 1]).partition(_STAND_IN)[2]
         start = common_prefix_length(before.rstrip(" "), text)
