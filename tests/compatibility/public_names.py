@@ -1,25 +1,68 @@
 """Lists the public names of a source tree, and checks such a list against the installed package.
 
 A line is "module:name" or "module:Class.member". A function, a method and a class's constructor are followed by their
-parameters, where "=" marks one that has a default. A name is public if no part of it starts with an underscore.
+parameters, where "=" marks one that has a default. Up to a5a8bcc, a name was public if no part of it started with an
+underscore. Since then, a new name must also be in docs/api.md or docs/extending.md.
 """
 
 from __future__ import annotations
 
 import ast
 import inspect
+import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import cache, reduce
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 _NOT_OFFERED = {"logger", "T"}
 
 
+def documented_names(tree: Path) -> list[str]:
+    """Returns the lines for the names that a tree's manual lists. The tree must be the one that Python imports.
+
+    The other names of earlier releases are in those releases' own lists. Repeating them would promise their new
+    parameters too.
+    """
+    api, extending = ((tree / "docs" / page).read_text() for page in ("api.md", "extending.md"))
+    defined = list_names(tree / "src" / "pushreduce")
+
+    def lines_of(module: str, name: str, members: Collection[str] | bool) -> Iterator[str]:
+        """Yields the object and its members under the documented path, because its own module may be private."""
+        found = getattr(import_module(module), name)
+        for line in defined:
+            its_module, _, entry = line.partition(":")
+            owner, _, member = entry.partition("(")[0].partition(".")
+            is_listed = not member or members is True or member in (members or ())
+            if (its_module, owner) == (found.__module__, name) and is_listed:
+                yield f"{module}:{entry}"
+
+    lines = [f"pushreduce:{name}" for name in re.findall(r"`pushreduce\.(\w+)`", api)]
+    for module, name, block in re.findall(r"^::: (\S+)\.(\w+)\n((?: +.*\n)*)", api, re.MULTILINE):
+        options = (yaml.safe_load(block) or {}).get("options", {})
+        own = list(lines_of(module, name, options.get("members", True)))
+        assert own, f"{module}.{name} was not found"
+        lines += own
+    # The guide names classes without their modules, and members without their classes.
+    words = set(re.findall(r"\w+", " ".join(re.findall(r"`([^`\n]+)`", extending))))
+    modules: dict[str, str] = {}
+    for line in sorted(defined, key=lambda each: each.partition(":")[0].count(".")):
+        module, _, name = line.partition("(")[0].partition(":")
+        found = getattr(import_module(module), name) if name in words and name[0].isupper() else None
+        if inspect.isclass(found) and found.__module__ == module:
+            modules.setdefault(
+                name, module
+            )  # Of two classes with one name, it means the less specialised one.
+    lines += [line for name, module in modules.items() for line in lines_of(module, name, words)]
+    return list(dict.fromkeys(lines))
+
+
 def list_names(package: Path) -> list[str]:
-    """Returns the lines for the source folder `package`, which is not imported."""
+    """Returns the lines for all names without an underscore in the source folder `package`, which is not imported."""
     lines = []
     for path in sorted(package.rglob("*.py")):
         parts = path.relative_to(package.parent).with_suffix("").parts

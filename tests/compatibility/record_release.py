@@ -1,7 +1,7 @@
 """Records what a release offers and what it writes, into `releases/NAME/`.
 
     git archive COMMIT | tar -x -C TREE
-    PYTHONPATH=TREE/src python tests/compatibility/record_release.py NAME TREE
+    PYTHONPATH=TREE/src:TREE python tests/compatibility/record_release.py NAME TREE
 
 Run it once for each release. The tests need only its results, which must never be edited afterwards.
 """
@@ -22,22 +22,28 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch._dynamo  # Every optimizer imports it, so the forks should inherit it.
 from output_keys import output_keys
-from public_names import list_names
+from public_names import documented_names
 from script_flags import flags_of, list_scripts
+from stopped_jobs import (
+    LOW_MEMORY,
+    PROGRAM,
+    SMALL,
+    WHITENED,
+    probe_arithmetic,
+    slow_cluster,
+    start_and_resume,
+)
 from stored import RELEASES, on_private_disks
 
 import pushreduce
 
-SMALL = (
-    "--dataset synthetic --image-size 1 --num-synthetic-samples 64 --num-synthetic-classes 2 --model mlp "
-    "--batch-size-per-rank 4 --base-lr 1 --epochs 1 --emulated-step-seconds 0.1"
-)
 FIRST_RUNS = {
     "allreduce": "--num-workers 2 -- --algorithm allreduce",
     "lasgd": "--num-workers 2 -- --algorithm lasgd --trace --dtype float64",
@@ -55,6 +61,13 @@ COMPRESSED_RUNS = {
     "sparseloco": "--num-workers 2 -- --algorithm localsgd --local-steps 2 --outer sparseloco --compression topk:0.1",
 }
 """The further runs of a release that has `auto` and `--compression`."""
+STREAMING_RUNS = {
+    "whitened": f"--num-workers 2 -- {WHITENED}",
+    "whitened-hosts": f"--num-workers 4 --ranks-per-host 2 -- {WHITENED} --worker host",
+    "offload": f"--num-workers 2 -- {WHITENED} --offload",
+    "offload-low-memory": f"--num-workers 2 -- {LOW_MEMORY} --offload",
+}
+"""The further runs of a release that has the whitened outer step."""
 LORA = (
     "--recipe lora --model ../base --data-dir ../chats.jsonl --lora-rank 2 --base-lr 0.04 --warmup-steps 1 "
     "--checkpoint-every-epochs 1 --algorithm allreduce --compression bfloat16"
@@ -82,9 +95,7 @@ def main(name: str, tree: Path) -> None:
     assert Path(pushreduce.__file__).is_relative_to(tree), "set PYTHONPATH to the release's src/"
     folder = RELEASES / name
     (folder / "programs").mkdir(parents=True, exist_ok=True)
-    (folder / "names.txt").write_text(
-        "".join(f"{line}\n" for line in list_names(tree / "src" / "pushreduce"))
-    )
+    (folder / "names.txt").write_text("".join(f"{line}\n" for line in documented_names(tree)))
     documents = "\n".join(path.read_text() for path in [tree / "README.md", *sorted(tree.glob("docs/*.md"))])
     record_programs(documents, folder / "programs")
     for path in [*tree.glob("examples/*.py"), *tree.glob("tests/end_to_end/trainers/programs/*.py")]:
@@ -102,6 +113,9 @@ def main(name: str, tree: Path) -> None:
             runs |= COMPRESSED_RUNS
             optimizers |= COMPRESSED_OPTIMIZERS
             record_private_disks(tree, folder)
+        if hasattr(pushreduce, "SharedBatchSampler"):
+            runs |= STREAMING_RUNS
+            in_fork(record_stopped_jobs, tree, folder)
         record_optimizers(optimizers, folder)
         shutil.copy(tree / "tests" / "end_to_end" / "toy.py", folder)
     runs = {run: options.replace(" -- ", f" -- {SMALL} ") for run, options in runs.items()}
@@ -159,13 +173,7 @@ def record_runs(runs: dict[str, str], tree: Path, folder: Path) -> dict[str, Any
         (work / "slow.yaml").write_text(SLOW_CLUSTER)
 
         def simulate(options: str) -> None:
-            """Runs the release's script in a fork, which saves importing torch for every run."""
-            arguments = ([str(tree / "scripts" / "simulate"), *options.split()], work)
-            process = multiprocessing.get_context("fork").Process(target=run_script, args=arguments)
-            process.start()
-            process.join(300)
-            process.kill()
-            assert process.exitcode == 0, options
+            in_fork(run_script, [str(tree / "scripts" / "simulate"), *options.split()], work)
 
         for name, options in runs.items():
             simulate(f"{options} --run-dir {name}")
@@ -176,7 +184,7 @@ def record_runs(runs: dict[str, str], tree: Path, folder: Path) -> dict[str, Any
             if name in RUNS_WITH_OUTPUT_KEYS:
                 keys[name] = output_keys(work / name)
             remove_machine_details(work / name, tree, keep_tensorboard=name == "lasgd")
-        pack(work, folder / "runs.tar.xz")
+        pack(work, tree, folder / "runs.tar.xz")
     return keys
 
 
@@ -202,10 +210,37 @@ def record_private_disks(tree: Path, folder: Path) -> None:
         for run in work.glob("disk*/run"):
             remove_machine_details(run, tree, keep_tensorboard=False)
         shutil.rmtree(work / "disk0" / "run" / "model")  # It names the base model's absolute path.
-        pack(work, folder / "private_disks.tar.xz")
+        pack(work, tree, folder / "private_disks.tar.xz")
 
 
-def pack(work: Path, target: Path) -> None:
+def record_stopped_jobs(tree: Path, folder: Path) -> None:
+    """Stores the jobs of `stopped_jobs.py`, their script, and the results that the release reaches by resuming them."""
+    sys.argv = ["src/train.py"]  # Simulated runs record it as their command.
+    with tempfile.TemporaryDirectory() as temporary:
+        work = Path(temporary, "work")
+        torch.save(start_and_resume(work) | {"arithmetic": probe_arithmetic()}, work / "resumed.pt")
+        for run in work.glob("runs/*"):
+            remove_machine_details(run, tree, keep_tensorboard=False)
+        shutil.rmtree(work / "runs" / "qlora" / "model")  # It names the base model's absolute path.
+        pack(work, tree, folder / "stopped_jobs.tar.xz")
+    shutil.copy(PROGRAM, folder)
+
+
+def in_fork(function: Callable[..., None], *arguments: Any) -> None:
+    """Keeps the function's side effects out of this process, without importing torch again."""
+    process = multiprocessing.get_context("fork").Process(target=function, args=arguments)
+    process.start()
+    process.join(900)
+    process.kill()
+    assert process.exitcode == 0, arguments
+
+
+def pack(work: Path, tree: Path, target: Path) -> None:
+    folders = (tree, Path(__file__).resolve().parents[2], sys.prefix, Path.home(), tempfile.gettempdir())
+    details = [*(f"{each}/" for each in folders), f'"{socket.gethostname()}"']
+    for path in work.rglob("*"):
+        found = [each for each in details if path.is_file() and each.encode() in path.read_bytes()]
+        assert not found, f"{path} contains {found}: extend remove_machine_details"
     with tarfile.open(target, "w:xz") as archive:
         for path in sorted(work.iterdir()):
             archive.add(path, path.name, filter=without_owner)
@@ -234,13 +269,6 @@ def remove_machine_details(run: Path, tree: Path, *, keep_tensorboard: bool) -> 
         events.rename(events.with_name("events.out.tfevents.0.host"))
     elif (run / "tensorboard").exists():
         shutil.rmtree(run / "tensorboard")
-
-
-def slow_cluster(num_hosts: int) -> Any:
-    from pushreduce.communication.simulated.cluster.model import ClusterModel
-    from pushreduce.communication.simulated.cluster.transport import simulated_cluster
-
-    return simulated_cluster(ClusterModel(num_hosts, 1e3, latency_seconds=1e-3, step_seconds=0.0))
 
 
 def record_optimizers(optimizers: dict[str, dict[str, Any]], folder: Path) -> None:
