@@ -3,7 +3,8 @@
     PYTHONPATH=OLD_TREE/src python tests/compatibility/fingerprint_runs.py > before.txt
     python tests/compatibility/fingerprint_runs.py | diff before.txt -
 
-The checksums depend on the CPU and on torch's version, so they are not stored.
+The checksums depend on the CPU and on torch's version, so they are not stored. Only the sharded jobs use real ranks.
+Those with `join` or at their own pace repeat exactly because their time is virtual, so a change of timing shows too.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from unittest import mock
 
 import torch
 from optimizer_program import NUM_RANKS, build, train
-from record_release import COMPRESSED_OPTIMIZERS, MORE_OPTIMIZERS, SMALL, slow_cluster
+from record_release import COMPRESSED_OPTIMIZERS, MORE_OPTIMIZERS
+from stopped_jobs import LOW_MEMORY, SMALL, WHITENED, slow_cluster, start_and_resume
 
 from pushreduce import algorithms
 from pushreduce.communication.simulated.cluster.model import ClusterModel
@@ -27,6 +29,18 @@ from pushreduce.training import console
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.settings.command_line import parse
 
+STREAMING = [
+    each.removeprefix("--algorithm ")
+    for each in (
+        WHITENED,
+        LOW_MEMORY,
+        f"{WHITENED} --offload",
+        f"{LOW_MEMORY} --offload",
+        f"{WHITENED} --worker host",
+        f"{WHITENED} --pace own --emulated-rank-slowness 1 1 3 3",
+        f"{LOW_MEMORY} --pace own --emulated-rank-slowness 1 1 3 3 --worker host --offload",
+    )
+]
 TRACED = [
     *algorithms.specs(),
     "allreduce --compression 2bit:hadamard",
@@ -34,12 +48,15 @@ TRACED = [
     "lasgd --staleness 3 --compression 4bit",
     "lasgd --worker host",
     "sgp --staleness 1",
+    *STREAMING,
 ]
 NOT_TRACED = [
     "auto",
     "auto --optimizer adamw --base-lr 0.001",
     "allreduce --accumulation-steps 2 --max-grad-norm 0.1 --ema-decay 0.9",
     *(f"{name} --autocast float16" for name in ("allreduce", "lasgd", "pipesgd")),
+    *STREAMING,
+    "auto --emulated-rank-slowness 1 1 3 3",
 ]
 
 
@@ -78,9 +95,20 @@ def of_script(options):
     return f"weights {checksum(slow_cluster(NUM_RANKS).run(run_rank))}"
 
 
+def of_stopped_jobs():
+    with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()):
+        results = start_and_resume(Path(folder, "work"))
+    return {
+        name: f"weights {checksum([each.tolist() for each in result['weights'].values()])}, {result['samples']} samples"
+        for name, result in results.items()
+    }
+
+
 if __name__ == "__main__":
     for options in [*(f"{each} --trace --dtype float64" for each in TRACED), *NOT_TRACED]:
         print(f"train --algorithm {options}: {of_command(options)}")
     defaults = {name: {"algorithm": name} for name in algorithms.specs()}
     for name, options in (defaults | MORE_OPTIMIZERS | COMPRESSED_OPTIMIZERS).items():
         print(f"DistributedOptimizer, {name}: {of_script(options)}")
+    for name, line in of_stopped_jobs().items():
+        print(f"stopped and resumed, {name}: {line}")
