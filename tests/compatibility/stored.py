@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 RELEASES = Path(__file__).parent / "releases"
-RELEASE_NAMES = sorted(path.name for path in RELEASES.glob("*"))
+RELEASE_NAMES = ["fa42fe1", "0a30a58", "a5a8bcc", "6c0e95e"]
+"""The oldest comes first."""
 
 
 def interface_of(release: str) -> dict[str, Any]:
     """Returns the scripts with their flags, the documented commands, the stored runs and the output keys."""
     return json.loads((RELEASES / release / "interface.json").read_text())
+
+
+def oldest_of_each(cases: Iterable[tuple[str, str]]) -> list[str]:
+    """Takes pairs of a release and a name, oldest first, and returns "RELEASE-NAME" for the first of each name.
+
+    The short test run has these cases, because the oldest data passes through the most migrations.
+    """
+    return list({name: f"{release}-{name}" for release, name in reversed(list(cases))}.values())
 
 
 def on_private_disks(train: list[str]) -> list[str]:

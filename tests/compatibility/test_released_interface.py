@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from launch import ROOT, environment, python, run_command
 from output_keys import output_keys
+from slow_cases import slow_except
 from stored import RELEASE_NAMES, RELEASES, interface_of
 
 from experiments.harness import experiment
@@ -45,10 +46,26 @@ def test_the_check_of_names_notices_a_loss(line: str) -> None:
     assert problem_of(line)
 
 
-@every_release
-def test_documented_options_are_accepted(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.slow
+def test_only_documented_names_are_recorded() -> None:
+    from public_names import documented_names
+
+    names = {line.partition("(")[0] for line in documented_names(ROOT)}
+    assert {
+        "pushreduce:DistributedOptimizer.hosts",
+        "pushreduce:SharedBatchSampler",
+        "pushreduce:Sum",
+    } <= names
+    assert any(name.endswith(":WeightAveraging") for name in names)
+    assert "pushreduce:DistributedOptimizer.part_keeper" not in names
+    assert not [name for name in names if name.startswith("pushreduce.engine")]
+
+
+def test_documented_options_are_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)  # Some commands name settings files of the repository.
-    for options in interface_of(release)["documented_options"]:
+    for options in sorted(
+        {each for name in RELEASE_NAMES for each in interface_of(name)["documented_options"]}
+    ):
         command_line.parse(options.split())
 
 
@@ -63,7 +80,7 @@ def test_a_new_run_writes_all_earlier_output_keys(run: str, simulate, tmp_path: 
     assert summary["images_per_second"] == summary["samples_per_second"] > 0
 
 
-@every_release
+@pytest.mark.parametrize("release", slow_except(RELEASE_NAMES, RELEASE_NAMES[0], RELEASE_NAMES[-1]))
 def test_tables_have_all_earlier_columns(release: str, runs_of, tmp_path: Path) -> None:
     """The experiment's results are made from a run that the release has stored."""
     columns = interface_of(release)["table_columns"]
@@ -112,6 +129,10 @@ def test_nothing_else_in_the_package_uses_a_removed_module() -> None:
         if not path.is_relative_to(package / "_compat"):
             text = path.read_text()
             assert not [old for old in MOVED_MODULES if f'"pushreduce.{old}:' in text], path
+
+
+def test_every_recorded_release_is_listed() -> None:
+    assert sorted(RELEASE_NAMES) == sorted(path.name for path in RELEASES.iterdir())
 
 
 @every_release

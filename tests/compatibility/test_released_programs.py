@@ -6,8 +6,11 @@ import re
 from pathlib import Path
 
 import pytest
+import torch
 from launch import ROOT, launched, python, run_command
-from stored import RELEASES
+from slow_cases import slow_except
+from stopped_jobs import on_real_hosts
+from stored import RELEASE_NAMES, RELEASES
 
 RUN_ALL = """
 import os, runpy, sys
@@ -36,12 +39,17 @@ def run_in_one_launch(programs: list[Path], folder: Path) -> str:
     return finished.output
 
 
-def test_programs_that_use_an_algorithm_directly(tmp_path: Path) -> None:
-    for program in RELEASES.glob("*/programs/documented_script.py"):
-        (percent,) = re.findall(
-            r"consensus of 2 workers: ([\d.]+) % (?:right|accuracy)", run_in_one_launch([program], tmp_path)
-        )
-        assert float(percent) > 95
+def stored_as(name: str) -> pytest.MarkDecorator:
+    """Runs a test with the program of this name from each release that has one."""
+    paths = sorted(RELEASES.glob(f"*/programs/{name}"))
+    return pytest.mark.parametrize("program", paths, ids=lambda path: path.parents[1].name)
+
+
+@pytest.mark.parametrize("release", slow_except(RELEASE_NAMES, "fa42fe1"))
+def test_programs_that_use_an_algorithm_directly(release: str, tmp_path: Path) -> None:
+    output = run_in_one_launch([RELEASES / release / "programs" / "documented_script.py"], tmp_path)
+    (percent,) = re.findall(r"consensus of 2 workers: ([\d.]+) % (?:right|accuracy)", output)
+    assert float(percent) > 95
 
 
 @pytest.mark.parametrize("release", [pytest.param("0a30a58", marks=pytest.mark.slow), "a5a8bcc"])
@@ -54,3 +62,50 @@ def test_programs_that_use_the_distributed_optimizer(release: str, tmp_path: Pat
     assert float(re.findall(r"rate [\d.]+, loss ([\d.]+)", output)[0]) < 0.2
     assert list(tmp_path.glob("documented_lightning.py.work/checkpoints/*.ckpt"))
     assert list(tmp_path.glob("documented_transformers.py.work/checkpoints/*/model.safetensors"))
+
+
+@pytest.mark.slow
+@stored_as("plain_loop.py")
+def test_the_examples_and_the_programs_for_trainers(program: Path, tmp_path: Path) -> None:
+    others = sorted(set(program.parent.glob("*.py")) - {program, *program.parent.glob("documented_*")})
+    output = run_in_one_launch([program, *others], tmp_path)
+    assert float(re.findall(r"held-out images is ([\d.]+)%", output)[0]) > 85
+    assert float(re.findall(r"([\d.]+) % right", output)[0]) > 90
+    assert float(re.findall(r"rate [\d.]+, loss ([\d.]+)", output)[0]) < 0.2
+    assert list(tmp_path.glob("lightning_module.py.work/runs/**/*.ckpt"))
+    assert list(tmp_path.glob("with_transformers.py.work/checkpoints/*/model.safetensors"))
+
+
+@pytest.mark.slow
+@stored_as("documented_pace.py")
+def test_the_program_whose_ranks_take_their_own_pace(program: Path, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    output = on_real_hosts("1,1", program)
+    (percent,) = re.findall(rf"After {5 * 1797} samples, the accuracy is (\d+)%", output)
+    assert int(percent) >= 85
+
+
+@pytest.mark.slow
+@stored_as("documented_sharding.py")
+def test_the_program_that_shards_its_model(program: Path, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    on_real_hosts("2,1", program)
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
+    inputs = torch.randn(1024, 64)
+
+    def loss() -> float:
+        return torch.nn.functional.cross_entropy(model(inputs), inputs[:, :10].argmax(1)).item()
+
+    before = loss()
+    model.load_state_dict(torch.load("model.pt"))
+    assert loss() < before - 0.05
+
+
+@pytest.mark.slow
+@stored_as("documented_join.py")
+def test_the_program_whose_hosts_join(program: Path, run_joining_hosts) -> None:
+    outputs = run_joining_hosts(python(str(program)), launched(2, python(str(program)), "torchrun"))
+    first, second = re.findall(rf"After {20 * 1797} samples, the loss is ([\d.]+)\.", "".join(outputs))
+    assert first == second
+    assert float(first) < 0.3

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch
 from launch import ROOT, environment
-from stored import RELEASES
+from stored import RELEASE_NAMES, RELEASES
 from torch import nn
 
 from pushreduce import algorithms
@@ -46,9 +46,10 @@ def test_the_released_example_of_a_new_algorithm_equals_the_current_one() -> Non
     torch.testing.assert_close(
         train(old["make_page"](), old["ToySettings"](2, 0.5)), expected, rtol=0, atol=0
     )
-    third = runpy.run_path(str(RELEASES / "a5a8bcc" / "toy.py"))
-    weights = train(third["make_implementation"](), third["ToySettings"](2, 0.5))
-    torch.testing.assert_close(weights, expected, rtol=0, atol=0)
+    for release in RELEASE_NAMES[2:]:
+        later = runpy.run_path(str(RELEASES / release / "toy.py"))
+        weights = train(later["make_implementation"](), later["ToySettings"](2, 0.5))
+        torch.testing.assert_close(weights, expected, rtol=0, atol=0)
     assert old["ROOM"].implementation == old["ROOM"].page
     assert old["ROOM"].cost_model == old["ROOM"].timing
 

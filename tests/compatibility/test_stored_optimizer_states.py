@@ -11,17 +11,28 @@ from typing import Any
 import pytest
 import torch
 from optimizer_program import NUM_RANKS, build, train
-from stored import RELEASES
+from slow_cases import slow_except
+from stored import RELEASE_NAMES, RELEASES, oldest_of_each
 
 from pushreduce.algorithms.base.algorithm import migrate_algorithm_state
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 STATES = {
-    f"{path.parent.name}-{name}": stored
-    for path in sorted(RELEASES.glob("*/optimizer_states.pt.xz"))
+    (release, name): stored
+    for release in RELEASE_NAMES
+    for path in (RELEASES / release).glob("optimizer_states.pt.xz")
     for name, stored in torch.load(io.BytesIO(lzma.decompress(path.read_bytes()))).items()
 }
-every_state = pytest.mark.parametrize("stored", STATES.values(), ids=STATES)
+every_state = pytest.mark.parametrize(
+    "stored",
+    slow_except(
+        [pytest.param(stored, id="-".join(case)) for case, stored in STATES.items()],
+        *oldest_of_each(STATES),
+        # These keep another state than in the release before.
+        "6c0e95e-auto",
+        "6c0e95e-lasgd-4bit",
+    ),
+)
 
 
 def assert_contains(actual: Any, expected: Any) -> None:

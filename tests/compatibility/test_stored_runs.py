@@ -12,7 +12,8 @@ import pytest
 import torch
 import yaml
 from launch import ROOT, TRAIN, launched, python, run, run_command
-from stored import RELEASE_NAMES, RELEASES, interface_of, on_private_disks
+from slow_cases import slow, slow_except
+from stored import RELEASE_NAMES, RELEASES, interface_of, oldest_of_each, on_private_disks
 
 from pushreduce.cli import compare, replay
 from pushreduce.settings.format_version import FORMAT
@@ -30,7 +31,12 @@ def contents(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-@pytest.mark.parametrize(("release", "name"), RUNS)
+@pytest.mark.parametrize(
+    ("release", "name"),
+    slow_except(
+        [pytest.param(*each, id="-".join(each)) for each in RUNS], *oldest_of_each(RUNS), "6c0e95e-auto"
+    ),
+)
 def test_a_run_resumes_as_it_did_in_its_own_release(release: str, name: str, runs_of, simulate) -> None:
     folder = runs_of(release) / name
     checkpoints = contents(folder / "checkpoints")
@@ -58,6 +64,7 @@ def test_a_run_resumes_as_it_did_in_its_own_release(release: str, name: str, run
     assert [each["format"] for each in written] == [FORMAT] * 5
 
 
+@pytest.mark.slow
 def test_a_run_of_the_first_release_resumes_on_real_ranks(runs_of, tmp_path: Path) -> None:
     """Here the learning rate depends on when a rank hears of the other's samples, so the result is not exact."""
     folder = runs_of("fa42fe1") / "sgp"
@@ -74,7 +81,8 @@ def test_a_run_of_the_first_release_resumes_on_real_ranks(runs_of, tmp_path: Pat
     assert distance() < 0.3 * before
 
 
-@pytest.mark.parametrize("lost", ["disk0", pytest.param(None, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("lost", ["disk0", None])
 @pytest.mark.parametrize(
     "stored", sorted(RELEASES.glob("*/private_disks.tar.xz")), ids=lambda path: path.parent.name
 )
@@ -91,12 +99,13 @@ def test_a_lora_run_on_private_disks_resumes_as_it_did_in_its_own_release(stored
     torch.testing.assert_close(weights, expected, rtol=1e-3, atol=1e-3)
 
 
+@pytest.mark.parametrize("only", ["lasgd", slow(None)])
 def test_all_runs_are_compared_and_drawn_without_being_changed(
-    runs_of, tmp_path: Path, monkeypatch, capsys
+    only: str | None, runs_of, tmp_path: Path, monkeypatch, capsys
 ) -> None:
     folders = {release: runs_of(release) for release in RELEASE_NAMES}
     before = contents(tmp_path)
-    runs = [folders[release] / name for release, name in RUNS]
+    runs = [folders[release] / name for release, name in RUNS if only in (name, None)]
     # The legend is too long to be laid out.
     monkeypatch.setitem(STYLE, "figure.constrained_layout.use", False)
     monkeypatch.setitem(STYLE, "savefig.dpi", 50)

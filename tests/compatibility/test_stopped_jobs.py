@@ -1,0 +1,137 @@
+"""Jobs that a release has stopped halfway resume to the results that the release itself reached.
+
+They have `join`, their own pace, FSDP2, offloading, whitening or QLoRA. `stopped_jobs.py` describes them.
+"""
+
+from __future__ import annotations
+
+import runpy
+import tarfile
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+from fake_device import CUDA, run_on_fake_gpus
+from launch import TRAIN, python
+from slow_cases import slow_except
+from stopped_jobs import (
+    COASTING,
+    RESUMED_RUNS,
+    SHARDED_STATES,
+    SIMULATED_STATES,
+    probe_arithmetic,
+    result_of_run,
+    result_of_script,
+    resume_run,
+    resume_state,
+    resume_states_on_real_hosts,
+    slow_cluster,
+)
+from stored import RELEASES
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+
+TIMING_HAS_CHANGED: set[str] = set()
+"""Cases with `join` or at their own pace, such as "runs/join/own", whose timing a later release has changed on purpose.
+
+Only their progress and their use of the data are compared. The cases that coast never belong here.
+"""
+SHORT_RUNS = "pace/own join/own join/alone qlora/own fsdp/unsharded"
+SHORT_STATES = (
+    "whitened/own whitened/consensus whitened/distributed offload-low-memory/own pace/own pace-auto/own join/own "
+    "join/distributed join/coasting qlora/own"
+)
+
+
+class Stored:
+    """A release's script, and the results that the release has reached."""
+
+    def __init__(self, release: Path) -> None:
+        self.program, self._results = release / "resuming.py", torch.load("resumed.pt")
+
+    def assert_reached(self, name: str, result: dict) -> None:
+        expected = self._results[name]
+        depends_on_timing = name in TIMING_HAS_CHANGED or name.endswith("coasting")
+        if "uses" in expected:
+            assert result["uses"].tolist() == expected["uses"].tolist(), name
+            assert result["samples"] == expected["samples"], name
+        else:  # At their own pace, the workers of `train` hear of the end a few batches late.
+            assert result["samples"] == pytest.approx(expected["samples"], abs=64 * depends_on_timing), name
+        if name.endswith("coasting"):
+            tolerance = 4e-3  # A lost momentum changes these weights by ten times as much.
+        elif torch.equal(probe_arithmetic(), self._results["arithmetic"]):
+            tolerance = 1e-4
+        else:  # Other rounding can move a value to the next of 16 levels, and all later messages then differ.
+            tolerance = 2e-2
+        if name not in TIMING_HAS_CHANGED:
+            torch.testing.assert_close(
+                result["weights"],
+                expected["weights"],
+                rtol=0,
+                atol=tolerance,
+                msg=lambda text: f"{name}: {text}",
+            )
+
+
+@pytest.fixture(params=sorted(RELEASES.glob("*/stopped_jobs.tar.xz")), ids=lambda path: path.parent.name)
+def stored(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Stored:
+    """Unpacks a release's jobs into the working directory."""
+    with tarfile.open(request.param) as archive:
+        archive.extractall(tmp_path, filter="data")
+    monkeypatch.chdir(tmp_path)
+    return Stored(request.param.parent)
+
+
+@pytest.mark.parametrize("name", slow_except(RESUMED_RUNS, *SHORT_RUNS.split()))
+def test_a_run_resumes(name: str, stored: Stored) -> None:
+    stored.assert_reached(f"runs/{name}", resume_run(name))
+
+
+@pytest.mark.parametrize("name", slow_except(SIMULATED_STATES, *SHORT_STATES.split()))
+def test_a_script_resumes(name: str, stored: Stored) -> None:
+    stored.assert_reached(f"states/{name}", resume_state(stored.program, name))
+
+
+@pytest.mark.parametrize("case", slow_except(["offload", "offload-low-memory", "whitened"], "offload"))
+def test_a_script_resumes_on_a_fake_gpu(case: str, stored: Stored) -> None:
+    """Only there does offloading keep the state apart from the weights."""
+    script, load = runpy.run_path(str(stored.program)), torch.load
+
+    def load_onto_gpu(path: Path) -> list:
+        """Moves Adam's moments, as `load_state_dict` would if torch itself could see the fake GPU."""
+        saved = load(path)
+        for state in saved[1]["state"].values():
+            state.update({name: each.to(CUDA) for name, each in state.items() if name != "step"})
+        return saved
+
+    def body(communicator, _) -> None:
+        script["resume"](case, "own", script["Place"](communicator.rank, communicator, device=CUDA))
+
+    with mock.patch.object(torch, "load", load_onto_gpu):
+        run_on_fake_gpus(slow_cluster(2), body)
+    stored.assert_reached(f"states/{case}/own", result_of_script(f"{case}/own"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sizes", "names"),
+    [
+        ("2,1", SHARDED_STATES),
+        ("1,1", ["whitened/own", "whitened/distributed", "offload/own", "qlora/own", "pace/coasting"]),
+    ],
+    ids=["sharded", "unsharded"],
+)
+def test_a_script_resumes_on_real_ranks(sizes: str, names: list[str], stored: Stored) -> None:
+    for name, result in resume_states_on_real_hosts(stored.program, sizes, names).items():
+        stored.assert_reached(f"states/{name}", result)
+
+
+@pytest.mark.slow
+def test_real_hosts_join_again(stored: Stored, run_joining_hosts) -> None:
+    options = f"{COASTING} --resume --emulated-step-seconds 0.03".split()
+    run_joining_hosts(
+        *(python(str(TRAIN), *options, "--run-dir", f"runs/join{index}", "--join") for index in range(2))
+    )
+    for index in range(2):
+        stored.assert_reached("runs/join/coasting", result_of_run(Path(f"runs/join{index}")))
