@@ -3,7 +3,8 @@
 Importing torch and the other libraries takes three to six CPU seconds in every rank of every test. So the launcher
 starts a small client instead, which passes its arguments, environment and file descriptors to the server and exits as
 the fork does. From the first import of pushreduce on, including MPI and Horovod, the fork behaves like a cold start.
-The exception is state that is read at start-up: all forks share one hash seed and the server's OMP_NUM_THREADS.
+One exception is state that is read at start-up: all forks share one hash seed and the server's OMP_NUM_THREADS. The
+others save time: a fork collects garbage less often, and does not take the server's libraries apart when it exits.
 
     python warm_start.py serve SOCKET                    the server, which runs until its standard input ends
     python -I -S warm_start.py run SOCKET PROGRAM ...    the client
@@ -36,11 +37,14 @@ from typing import Any
 
 IMPORTED = (
     "torch._dynamo torch.utils.tensorboard torch.utils.data torchvision sklearn.datasets scipy.stats matplotlib.pyplot "
-    "tqdm yaml PIL.Image psutil"
+    "torch.distributed.run tqdm yaml PIL.Image psutil"
 ).split()
 """The modules that the server imports. None of them loads MPI or starts a thread."""
 COLD = "PUSHREDUCE_TEST_COLD"
 """If this environment variable is set, all starts are cold."""
+NUM_OBJECTS_PER_COLLECTION = 100_000
+"""The garbage collector's threshold. With Python's own, it takes a quarter of the time of a large import."""
+_ALWAYS_FINALISED = {"__main__", *sys.stdlib_module_names}
 
 
 def are_possible() -> bool:
@@ -139,8 +143,12 @@ def client(address: str, program: Sequence[str], *, relays_signals: bool) -> Non
 def serve(address: str) -> tuple[dict[str, Any], list[int]]:
     """Forks on every request. It returns only in a fork, with the request and its file descriptors."""
     _heed_signals()
+    libraries: list[str] = []
+    atexit.register(_abandon_modules, libraries)  # The first function to be registered is the last to run.
+    gc.set_threshold(NUM_OBJECTS_PER_COLLECTION)
     for name in IMPORTED:
         importlib.import_module(name)
+    libraries += [name for name in sys.modules if name.partition(".")[0] not in _ALWAYS_FINALISED]
     assert len(os.listdir("/proc/self/task")) == 1, "a fork has none of the other threads"
     assert "libmpi" not in Path("/proc/self/maps").read_text()
     gc.freeze()  # Otherwise every fork spends a second on garbage collection when it exits.
@@ -201,15 +209,42 @@ def _heed_signals() -> None:
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
 
 
+def _abandon_modules(names: Sequence[str]) -> None:
+    """Hides modules from the interpreter's shutdown. Freeing their objects would copy most of the server's memory."""
+    import ctypes
+
+    # A reference that is never released keeps them alive. The interpreter still empties `__main__`.
+    modules = [sys.modules["__main__"], *(sys.modules.pop(name, None) for name in names)]
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(modules))
+
+
+def _skip_inherited_destructors() -> None:
+    """Ends the process before the C++ destructors of the server's libraries, but after those of MPI and Horovod."""
+    import ctypes
+
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "on_exit"):  # Only glibc has it. Exit handlers run in reverse order.
+        libc.on_exit(libc._exit, None)
+        libc["__cxa_atexit"](libc.fflush, None, None)
+
+
 def _own_group(pid: int) -> None:
     with contextlib.suppress(OSError):
         os.setpgid(pid, pid)
 
 
 def _kill(pid: int) -> None:
-    """Kills a fork and the data loader processes that it started."""
+    """Kills a fork and the processes that it started. Those of torchrun are outside its process group."""
+    import psutil
+
+    descendants = []
+    with contextlib.suppress(psutil.NoSuchProcess):
+        descendants = psutil.Process(pid).children(recursive=True)
     with contextlib.suppress(ProcessLookupError):
         os.killpg(pid, signal.SIGKILL)
+    for process in descendants:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()
 
 
 def _parent(pid: int) -> int:
@@ -240,6 +275,7 @@ def become(request: dict[str, Any], files: Sequence[int]) -> None:
     import numpy
 
     _own_group(0)
+    _skip_inherited_destructors()
     for number, file in enumerate(files[:3]):
         os.dup2(file, number)
         os.close(file)

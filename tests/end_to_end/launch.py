@@ -5,11 +5,13 @@ The process handling is shared with the experiments (`experiments.harness.jobs`)
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from experiments.harness import jobs, warm_start
 from experiments.harness.checkout import ROOT, TRAIN
 from experiments.harness.jobs import (
     TIMEOUT_SECONDS,
@@ -17,7 +19,6 @@ from experiments.harness.jobs import (
     Job,
     environment,
     is_open_mpi,
-    launched,
     python,
 )
 
@@ -37,6 +38,17 @@ __all__ = [
 ]
 
 
+def launched(num_ranks: int, program: Sequence[str], launcher: str = "mpirun") -> list[str]:
+    """Returns the command that runs `program` on `num_ranks` ranks. With mpirun, a single rank runs directly.
+
+    If the program starts warm, so do torchrun and horovodrun, which both import torch.
+    """
+    command = jobs.launched(num_ranks, program, launcher)
+    if launcher in ("torchrun", "horovodrun") and warm_start.__file__ in program:
+        return python(str(Path(sys.executable).with_name(launcher)), *command[1:], relays_signals=True)
+    return command
+
+
 @contextmanager
 def start(
     num_ranks: int,
@@ -45,11 +57,15 @@ def start(
     log: Path,
     cwd: Path | None = None,
     env: Mapping[str, str] | None = None,
+    is_cold: bool = True,
 ) -> Iterator[Job]:
-    """Starts `src/train.py` cold with `arguments` and its output in `log`. It is killed when the block ends."""
-    with start_command(
-        launched(num_ranks, ["python", str(TRAIN), *arguments]), log=log, cwd=cwd, env=env
-    ) as job:
+    """Starts `src/train.py` with `arguments` and its output in `log`. It is killed when the block ends.
+
+    Only SIGTERM and SIGUSR1 reach a rank that has started warm.
+    """
+    program = [str(TRAIN), *arguments]
+    command = launched(num_ranks, ["python", *program] if is_cold else python(*program, relays_signals=True))
+    with start_command(command, log=log, cwd=cwd, env=env) as job:
         yield job
 
 

@@ -1,10 +1,9 @@
 """All ranks complete their averages and leave NCCL before a script's first NCCL group exists. NCCL is a mock."""
 
-import subprocess
-import sys
 from types import SimpleNamespace
 
 import pytest
+from launch import python, run_command
 
 from pushreduce.engine.collectives import nccl_handover
 
@@ -49,7 +48,9 @@ torch.multiprocessing.start_processes(run, nprocs=2, start_method="fork")
 
 
 def test_a_subgroup_that_is_created_during_training(tmp_path):
-    subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], check=True, timeout=200)
+    (tmp_path / "program.py").write_text(PROGRAM)
+    finished = run_command(python("program.py", str(tmp_path)), cwd=tmp_path)
+    assert finished.exit_code == 0, finished.output
 
 
 def test_a_group_that_only_its_members_create_gives_a_warning(monkeypatch):

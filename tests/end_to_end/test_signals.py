@@ -16,7 +16,7 @@ from slow_cases import slow
 
 from experiments.harness.warm_start import warm_path
 
-EPOCHS = 8
+EPOCHS = 6
 ARGUMENTS = (
     f"--epochs {EPOCHS} --evaluate-every-epochs {EPOCHS} --checkpoint-every-epochs 1 --run-dir run".split()
 )
@@ -63,7 +63,8 @@ def assert_complete(run_dir: Path, num_ranks: int) -> None:
 def test_a_signal_saves_a_checkpoint_and_prints_how_to_resume(num_ranks, algorithm, number, ranks, tmp_path):
     run_dir = tmp_path / "run"
     arguments = [*ARGUMENTS, "--algorithm", *algorithm.split()]
-    with start(num_ranks, arguments, log=tmp_path / "log", cwd=tmp_path) as job:
+    is_cold = number != signal.SIGUSR1
+    with start(num_ranks, arguments, log=tmp_path / "log", cwd=tmp_path, is_cold=is_cold) as job:
         job.wait_until(lambda: len(checkpoints(run_dir)) > 0)
         signal_ranks(job, number, ranks)
         stopped = job.finish()
