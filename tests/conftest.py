@@ -1,8 +1,40 @@
-"""Keeps the tokens that tests cache out of the user's own cache, and the tests' trainers from reporting their use."""
+"""Settings for all tests: a private cache of tokens, cheap garbage collection, and the mark `slow_except`."""
 
+import gc
 import os
 import tempfile
+from fnmatch import fnmatchcase
 
+import pytest
+
+# The tokens that tests cache stay out of the user's own cache, and the tests' trainers do not report their use.
 _cache = tempfile.TemporaryDirectory(prefix="pushreduce-tokens-")
 os.environ["HF_DATASETS_CACHE"] = _cache.name
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
+
+# With Python's own threshold, garbage collection takes a quarter of the time that importing the libraries takes.
+gc.set_threshold(100_000)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # The libraries and the tests live to the end, and each full collection would search them again.
+
+
+def pytest_sessionfinish() -> None:
+    gc.freeze()  # Otherwise pytest and the interpreter would search all objects several times before they exit.
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    """Marks the cases of a test with `slow_except` as slow, unless their ids match one of its shell patterns."""
+    made = yield
+    cases = [each for each in made if hasattr(each, "callspec")] if isinstance(made, list) else []
+    if cases and (mark := cases[0].get_closest_marker("slow_except")):
+        kept = set()
+        for pattern in mark.args:
+            matching = {case for case in cases if fnmatchcase(case.callspec.id, pattern)}
+            assert matching, f"{cases[0].originalname} has no case that matches {pattern!r}"
+            kept |= matching
+        for case in set(cases) - kept:
+            case.add_marker(pytest.mark.slow)
+    return made

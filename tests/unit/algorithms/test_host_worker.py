@@ -343,10 +343,7 @@ def test_the_old_memory_of_the_leaders_parameters_is_freed(exchange):
         return len(kept)
 
     gc.freeze()
-    try:
-        assert run(SimulatedCluster(4, ranks_per_host=2), exchange, body) == [1] * 4
-    finally:
-        gc.unfreeze()
+    assert run(SimulatedCluster(4, ranks_per_host=2), exchange, body) == [1] * 4
 
 
 def test_the_hosts_mean_gradient_is_clipped():
