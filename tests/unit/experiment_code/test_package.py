@@ -56,7 +56,8 @@ def test_experiments_use_absolute_imports_and_do_not_import_tests() -> None:
 
 
 def test_the_library_does_not_import_experiments() -> None:
-    assert [path for path in (ROOT / "src").rglob("*.py") if "experiments" in imported_names(path)] == []
+    naming = [path for path in (ROOT / "src").rglob("*.py") if "experiments" in path.read_text()]
+    assert [path for path in naming if "experiments" in imported_names(path)] == []
 
 
 def test_experiments_do_not_edit_the_import_path() -> None:

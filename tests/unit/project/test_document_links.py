@@ -76,7 +76,8 @@ def test_named_python_files_exist() -> None:
     ]
     paths = [f"/{path.relative_to(ROOT).as_posix()}" for path in sources]
     texts = {path: without_blocks(path) for path in DOCUMENTS}
-    texts |= {path: "\n".join(docstrings(path)) for path in sources if path.is_relative_to(ROOT / "src")}
+    naming = [path for path in sources if path.is_relative_to(ROOT / "src") and ".py`" in path.read_text()]
+    texts |= {path: "\n".join(docstrings(path)) for path in naming}
     missing = [
         f"{path.relative_to(ROOT)}: {name}"
         for path, text in texts.items()

@@ -38,10 +38,15 @@ def project_literals() -> frozenset[str]:
     return frozenset(text for path in paths for text in literals(ast.parse(path.read_text())))
 
 
+@cache
+def pattern_of(quotation: str) -> re.Pattern[str]:
+    fragments = (re.escape(fragment.strip()) for fragment in quotation.split("...") if fragment.strip())
+    return re.compile(".*".join(fragments), flags=re.DOTALL)
+
+
 def is_quoted_from(quotation: str, text: str) -> bool:
     """Returns whether `text` contains all fragments of the quotation, in their order."""
-    fragments = (re.escape(fragment.strip()) for fragment in quotation.split("...") if fragment.strip())
-    return re.search(".*".join(fragments), text, flags=re.DOTALL) is not None
+    return pattern_of(quotation).search(text) is not None
 
 
 def test_every_block_quote_is_one_message() -> None:

@@ -101,6 +101,10 @@ class _FakeGpus(TorchDispatchMode):
         self.scheduler = None
         self.is_default = False
 
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # Nothing is compiled here, so torch need not switch its compiler off around every operator.
+
     @property
     def gpu(self) -> Gpu | None:
         """The GPU of the running rank. It is None while the simulated network delivers a result."""
