@@ -1,9 +1,10 @@
-"""Tests the bounded staleness of the parameter server."""
+"""Tests the bounded staleness of the parameter server, and the parameters with which its workers end."""
 
 from __future__ import annotations
 
+import least_squares
 import pytest
-from steps import build, step_along
+from steps import build, step_along, train
 
 from pushreduce import algorithms
 from pushreduce.algorithms.parameter_server.settings import ParameterServerSettings
@@ -34,3 +35,17 @@ def test_no_worker_is_further_ahead_of_the_slowest_than_the_bound(bound):
         assert most > 20
     else:
         assert most <= bound + 1  # The next step is counted before it waits.
+
+
+def test_workers_without_a_change_only_read_at_the_end_and_get_the_same_bits():
+    """A last push of nothing would hold a rounding error, and change what other workers have already read."""
+
+    def body(communicator):
+        algorithm = build(communicator, (algorithms.spec("parameter-server"), ParameterServerSettings()))
+        train(algorithm, range(communicator.rank), seconds=1e-4)
+        algorithm.finish()
+        assert (algorithm.stats.messages > 0) == (communicator.rank > 0)
+        algorithm.close()
+        return least_squares.vector(algorithm.model).tobytes()
+
+    assert len(set(SimulatedCluster(4, jitter=3.0).run(body))) == 1

@@ -8,10 +8,12 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from test_launch import VERSIONS, program
 
+from pushreduce.cluster import supervisor
 from pushreduce.cluster.supervisor import JobCommand
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.command_line import parse
@@ -196,3 +198,14 @@ def test_a_restart_keeps_the_slots_of_repeated_lines_and_ranges(tmp_path: Path) 
     )
     command.again([host for host in command.hosts if host.name not in ("b", "n2")], tmp_path / "left")
     assert (tmp_path / "left").read_text() == "a\na\nann@n1:2\nann@n3:2\n"
+
+
+def test_it_gives_up_on_a_process_that_cannot_be_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+    said, looks = [], iter([[SimpleNamespace(pid=7, kill=lambda: None)]] * 5)
+    monkeypatch.setattr(supervisor.psutil, "process_iter", lambda: next(looks, []))
+    monkeypatch.setattr(supervisor, "_is_of_job", lambda process: True)
+    monkeypatch.setattr(supervisor, "_SECONDS_TO_END", 0.0)
+    monkeypatch.setattr(supervisor, "say", said.append)
+    supervisor.end_what_is_left()
+    (line,) = said
+    assert "processes 7 were killed but have not exited" in line

@@ -124,7 +124,8 @@ assert not heavy, heavy
 
 def test_import_pushreduce_starts_and_loads_nothing() -> None:
     program = f"""
-import sys
+import gc, sys
+gc.disable()  # It would slow down the import of torch.
 sys.path.insert(0, {str(PACKAGE.parent)!r})
 import pushreduce
 assert {{"init", "rank", "size", "local_rank", "mean", "DistributedOptimizer"}} <= set(dir(pushreduce))
@@ -133,6 +134,7 @@ assert not heavy, heavy
 assert isinstance(pushreduce.DistributedOptimizer, type)
 started = {{"mpi4py", "horovod"}} & set(sys.modules)
 assert not started, started
+gc.freeze()
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
@@ -157,3 +159,15 @@ assert not heavy, heavy
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     assert "--output" in done.stdout
+
+
+def test_importing_the_mpi_library_does_not_start_mpi() -> None:
+    """MPI reads its settings when it starts, and only the start-up code makes them."""
+    program = f"""
+import sys
+sys.path.insert(0, {str(PACKAGE.parent)!r})
+from pushreduce.communication.mpi.library import MPI
+assert not MPI.Is_initialized()
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
