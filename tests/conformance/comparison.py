@@ -59,14 +59,22 @@ def assert_equal_up_to_rounding(ours, theirs, where: str, tolerance: float = 2e-
         assert ours == theirs, where
 
 
-def tests_of(program: str):
-    """Returns a fixture and two tests for a test module to bind. Scenarios without DDP run on 2 ranks only."""
-    compared, only_ours = scenarios(program, "compared"), scenarios(program, "only_pushreduce")
+def tests_of(program: str, *slow_scenarios: str):
+    """Returns a fixture and two tests for a test module to bind. Scenarios without DDP run on 2 ranks only.
+
+    A launch runs only the scenarios of the tests that are selected.
+    """
+    names = [scenarios(program, decorator) for decorator in ("compared", "only_pushreduce")]
+    assert set(slow_scenarios) <= {*names[0], *names[1]}
+    compared, only_ours = (
+        [slow(name) if name in slow_scenarios else name for name in each] for each in names
+    )
 
     @pytest.fixture(scope="module")
     def results(request, tmp_path_factory):
         launcher, num_ranks = LAUNCHES[request.param]
-        chosen = compared * (request.param in COMPARED) + only_ours * (num_ranks == 2)
+        cases = [item.callspec.params for item in request.session.items if item.path == request.path]
+        chosen = [case["scenario"] for case in cases if case["results"] == request.param]
         return run(program, launcher, num_ranks, tmp_path_factory.mktemp("conformance"), chosen)
 
     @pytest.mark.timeout(TIMEOUT_SECONDS + 30)

@@ -10,6 +10,7 @@ With `--settings-of-auto`, the compared scenarios run under each setting that `a
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections import defaultdict
@@ -104,6 +105,7 @@ def _run(scenarios, *, is_ddp, between, setting=None):
 
 def main(between=lambda: None):
     """Runs the scenarios that the command line names, or all. `between` resets a trainer's global state."""
+    gc.freeze()  # Trainers collect garbage often, which is slow with so many modules.
     before = dict(os.environ)
     place = {"RANK": RANK, "LOCAL_RANK": RANK, "WORLD_SIZE": SIZE, "LOCAL_WORLD_SIZE": SIZE}
     os.environ.update({name: str(value) for name, value in place.items()}, GLOO_SOCKET_IFNAME="lo")

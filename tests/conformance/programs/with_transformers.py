@@ -1,6 +1,5 @@
 """Scenarios for Transformers' Trainer, peft, TRL and Accelerate. They share a program as their imports are slow."""
 
-import gc
 from contextlib import nullcontext
 from unittest import mock
 
@@ -476,5 +475,4 @@ if __name__ == "__main__":
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     datasets.disable_progress_bars()
-    gc.freeze()  # Trainers collect garbage often, which is slow with so many modules.
     sides.main(between=hf.reset_accelerate)
