@@ -66,6 +66,7 @@ class RefusalError(Exception):
     """Stands for the line that a job prints before it exits with code 2."""
 
 
+@pytest.mark.slow_except("before-connecting", "after-connecting-alone")
 @pytest.mark.parametrize(
     ("num_ranks", "arguments", "words"),
     [
@@ -114,6 +115,7 @@ def test_settings(name, num_ranks, tmp_path, assert_refused_here):
     assert all_files(tmp_path) == before
 
 
+@pytest.mark.slow_except("other-seed")
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -211,6 +213,7 @@ def finished_run(tmp_path_factory) -> Path:
     return cwd / "run"
 
 
+@pytest.mark.slow_except("1-*", "2-arguments1-*")
 @pytest.mark.parametrize(
     ("num_ranks", "arguments", "words"),
     [

@@ -57,6 +57,7 @@ main()
 """
 
 
+@pytest.mark.slow_except("lasgd-2-torch")
 @pytest.mark.parametrize(
     ("name", "num_ranks", "backend"),
     [
@@ -150,6 +151,7 @@ def run_script(tmp_path, body, num_ranks=2, **variables):
     return run_command(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src"), **variables})
 
 
+@pytest.mark.slow_except("a call on one rank-mpi", "long work before a step-torch")
 @pytest.mark.parametrize("backend", ["mpi", "torch"])
 @pytest.mark.parametrize("mistake", slow_except(MISTAKES, "a call on one rank", "long work before a step"))
 def test_a_script_that_leaves_a_rank_waiting_ends_with_one_line(mistake, backend, tmp_path):

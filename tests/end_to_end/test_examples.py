@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from launch import ROOT, launched, python, run_command
+from slow_cases import slow
 
 GUIDE = (ROOT / "docs" / "your_own_loop.md").read_text()
 CHANGES = dict(re.findall(r"<!-- tested: (\w+) -->\n```diff\n(.*?)```", GUIDE, flags=re.DOTALL))
@@ -46,12 +47,15 @@ def tiny_model(folder: Path) -> str:
 @pytest.mark.parametrize(
     ("names", "launcher", "num_ranks"),
     [
-        ("ddp+horovod", "torchrun", 2),
-        ("lightning", "torchrun", 2),
-        ("trl+accelerate+transformers", "torchrun", 2),
-        ("horovod+ddp", "mpirun", 2),
+        ("ddp", "torchrun", 2),
+        slow("ddp+horovod", "torchrun", 2),
+        # In the short run, tests/conformance covers these trainers.
+        slow("lightning", "torchrun", 2),
+        slow("trl+accelerate+transformers", "torchrun", 2),
+        ("horovod", "mpirun", 2),
+        slow("horovod+ddp", "mpirun", 2),
         # Only the first program of a launch connects the ranks, so each also runs alone.
-        *(pytest.param(name, "mpirun", 4, marks=pytest.mark.slow) for name in PROGRAMS),
+        *(slow(name, "mpirun", 4) for name in PROGRAMS),
     ],
 )
 def test_the_programs_train_and_pass_their_checks(names: str, launcher: str, num_ranks: int, tmp_path: Path):

@@ -63,6 +63,7 @@ if values:
 """
 
 
+@pytest.mark.slow_except("*-expected0-*", "*-expected3-*")
 @pytest.mark.parametrize(
     ("of_second_host", "prefix", "cuda", "expected", "said"),
     [

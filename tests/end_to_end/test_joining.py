@@ -11,6 +11,7 @@ import psutil
 import pytest
 import torch
 from launch import ROOT, TRAIN, launched, python, start_command
+from slow_cases import slow
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from pushreduce.training.reporting.metrics import read_records
@@ -92,8 +93,10 @@ def script_of_manual():
     return script
 
 
-def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_every_sample(hosts):
-    (hosts.folder / "script.py").write_text(script_of_manual())
+@pytest.mark.parametrize("epochs", [5, slow(20)])
+def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_every_sample(hosts, epochs):
+    """The manual trains for 20 epochs."""
+    (hosts.folder / "script.py").write_text(script_of_manual().replace("), 20\n", f"), {epochs}\n"))
     commands = python("script.py"), launched(2, python("script.py"), "torchrun")
     losses = []
     for job in [hosts.start([*each, hosts.listed]) for each in commands]:
@@ -101,7 +104,7 @@ def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_ever
         assert finished.exit_code == 0, finished.output
         assert "trains alone" not in finished.output
         assert "arning" not in finished.output.replace("learning", "")
-        losses += re.findall(rf"After {20 * 1797} samples, the loss is ([\d.]+)\.", finished.output)
+        losses += re.findall(rf"After {epochs * 1797} samples, the loss is ([\d.]+)\.", finished.output)
     assert losses[0] == losses[1]
     assert float(losses[0]) < 0.3
 

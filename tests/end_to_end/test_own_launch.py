@@ -25,6 +25,7 @@ def test_a_single_rank_says_that_it_is_alone(tmp_path):
     assert (finished.exit_code, finished.output.count("trains alone")) == (0, 1), finished.output
 
 
+@pytest.mark.slow_except("*--world-size*")
 @pytest.mark.parametrize(
     ("body", "options", "remedy"),
     [

@@ -29,7 +29,7 @@ RUNS = {  # Each run has a number of ranks and its options.
     "sgp": (
         2,
         "--algorithm sgp --tau 1 --allreduce-warmup-steps 3 --no-decay-norms-and-biases "
-        "--mixup-alpha 0.2 --cutmix-alpha 1",
+        "--mixup-alpha 0.2 --cutmix-alpha 1 --model mlp",
     ),
     "one worker, float32": (1, "--algorithm allreduce --warmup-epochs 0.5"),
     "hosts as workers": (2, "--algorithm lasgd --worker host"),

@@ -12,7 +12,6 @@ import pytest
 import torch
 from launch import ROOT, run, run_command
 from run_files import checkpoints, losses, make_image_folder, model, steps
-from slow_cases import slow
 
 NUM_COMPARED = 20
 
@@ -77,14 +76,15 @@ def next_losses(run_dir: Path, rank: int, after: int) -> list[float]:
     return [by_step[after + 1 + i] for i in range(NUM_COMPARED)]
 
 
+@pytest.mark.slow  # In the short run, test_signals.py resumes on real ranks, and the unit tests compare the results.
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
-        slow("lasgd-1", []),
-        slow("images-1", ["--num-loader-workers", "2"]),
+        ("lasgd-1", []),
+        ("images-1", ["--num-loader-workers", "2"]),
         ("allreduce-2", []),
-        slow("lasgd-2", []),
-        slow("sgp-2", []),
+        ("lasgd-2", []),
+        ("sgp-2", []),
     ],
 )
 def test_the_next_losses_are_those_of_the_undisturbed_run(undisturbed, name, arguments, tmp_path):
@@ -112,7 +112,8 @@ def test_the_next_losses_are_those_of_the_undisturbed_run(undisturbed, name, arg
         assert all(torch.equal(first[key], again[key]) for key in first)
 
 
-@pytest.mark.parametrize("num_ranks", [1, slow(3)])
+@pytest.mark.slow
+@pytest.mark.parametrize("num_ranks", [1, 3])
 def test_another_number_of_ranks_begins_at_the_consensus_and_says_so(undisturbed, num_ranks, tmp_path):
     whole = undisturbed("allreduce-2")
     newest = whole.copy_to(tmp_path)

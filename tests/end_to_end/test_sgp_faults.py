@@ -92,6 +92,7 @@ def living_ranks(cwd: Path) -> list[psutil.Process]:
     return psutil.wait_procs(found, timeout=ENDS_WITHIN_SECONDS)[1]
 
 
+@pytest.mark.slow_except("raises-in-a-put")
 @pytest.mark.parametrize(
     "how",
     [

@@ -36,7 +36,7 @@ def started(
 ) -> Iterator[subprocess.Popen[str]]:
     """Starts `body` under `launcher`, or as a plain process without one. Its processes do not outlive the test.
 
-    A test of imports or of signals needs a cold start.
+    A test of imports or of SIGINT needs a cold start.
     """
     script = tmp_path / "job.py"
     script.write_text(PREAMBLE + body)
@@ -48,7 +48,10 @@ def started(
         "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
     }
     job = subprocess.Popen(
-        [*launcher, *([sys.executable, str(script)] if is_cold else python(str(script)))],
+        [
+            *launcher,
+            *([sys.executable, str(script)] if is_cold else python(str(script), relays_signals=True)),
+        ],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -124,6 +127,7 @@ def test_without_a_launcher_there_is_one_worker(tmp_path: Path) -> None:
     assert "rank=0, size=1, local_rank=0, local_size=1" in output
 
 
+@pytest.mark.slow_except("launcher0-", "launcher2-connection*")
 @pytest.mark.parametrize("first", ["", "connection.start(quiet=True)"])
 @pytest.mark.parametrize("launcher", [(), slow(ranks(1)), ranks(3), slow(("horovodrun", "-np", "2"))])
 def test_bad_input_is_one_line_and_code_2_on_every_rank_count(
@@ -248,6 +252,7 @@ communicator.{wait}
     assert "another rank has ended" in output
 
 
+@pytest.mark.slow_except("threading*")
 @pytest.mark.parametrize("where", ["fail()", "threading.Thread(target=fail).start()"])
 def test_an_exception_on_one_rank_ends_all_with_its_traceback(tmp_path: Path, where: str) -> None:
     code, output = run(
@@ -295,7 +300,7 @@ shutdown.shut_down()
 sys.exit(128 + read())
 """,
         *launcher,
-        is_cold=True,
+        is_cold=sent != signal.SIGTERM,
     ) as job:
         assert job.stdout is not None
         for line in job.stdout:
@@ -339,6 +344,7 @@ say("started")
 """
 
 
+@pytest.mark.slow_except("SLURM*")
 @pytest.mark.parametrize(
     ("size_variable", "rank_variable", "remedy"),
     [
@@ -432,6 +438,7 @@ connection.connect()
     assert "error: Horovod cannot be loaded (it was built for torch 1.13.1, and " in output
 
 
+@pytest.mark.slow_except("OSError*")
 @pytest.mark.parametrize(
     ("error", "code"), [("OSError('libcat.so: cannot open')", 2), ("KeyError('libcat')", 1)]
 )

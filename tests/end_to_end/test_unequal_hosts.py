@@ -6,7 +6,8 @@ import pytest
 from launch import ROOT, launched, python, run_command
 
 
-@pytest.mark.parametrize("launcher", ["torchrun", pytest.param("mpirun", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("launcher", ["torchrun", "mpirun"])
 def test_the_manuals_script_uses_every_sample_once_per_epoch(launcher, tmp_path):
     page = (ROOT / "docs" / "unequal_hosts.md").read_text()
     (script,) = re.findall(r"<!-- tested: pace -->\n```python\n(.*?)```", page, flags=re.DOTALL)

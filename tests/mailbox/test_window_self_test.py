@@ -26,6 +26,7 @@ def self_test(ranks, mailbox, limit_seconds):
     return find_mailbox_problem(mailbox, ranks.allgather)
 
 
+@pytest.mark.slow_except("*-1", "*-1000", "*s-exponential-10000007", "in place-ring-10000007")
 @pytest.mark.parametrize("num_bytes", [1, 1000, 10_000_007])
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_correct_windows_pass_and_can_be_used(ranks, graph, num_bytes):
@@ -143,6 +144,9 @@ IN_TRANSFER = [
 """Faults during a transfer. They do not apply to messages that are written in place."""
 
 
+@pytest.mark.slow_except(
+    "by puts-*-1000", "in place-Lost-*-1000", "in place-OneByteWrong-*-10000007", "by puts-Halved-*-10000007"
+)
 @pytest.mark.parametrize("num_bytes", [1000, 10_000_007])
 @pytest.mark.parametrize(
     ("ranks", "kind", "message"),
@@ -160,6 +164,7 @@ def test_faulty_windows_are_reported_on_all_ranks(ranks, kind, message, num_byte
     assert re.search(message, problems[0])
 
 
+@pytest.mark.slow_except("1000-*")
 @by_puts
 @pytest.mark.parametrize("num_bytes", [1000, 10_000_007])
 def test_stale_slot_contents_do_not_hide_a_lost_message(ranks, num_bytes):
