@@ -11,9 +11,10 @@ Tests that apply to every algorithm run with its default settings on all cluster
 `variants.EXTRA_SETTINGS` on simulated clusters of 1 and 3 ranks, and on real ranks unless `--default-settings` is
 given. Comparisons, which have "equals" in their names, run with all settings on all clusters.
 
-The short run simulates 1 and 3 ranks. It has all settings in `CENTRAL_FILES`, and elsewhere the default ones and those
-of `variants.ONE_PER_FAMILY`. On real ranks, it has the tests that are marked `real`, and `CENTRAL_FILES` with the
-default settings. All other cases are marked `slow` here.
+The short run simulates 1 and 3 ranks. It has all settings in the comparisons of `CENTRAL_FILES`, and elsewhere the
+default ones and those of `variants.ONE_PER_FAMILY`. Outside those comparisons, a test with parameters of its own runs
+on 3 ranks only. On real ranks, the short run has the tests that are marked `real`, those of the communicator, and
+`ON_REAL_RANKS` with the default settings. All other cases are marked `slow` here.
 
 A test that neither requests `ranks` nor is marked `real` does not need a launcher, and runs under plain pytest only.
 """
@@ -21,6 +22,7 @@ A test that neither requests `ranks` nor is marked `real` does not need a launch
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import hypothesis_profiles  # noqa: F401
@@ -33,6 +35,12 @@ from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 SIMULATED_SIZES, SIZES_FOR_ALL_SETTINGS = (1, 2, 3, 4), (1, 3)
 CENTRAL_FILES = ("test_communicator.py", "test_every_algorithm.py")
+ON_REAL_RANKS = (
+    "test_equals_its_oracle",
+    "test_a_request_to_stop_reaches_all_ranks",
+    "test_its_state_restores_the_run",
+)
+"""The tests of every algorithm that depend most on the transport."""
 _connected = []  # the communicator of a real job
 
 
@@ -59,6 +67,14 @@ def pytest_unconfigure(config: pytest.Config) -> None:
         shutdown.shut_down()
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Saves each real rank of the short run from importing the files in which it would run nothing."""
+    is_short_and_real = config.getoption("--cluster") == "real" and config.getoption("-m") == "not slow"
+    if is_short_and_real and collection_path.match("test_*.py") and collection_path.name not in CENTRAL_FILES:
+        return "mark.real" not in collection_path.read_text() or None
+    return None
+
+
 def pytest_itemcollected(item: pytest.Function) -> None:
     if hasattr(item, "callspec") and not item.get_closest_marker("real") and not _is_in_short_run(item):
         item.add_marker(pytest.mark.slow)
@@ -68,10 +84,15 @@ def _is_in_short_run(item: pytest.Function) -> bool:
     ranks = item.callspec.params.get("ranks")
     is_central, is_default = item.path.name in CENTRAL_FILES, not item.get_closest_marker("further_settings")
     if ranks is not None and ranks.real:
-        return is_central and is_default
+        is_needed = item.path.name == "test_communicator.py" or item.originalname in ON_REAL_RANKS
+        return is_central and is_needed and is_default
     if ranks is not None and ranks.size not in SIZES_FOR_ALL_SETTINGS:
         return False
-    return is_central or is_default or any(trial in item.callspec.id for trial in ONE_PER_FAMILY)
+    if is_central and "equals" in item.name:
+        return True
+    if ranks is not None and ranks.size == 1 and len(item.callspec.params) > 1:
+        return False
+    return is_default or any(trial in item.callspec.id for trial in ONE_PER_FAMILY)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -21,6 +21,7 @@ def mean(size: int, num_elements: int, dtype: torch.dtype) -> torch.Tensor:
     return (total / size).to(dtype)
 
 
+@pytest.mark.slow_except("*-1", "*-1000", "*-out-5000000")
 @pytest.mark.parametrize(
     "num_elements",
     [1, 1000, pytest.param(LONGER_THAN_A_SEGMENT, marks=pytest.mark.real)],  # Only MPI has segments.

@@ -54,6 +54,14 @@ def train(communicator, event, *, may_overlap):
     return [each.detach().clone() for each in (*model.parameters(), *residuals, *saved)], overlaps
 
 
+@pytest.mark.slow_except(
+    "*-none-*",
+    "*-fewer steps-*",
+    "*-second pass on one-*",
+    "*-dropped batch-*",
+    "*-one element-*",
+    "*-loss scaling-*",
+)
 @pytest.mark.parametrize(
     ("event", "overlapping_steps"),
     [

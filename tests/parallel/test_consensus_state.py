@@ -178,6 +178,7 @@ class ScheduleFree(torch.optim.Optimizer):
             parameter.copy_((x.lerp(z, 1 / group["count"]) + z) / 2)
 
 
+@pytest.mark.slow_except("lasgd-*", "sgd-0-*")
 @every_size
 @every_setting
 @pytest.mark.filterwarnings("error:.*inside consensus")

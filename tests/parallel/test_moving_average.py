@@ -29,6 +29,7 @@ def average_over_time(seen: Seen) -> np.ndarray:
     return total / sum_of_weights
 
 
+@pytest.mark.slow_except("*-process", "*-lasgd-0-host")
 @pytest.mark.parametrize(("trial", "worker"), [each for each in with_hosts() if not each.marks])
 def test_equals_the_mean_of_the_workers_averages_over_samples(ranks, trial: Trial, worker: str) -> None:
     """The ranks run at different speeds and take different numbers of steps, and the hosts differ in size."""

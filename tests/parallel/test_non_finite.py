@@ -50,6 +50,7 @@ def test_under_sgd_ar_all_ranks_fail_at_the_same_step_and_name_the_rank(ranks, v
     assert f"the gradient at step 4 is not finite on rank {bad_rank}" in message
 
 
+@pytest.mark.slow_except("3-*")
 @pytest.mark.parametrize("trial", trials(but=("allreduce",)))
 @pytest.mark.parametrize("size", [1, 3])
 def test_under_other_algorithms_the_rank_fails_before_it_sends(trial, size):

@@ -51,6 +51,7 @@ def train(model, optimizer, rank: int, steps: range) -> None:
         optimizer.step()
 
 
+@pytest.mark.slow_except("*-allreduce-0", "*-lasgd-0", "*-localsgd-3", "*-pipesgd-0")
 @whose_result_no_timing_changes
 def test_step_equals_the_algorithms_step(ranks, name, settings):
     def body(communicator):
@@ -156,6 +157,7 @@ def test_a_mean_after_unequal_steps_drains_the_algorithm(ranks):
     assert ranks.run(body) == [[middle, [[middle, 1.0]]] * 6 + [1.0]] * ranks.size
 
 
+@pytest.mark.slow_except("*-True-*", "*-False-allreduce-0", "*-False-lasgd-0")
 @every_algorithm
 @pytest.mark.parametrize("is_unscaled_before", [False, True])
 def test_a_step_that_grad_scaler_skips_keeps_the_ranks_in_sync(ranks, name, settings, is_unscaled_before):
@@ -200,6 +202,7 @@ def test_a_step_that_grad_scaler_skips_keeps_the_ranks_in_sync(ranks, name, sett
         assert all(np.array_equal(own, results[0][1]) for _, own, *_ in results)
 
 
+@pytest.mark.slow_except("*-allreduce-0", "*-lasgd-0", "*-sgp-1", "*-pipesgd-0")
 @every_algorithm
 @pytest.mark.parametrize("skip_non_finite", [False, True])
 def test_a_non_finite_gradient_ends_the_run_or_is_skipped(ranks, name, settings, skip_non_finite):
@@ -308,6 +311,14 @@ def test_closures_hooks_and_counting(ranks):
         assert samples == (1 + 7) * ranks.size
 
 
+@pytest.mark.slow_except(
+    "*-True-allreduce-0",
+    "*-False-lasgd-0",
+    "*-True-sgp-0",
+    "*-False-localsgd-3",
+    "*-True-pipesgd-0",
+    "*-False-powersgd-0",
+)
 @whose_result_no_timing_changes
 @pytest.mark.parametrize("is_consensus", [False, True])
 def test_state_restores_the_run(ranks, name, settings, is_consensus):

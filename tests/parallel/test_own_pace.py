@@ -196,6 +196,7 @@ def test_a_waiting_rank_loses_none_of_its_steps():
     assert all(-1.0001 <= each <= -0.3 for each in SimulatedCluster(2).run(body)[0])
 
 
+@pytest.mark.slow_except("settings0-*")
 @pytest.mark.parametrize(
     ("settings", "ranks_per_host", "accumulation", "evaluates"),
     [
@@ -321,6 +322,7 @@ def time_epochs(step_seconds, num_batches, num_epochs, ranks_per_host=1):
     return seconds / (num_epochs * num_batches / speed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step_seconds", "limit"), [((1.0,) * 4, 1.12), pytest.param(FLEET, 1.25, marks=pytest.mark.slow)]
 )

@@ -61,6 +61,7 @@ def write(candidate, directory=None, options=None, make=adam):
     return SimulatedCluster(2).run(body)[0]
 
 
+@pytest.mark.slow_except("adam0")
 @every_candidate(ISOLOCO, PIPESGD)
 def test_all_ways_to_resume_agree_on_another_number_of_ranks(candidate, tmp_path):
     saved = write(candidate, tmp_path, {})
@@ -78,6 +79,7 @@ def test_all_ways_to_resume_agree_on_another_number_of_ranks(candidate, tmp_path
     SimulatedCluster(3).run(body)
 
 
+@pytest.mark.slow_except("options1-*")
 @pytest.mark.parametrize("make", [pytest.param(adam, marks=pytest.mark.slow), two_optimizers])
 @pytest.mark.parametrize(
     "options", [None, {"flatten_optimizer_state_dict": True}, {"full_state_dict": True, "cpu_offload": True}]

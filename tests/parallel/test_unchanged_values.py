@@ -59,6 +59,7 @@ def scattered(*shape):
     return torch.rand(shape, generator=torch.Generator().manual_seed(1)) < 0.3
 
 
+@pytest.mark.slow_except("pipesgd*", "*nesterov*", "localsgd 2bit 3", "localsgd isoloco")
 @each_of([*OF_AUTO, *OTHERS, {"algorithm": "localsgd", "outer": "isoloco"}])
 def test_tensors_rows_and_entries_without_an_update_keep_their_bits(settings):
     def body(communicator):
@@ -84,6 +85,7 @@ def test_tensors_rows_and_entries_without_an_update_keep_their_bits(settings):
         assert is_same["3.weight"][~scattered(20, 20)].float().mean() < 0.5
 
 
+@pytest.mark.slow_except("lasgd*", "*whitened*", "allreduce*")
 @each_of([*OF_AUTO, *OTHERS])
 def test_rows_that_only_decay_shrink_by_one_factor(settings):
     def body(communicator):
@@ -103,6 +105,7 @@ def test_rows_that_only_decay_shrink_by_one_factor(settings):
     assert 0.999**100 < factors.mean() < 0.999**20  # An outer momentum multiplies the decay of 25 steps.
 
 
+@pytest.mark.slow_except("*pipesgd*", "*whitened*", "0-lasgd", "0-easgd")
 @each_of([*OF_AUTO, *({"algorithm": name} for name in ("lasgd", "sgp", "easgd", "powersgd"))])
 @pytest.mark.parametrize("first_step", [0, pytest.param(19, marks=pytest.mark.slow)])
 def test_entries_that_the_script_resets_stay_reset(settings, first_step):
@@ -132,6 +135,7 @@ def test_entries_that_the_script_resets_stay_reset(settings, first_step):
         assert torch.equal(state["3.weight"] == 0, scattered(20, 20))
 
 
+@pytest.mark.slow_except("lasgd*", "*whitened*")
 @each_of(OF_AUTO)
 def test_a_layer_that_is_frozen_later_stops(settings):
     def body(communicator):
@@ -148,6 +152,7 @@ def test_a_layer_that_is_frozen_later_stops(settings):
     assert SimulatedCluster(2).run(body)[0] == ["1.weight", "1.bias"]
 
 
+@pytest.mark.slow_except("0.0-pipesgd*", "0.0-allreduce*", "0.1-lasgd*", "0.1-*isoloco*")
 @each_of([*OF_AUTO, *OTHERS])
 @pytest.mark.parametrize("weight_decay", [0.0, 0.1])
 def test_with_idle_rows_an_algorithm_equals_its_oracle(settings, weight_decay):
@@ -250,6 +255,7 @@ def on_two_ranks(settings, script, model_of=new_model):
     return SimulatedCluster(2).run(body)[1]
 
 
+@pytest.mark.slow_except("pipesgd*", "*nesterov*")
 @each_of(OF_AUTO)
 def test_a_replaced_row_keeps_its_new_values(settings):
     def with_large_table():

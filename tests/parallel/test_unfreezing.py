@@ -119,6 +119,7 @@ def test_the_weights_and_state_of_the_old_parameters_survive(settings):
     SimulatedCluster(2).run(body)
 
 
+@pytest.mark.slow_except("True-wrap change load-*", "False-change wrap load-*", "True-wrap load change-*")
 @with_settings(["allreduce", "adam-0", "sgd-0", "muon-0", "compressed", "sgp"], short=["adam-0"])
 @pytest.mark.parametrize("order", ["wrap change load", "change wrap load", "wrap load change"])
 @pytest.mark.parametrize("is_saved_before", [False, True])

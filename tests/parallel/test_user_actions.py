@@ -107,6 +107,7 @@ def draw_actions(seed, kinds):
     return {key: each for key, each in actions.items() if key[1] != POINTS[1] or each not in DRAINING_ACTIONS}
 
 
+@pytest.mark.slow_except("1-lasgd-0", "1-sgp-1", "1-adpsgd-0", "1-localsgd-3", "1-pipesgd-0")
 @every_algorithm
 @pytest.mark.parametrize("seed", [slow(0), 1, slow(2), slow(3)])
 def test_random_actions_at_random_points_change_no_more_than_a_drain(trial, seed):
@@ -143,6 +144,7 @@ def test_a_rank_that_waits_in_a_mean_keeps_averaging_with_a_slower_one(seed):
         assert num_messages > 10
 
 
+@pytest.mark.slow_except("lasgd-0", "adpsgd-0")
 @pytest.mark.parametrize(
     "trial",
     slow_except([each for each in trials() if each.id.endswith("-0")], "lasgd-0", "sgp-0", "adpsgd-0"),
@@ -165,6 +167,7 @@ def test_ranks_that_only_wait_answer_those_that_drain(trial):
         np.testing.assert_array_equal(others, [first] * 3)
 
 
+@pytest.mark.slow_except("allreduce-0", "lasgd-0", "sgp-1", "preduce-0", "localsgd-3", "powersgd-0")
 @every_algorithm
 def test_a_mean_between_forward_and_backward_after_unequal_steps(trial):
     """Rank 0 is ahead. The others drain to let it pass, which must not change its weights under autograd."""
@@ -185,6 +188,7 @@ def test_a_mean_between_forward_and_backward_after_unequal_steps(trial):
     np.testing.assert_array_equal(others, [first] * 2)
 
 
+@pytest.mark.slow_except("*-in flight-*", "*-lasgd-0", "*-localsgd-3")
 @pytest.mark.parametrize("trial", slow_except(trials(), *ONE_PER_FAMILY))
 @pytest.mark.filterwarnings("ignore:parameters were changed inside consensus")
 @pytest.mark.parametrize("when", ["at the start", "in flight", "in flight, by .data", "inside consensus"])
@@ -230,6 +234,9 @@ def test_a_load_on_rank_0_during_training_leaves_the_ranks_in_step(name):
         np.testing.assert_allclose(SimulatedCluster(2).run(body), 3.0, rtol=1e-6)
 
 
+@pytest.mark.slow_except(
+    "allreduce-0", "lasgd-0", "sgp-1", "localsgd-3", "pipesgd-0", "easgd-0", "parameter-server-0"
+)
 @every_algorithm
 @pytest.mark.filterwarnings("ignore:only some ranks have loaded")
 def test_weights_that_only_rank_0_loads_reach_all_or_are_refused(trial):
@@ -247,6 +254,13 @@ def test_weights_that_only_rank_0_loads_reach_all_or_are_refused(trial):
         np.testing.assert_allclose(SimulatedCluster(3).run(body), 30.0, rtol=1e-3)
 
 
+@pytest.mark.slow_except(
+    "in place-allreduce-0",
+    "in place-sgp-1",
+    "in place-localsgd-3",
+    "by assignment-lasgd-0",
+    "by assignment-pipesgd-0",
+)
 @pytest.mark.parametrize("trial", slow_except(trials(), *ONE_PER_FAMILY))
 @pytest.mark.parametrize("how", ["in place", "by assignment"])
 def test_a_clamp_holds(trial, how):
@@ -344,6 +358,7 @@ def test_a_mask_on_the_gradients_holds_when_ranks_have_different_numbers_of_samp
     assert SimulatedCluster(2).run(body) == [-1.0, -1.0]
 
 
+@pytest.mark.slow_except("allreduce-0", "lasgd-0", "sgp-1", "localsgd-3", "powersgd-0", "easgd-0")
 @every_algorithm
 def test_all_ranks_resume_from_what_rank_0_saved_at_any_time(trial):
     def body(communicator, is_drained):

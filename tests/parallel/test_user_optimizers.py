@@ -60,6 +60,9 @@ class OwnCopy(torch.optim.Optimizer):
         return f"kept in {self.place}"
 
 
+@pytest.mark.slow_except(
+    "state-lasgd-0", "state-localsgd-3", "state-powersgd-0", "nowhere-sgp-0", "nowhere-pipesgd-0"
+)
 @timing_independent
 @pytest.mark.parametrize("place", ["state", "nowhere"])
 def test_an_optimizer_with_its_own_weights_trains_as_one_without(trial, place):
@@ -179,6 +182,7 @@ def two_layers():
     return nn.Sequential(nn.Linear(least_squares.NUM_FEATURES, 4), nn.Linear(4, 1)).double()
 
 
+@pytest.mark.slow_except("n3-allreduce", "n3-lasgd")
 @pytest.mark.parametrize("name", ["allreduce", "lasgd", "sgp", "localsgd"])
 def test_several_optimizers_on_one_model_equal_one_with_groups(ranks, name):
     def body(communicator, form):
@@ -275,6 +279,7 @@ def test_a_small_drift_is_reported_and_consensus_removes_it(caplog):
     assert caplog.text.count("'weight' differs between ranks") == 1
 
 
+@pytest.mark.slow_except("finish-*", "mean-allreduce-0", "mean-lasgd-0")
 @every_algorithm
 @pytest.mark.parametrize("call", ["finish", "mean"])
 def test_a_call_on_one_rank_is_named(trial, call):

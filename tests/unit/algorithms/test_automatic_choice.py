@@ -82,6 +82,7 @@ def test_the_measured_link_predicts_an_average_of_the_whole_model(latency_second
     assert link.average_seconds(20 * NUM_PARAMETERS, "2bit") == pytest.approx(seconds * 2.125 / 32, rel=0.15)
 
 
+@pytest.mark.slow_except("sgd", "adam")
 @pytest.mark.parametrize("family", OPTIMIZERS)
 def test_slower_links_get_lossier_candidates(family):
     fast, slow, slower, hopeless = (choice_of(OPTIMIZERS[family], bits) for bits in (1000, 2.5, 0.25, 0.03))
@@ -95,6 +96,7 @@ def test_slower_links_get_lossier_candidates(family):
     assert re.search(r"waits [67]\d % of the time", hopeless.reason)
 
 
+@pytest.mark.slow_except("4-True")
 @pytest.mark.parametrize(("num_hosts", "is_validated"), [(4, True), (9, False)])
 def test_the_reason_gives_the_measured_speed_up_and_its_limit(num_hosts, is_validated):
     reason = choice_of(OPTIMIZERS["adam"], 2.5, num_hosts=num_hosts).reason
@@ -114,6 +116,7 @@ def test_latency_raises_the_staleness_but_arithmetic_not_the_period(
     assert (decision.candidate, decision.blocked_share) == (streaming(*expected, 4, False), 0.0)
 
 
+@pytest.mark.slow_except("2.5-*")
 @pytest.mark.parametrize(("bits", "latency_seconds"), [(2.5, 0.6), (0.3, 1e-4)])
 def test_the_choice_really_hides_the_communication(bits, latency_seconds):
     def body(communicator):
@@ -261,6 +264,7 @@ def weights(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach().clone()
 
 
+@pytest.mark.slow_except("250.0-*", "0.25-10.0-*")
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize(("bits", "step_seconds"), [(250.0, 0.001), (0.25, 1000.0), (0.25, 10.0)])
 def test_a_loop_switches_to_the_choice_for_its_own_step_time(family, bits, step_seconds, capsys):
@@ -325,6 +329,7 @@ def test_frequent_evaluations_do_not_prevent_the_choice_and_the_totals_continue(
     assert cluster(250.0).run(body) == [("localsgd", True)] * 2
 
 
+@pytest.mark.slow_except("process-loaders0", "host-loaders1")
 @pytest.mark.parametrize("loaders", [(0, 1, 2, 3), (0,)])
 @pytest.mark.parametrize("worker", ["process", "host"])
 def test_a_state_from_inside_consensus_keeps_the_outer_momentum(worker, loaders):

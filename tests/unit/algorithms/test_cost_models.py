@@ -168,6 +168,7 @@ def test_lasgd(num_ranks: int, tau_max: int, weights_seconds: float) -> None:
     assert np.all(timeline.blocked_seconds > -1e-9)
 
 
+@pytest.mark.slow_except("*-3")
 @pytest.mark.parametrize("num_ranks", [2, 3, 8])
 @pytest.mark.parametrize(
     "settings",
@@ -241,6 +242,7 @@ def test_pipesgd_with_low_rank_compression(sent_rank: int) -> None:
     assert_same(timeline, run_implementation(model, compute, build, shape=(32, 32)))
 
 
+@pytest.mark.slow_except("*-2", "2.0-late-8")
 @pytest.mark.parametrize("num_ranks", [2, 8])
 @pytest.mark.parametrize("gradient_rest", ["late", "feedback"])
 @pytest.mark.parametrize("residual_seconds", [0.1, 2.0])
@@ -263,6 +265,7 @@ def test_allreduce(num_ranks: int) -> None:
     assert_same(timeline, run_implementation(MODEL, compute, AllReduceSGD))
 
 
+@pytest.mark.slow_except("2")
 @pytest.mark.parametrize("num_ranks", [2, 8])
 def test_rounded_messages(num_ranks: int) -> None:
     compute, num_bytes, half = compute_seconds(num_ranks, 0), 4 * NUM_PARAMETERS, {"wire_dtype": "bfloat16"}
@@ -287,6 +290,7 @@ def test_rounded_messages(num_ranks: int) -> None:
         np.testing.assert_allclose(timeline.end_seconds, ends, rtol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["2bit", slow("topk:0.25"), slow("lowrank:2")])
 def test_compressed_messages(compression: str) -> None:
     """The cost models leave out a few bytes of each block, and the matrix is square, as they assume."""
@@ -310,6 +314,7 @@ def test_compressed_messages(compression: str) -> None:
         np.testing.assert_allclose(timeline.end_seconds[-1], ends[-1], rtol=rtol)
 
 
+@pytest.mark.slow_except("sparseloco", "none")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -375,6 +380,7 @@ def test_pushes_on_other_graphs(num_ranks: int, settings: SGPSettings, tau: int)
     check_pushes(MODEL, num_ranks, replace(settings, tau=tau))
 
 
+@pytest.mark.slow_except("1-0", "2-1")
 @pytest.mark.parametrize("tau", [0, 1])
 @pytest.mark.parametrize("num_peers", [1, 2])
 def test_pushes_with_several_ranks_per_host(num_peers: int, tau: int) -> None:
@@ -406,6 +412,7 @@ def test_hosts_as_workers() -> None:
     )
 
 
+@pytest.mark.slow_except("1", "3")
 @pytest.mark.parametrize("seed", [1, 3, 4])
 def test_pushes_where_a_fast_sender_waits_before_the_next_one(seed: int) -> None:
     """Step times differ so much that a sender from a round beyond the next one waits for a slot."""
@@ -420,6 +427,7 @@ def test_pushes_where_a_fast_sender_waits_before_the_next_one(seed: int) -> None
     )
 
 
+@pytest.mark.slow_except("*-3", "beside-bipartite-exponential-8")
 @pytest.mark.parametrize("num_ranks", [3, 8])
 @pytest.mark.parametrize(
     "settings",
@@ -437,6 +445,7 @@ def test_dpsgd(num_ranks: int, settings: DPSGDSettings) -> None:
     np.testing.assert_allclose(timeline.blocked_seconds.sum(axis=0), blocked, rtol=1e-6, atol=1e-8)
 
 
+@pytest.mark.slow_except("*-3", "1.9-3-8")
 @pytest.mark.parametrize("num_ranks", [3, 8])
 @pytest.mark.parametrize("wait_after", [0, 3])
 @pytest.mark.parametrize("weights_seconds", [0.1, 1.9])
@@ -467,6 +476,7 @@ def test_asynchronous_algorithms(num_ranks: int, wait_after: int, weights_second
         )
 
 
+@pytest.mark.slow_except("3-*", "8-3-*")
 @pytest.mark.parametrize(
     ("num_ranks", "group_size", "group_steps", "weights_seconds"),
     [(3, 2, 0, 0.1), (3, 2, 1, 0.1), (8, 2, 1, 0.1), (8, 2, 1, 2.0), (8, 2, 3, 2.0), (8, 3, 3, 0.1)],

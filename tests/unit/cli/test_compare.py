@@ -182,6 +182,7 @@ def test_a_file_that_cannot_be_read_or_written_is_one_line_too(
         assert "No such file" in line
 
 
+@pytest.mark.slow_except("0")
 @pytest.mark.parametrize("num_steps", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 9)), 40])
 def test_curves_of_a_run_of_any_length(num_steps: int, tmp_path: Path) -> None:
     run = make_run(tmp_path / "run", {"algorithm": "lasgd"}, num_steps, finished=False)
@@ -205,6 +206,7 @@ def test_seconds_of_a_simulated_run_are_called_virtual(tmp_path: Path) -> None:
         assert expected in svg.read_text()
 
 
+@pytest.mark.slow
 def test_runs_whose_files_were_saved_on_windows_compare_the_same(
     compare: Compare, two_runs: list[Path], tmp_path: Path
 ) -> None:

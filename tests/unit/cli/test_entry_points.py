@@ -31,6 +31,7 @@ def test_it_is_an_entry_point(script: Path) -> None:
     assert script.stat().st_mode & 0o111
 
 
+@pytest.mark.slow_except("calibrate", "check_cluster", "compare", "launch", "simulate", "supervise")
 @every_script
 def test_help_says_what_it_does_and_an_unknown_option_ends_with_2(script: Path) -> None:
     program = f"""

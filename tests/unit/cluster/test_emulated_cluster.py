@@ -228,6 +228,7 @@ def test_the_stand_in_refuses_what_ssh_refuses(line: str):
         ssh_stand_in.parse(line.split())
 
 
+@pytest.mark.slow_except("sideways", "up --hosts x", "change", "change --rate 1mbit --host node1")
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -160,6 +160,7 @@ def test_the_wheel_depends_on_every_part(monkeypatch: pytest.MonkeyPatch) -> Non
     assert len(keys) == len(changes) + 2
 
 
+@pytest.mark.slow
 def test_the_target_script_names_the_same_wheel(environment: Environment) -> None:
     def values(*arguments: str) -> str:
         command = [environment.prefix / "bin" / "python", ROOT / "scripts" / "horovod_target.py", *arguments]
@@ -220,12 +221,14 @@ def test_no_environment(environment: Environment) -> None:
     )
 
 
+@pytest.mark.slow_except("2.12.1-*")
 @pytest.mark.parametrize(("version", "what"), [("2.12.1", "old"), ("1.13.1+cu117", "old"), ("3.0.0", "new")])
 def test_torch_out_of_bounds(environment: Environment, version: str, what: str) -> None:
     environment.torch(version)
     assert f"torch {version} is too {what} (needed: 2.13 or newer, below 3)" in environment.refused()
 
 
+@pytest.mark.slow
 def test_no_torch_or_a_broken_one(environment: Environment) -> None:
     environment.module("torch", "raise ImportError('libtorch.so:\\n no such file')")
     assert "torch cannot be imported (libtorch.so: no such file); reinstall it" in environment.refused()
@@ -249,6 +252,7 @@ def test_no_compiler_or_an_old_one(environment: Environment) -> None:
     assert "no C++ compiler (c++) on PATH" in environment.refused()
 
 
+@pytest.mark.slow
 def test_half_an_mpi_or_none(environment: Environment) -> None:
     environment.without("mpirun")
     assert "mpicxx is on PATH, but mpirun is not" in environment.refused()
@@ -290,6 +294,7 @@ def test_nvcc_must_suit_torch_and_is_in_the_key(environment: Environment) -> Non
     assert "without NCCL" in environment.plan()
 
 
+@pytest.mark.slow
 def test_without_a_toolkit_the_one_on_pypi_is_offered(environment: Environment) -> None:
     environment.gpu(nvcc=None)
     said = environment.plan()

@@ -62,6 +62,7 @@ def test_every_spec_has_the_facts_for_the_tables() -> None:
         assert spec.payload_model_sizes(settings, [(8, 8)]) > 0
 
 
+@pytest.mark.slow_except("allreduce", "lasgd", "sgp", "localsgd", "easgd")
 @pytest.mark.parametrize("name", algorithms.specs())
 def test_the_declared_traffic_matches_the_implementation(name: str, monkeypatch) -> None:
     num_hosts, num_steps, width = 8, 24, 256

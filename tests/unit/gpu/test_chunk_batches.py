@@ -144,6 +144,7 @@ def test_a_damaged_part_is_an_error_on_all_ranks():
         assert "has a wrong checksum" in str(result.failure)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, slow(3), slow(4)])
 def test_the_costs_of_a_billion_parameters(size, monkeypatch):
     """All sizes shrink by one factor, which keeps the number of batches. Longer chunks only save the host work."""

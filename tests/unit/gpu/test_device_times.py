@@ -47,6 +47,7 @@ def seconds_per_step(name, options, network_seconds, *, copy_seconds=0.0, reads_
     return run_on_fake_gpus(cluster(2, network_seconds, 1024), body, copy_seconds=copy_seconds)[0]
 
 
+@pytest.mark.slow_except("allreduce-options1-*", "lasgd-options3-*", "sgp-options4-*")
 @pytest.mark.parametrize(
     ("name", "options", "network_seconds", "blocked_seconds"),
     [
@@ -104,6 +105,7 @@ def run_loop(tmp_path, name, ranks, compute_seconds, loading_seconds=0.0):
     return [median(each[f"{phase}_seconds"] for each in steps) for phase in ("loading", "compute", "blocked")]
 
 
+@pytest.mark.slow_except("*-expected2")
 @pytest.mark.parametrize(
     ("name", "network_seconds", "loading_seconds", "expected"),
     [

@@ -110,6 +110,7 @@ def compare_with_cpu(name, options, cluster, allowed, **how) -> None:
         torch.testing.assert_close(weights, expected, rtol=0, atol=0.05 if is_timing_dependent else 1e-5)
 
 
+@pytest.mark.slow_except("allreduce-{}", "lasgd-{}", "sgp-{}", "adpsgd-{}", "localsgd-{}", "pipesgd-{}")
 @each_variant
 def test_an_algorithm(name, options) -> None:
     compare_with_cpu(name, options, SimulatedCluster(2), allowed_waits(name, options))
@@ -120,11 +121,13 @@ def test_a_single_rank(name) -> None:
     compare_with_cpu(name, {}, SimulatedCluster(1), 0)
 
 
+@pytest.mark.slow_except("lasgd")
 @pytest.mark.parametrize("name", ["lasgd", "sgp"])
 def test_hosts_as_workers(name) -> None:
     compare_with_cpu(name, {}, SimulatedCluster(4, ranks_per_host=2), 0, worker="host")
 
 
+@pytest.mark.slow_except("allreduce-0", "lasgd-0", "pipesgd-1")
 @pytest.mark.parametrize(
     ("name", "allowed"),
     [("allreduce", 0), ("lasgd", 0), ("sgp", 0), ("localsgd", 0), ("pipesgd", 1), ("powersgd", 1)],
@@ -152,6 +155,7 @@ def run_optimizer(name, options, communicator, gpu, *, scales=False):
         return weights_of(model), gpu.waits if gpu else []
 
 
+@pytest.mark.slow_except("allreduce-{}", "lasgd-{}", "localsgd-{}")
 @each_variant
 def test_the_distributed_optimizer(name, options) -> None:
     """The GPU is the default device, as some scripts make it, so a counter that names no device would be on it."""

@@ -57,6 +57,7 @@ def poison(at_step: int, value: float = math.nan):
     return hook
 
 
+@pytest.mark.slow_except("*-3", "lasgd-6")
 @pytest.mark.parametrize("num_steps", [3, 6])
 @pytest.mark.parametrize("name", ["lasgd", "sgp", "localsgd", "pipesgd", "powersgd"])
 def test_a_non_finite_gradient_is_reported_with_its_step_and_rank(name, num_steps) -> None:
@@ -238,6 +239,7 @@ def test_dependent_columns_become_zero_as_on_a_cpu() -> None:
     assert not bases[0][0, :, 1].any()
 
 
+@pytest.mark.slow_except("2bit:hadamard")
 @pytest.mark.parametrize("compression", ["1bit", "2bit:hadamard"])
 def test_resets_and_weight_decay_are_followed_without_waiting(compression) -> None:
     def body(communicator, gpu):

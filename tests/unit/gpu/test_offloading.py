@@ -87,6 +87,7 @@ def test_auto_offloads_if_one_gpu_has_no_room(capacities, offloads, max_copies, 
         assert copies <= max_copies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("offloads", "max_copies"), [(True, 0.25), slow(False, 4)])
 def test_the_peak_of_train_includes_evaluations_and_checkpoints(tmp_path, monkeypatch, offloads, max_copies):
     def build_mlp(image_shape, num_classes):

@@ -95,6 +95,7 @@ def test_the_manual_states_the_oldest_and_the_pinned_versions() -> None:
         assert f"| {name} | {oldest} | {pinned()[name]} |" in page
 
 
+@pytest.mark.slow
 def test_wheel_and_source_hold_the_package_only(tmp_path: Path) -> None:
     shutil.copytree(
         ROOT,

@@ -22,12 +22,14 @@ def machine(tmp_path: Path) -> Checkout:
     return Checkout(tmp_path)
 
 
+@pytest.mark.slow
 def test_no_compiler(machine: Checkout) -> None:
     machine.without("c++")
     assert "no C++ compiler (c++) on PATH" in machine.refusal()
     assert "apt-get install g++" in machine.refusal()
 
 
+@pytest.mark.slow
 def test_old_compiler(machine: Checkout) -> None:
     machine.replace("c++", "echo unknown standard >&2; exit 1")
     assert "does not support C++20" in machine.refusal()

@@ -48,6 +48,7 @@ def file_with(folder: Path, algorithm: str, entries: str) -> Path:
     return path
 
 
+@pytest.mark.slow_except("lasgd-*", "localsgd-*", "powersgd-*")
 @every_alias
 def test_both_names_give_the_same_settings(algorithm, shared, field, value, other, tmp_path) -> None:
     expected = parse(f"--algorithm {algorithm} {option(field)} {value}".split())
@@ -68,6 +69,7 @@ def test_a_shared_name_overrides_a_saved_value(algorithm, shared, field, value, 
     assert getattr(settings.of_algorithm, field) == other
 
 
+@pytest.mark.slow_except("lasgd-*", "localsgd-allreduce*", "powersgd-*")
 @every_alias
 def test_two_names_with_different_values_are_refused(
     algorithm, shared, field, value, other, tmp_path

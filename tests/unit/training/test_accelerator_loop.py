@@ -38,6 +38,7 @@ class CountReads(TorchDispatchMode):
         return function(*arguments, **(keywords or {}))
 
 
+@pytest.mark.slow_except("none-*", "float16-allreduce", "float16-lasgd")
 @pytest.mark.parametrize("name", algorithms.specs())
 @pytest.mark.parametrize("autocast", ["none", "float16"])
 def test_a_step_of_the_loop_reads_nothing_from_the_device(tmp_path, monkeypatch, name, autocast) -> None:
@@ -73,6 +74,7 @@ def test_a_step_of_the_loop_reads_nothing_from_the_device(tmp_path, monkeypatch,
 READERS = "item tolist cpu numpy __bool__ __float__ __int__ __index__".split()
 
 
+@pytest.mark.slow_except("lasgd", "sgp", "localsgd", "pipesgd")
 @pytest.mark.parametrize("name", algorithms.specs())
 def test_a_step_reads_nothing_from_the_device_with_several_ranks(tmp_path, monkeypatch, name) -> None:
     """The ranks take turns in one thread, so the test wraps the reading methods and counts per rank."""

@@ -166,6 +166,7 @@ def test_a_deleted_run_directory_is_not_recreated(tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow_except("allreduce", "lasgd", "sgp", "localsgd", "parameter-server")
 @pytest.mark.parametrize("name", algorithms.specs())
 def test_a_rank_that_diverges_ends_all_and_spoils_neither_models_nor_checkpoints(
     name: str, tmp_path: Path
@@ -200,6 +201,7 @@ def test_a_rank_that_diverges_ends_all_and_spoils_neither_models_nor_checkpoints
     assert SimulatedCluster(2).run(load) == [True, True]
 
 
+@pytest.mark.slow
 def test_every_truncation_and_bit_flip_is_detected(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Applies 240 truncations and bit flips at random bytes of the files of a run's newest checkpoint."""
 

@@ -39,6 +39,7 @@ def with_run_dir(tmp_path: Path, **changes) -> Settings:
     return replace(SETTINGS, run_dir=str(tmp_path / "run"), **changes)
 
 
+@pytest.mark.slow_except("1.0-0", "20.0-1", "20.0-8")
 @pytest.mark.parametrize("tau_max", [0, 1, 8])
 @pytest.mark.parametrize("slow", [1.0, 20.0])
 def test_ends_within_a_global_batch_of_its_epochs(tmp_path, tau_max, slow):
@@ -80,6 +81,7 @@ RECIPE = {
 }
 
 
+@pytest.mark.slow_except("changes1")
 @pytest.mark.parametrize("changes", [{"algorithm": "allreduce"}, {"algorithm": "lasgd", **RECIPE}])
 def test_a_stopped_run_resumes_exactly(tmp_path, changes):
     """The result is bitwise equal on one simulated rank. tests/end_to_end covers several real ranks."""
@@ -189,6 +191,7 @@ def test_a_checkpoint_older_than_decay_norms_and_biases_resumes_with_the_old_beh
     assert all(ended for ended, _ in train(SimulatedCluster(2), replace(settings, resume=True)))
 
 
+@pytest.mark.slow_except("lasgd")
 @pytest.mark.parametrize("algorithm", ["lasgd", "sgp"])
 def test_hosts_as_workers_resume_exactly(tmp_path, algorithm):
     """Three ranks on two hosts resume after one epoch, where the uninterrupted run also synchronised to save."""
@@ -308,6 +311,7 @@ def evaluations(settings: Settings) -> list[dict]:
     return [record for record in records if record["kind"] == "evaluation"]
 
 
+@pytest.mark.slow_except("1-allreduce", "3-lasgd")
 @pytest.mark.parametrize("algorithm", ["allreduce", "lasgd"])
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_stop_during_an_evaluation_saves_first_and_evaluates_after_the_resume(tmp_path, algorithm, size):
@@ -338,6 +342,7 @@ def checkpoint_steps(settings: Settings) -> list[int]:
     return [each["step"] for each in records if each["kind"] == "checkpoint"]
 
 
+@pytest.mark.slow_except("lasgd-intervals0-*", "allreduce-intervals3-*")
 @pytest.mark.parametrize(
     ("algorithm", "intervals", "expected"),
     [
@@ -356,6 +361,7 @@ def test_checkpoints_by_steps_and_by_time(tmp_path, algorithm, intervals, expect
     assert checkpoint_steps(settings) == expected
 
 
+@pytest.mark.slow_except("allreduce-process", "sgp-process", "adpsgd-process", "lasgd-host")
 @pytest.mark.parametrize(
     ("algorithm", "worker"),
     [*((each, "process") for each in algorithms.specs()), ("lasgd", "host")],

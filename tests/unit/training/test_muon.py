@@ -52,6 +52,7 @@ def test_what_cannot_work_is_refused():
         parse(["--optimizer", "muon", "--trace"])
 
 
+@pytest.mark.slow_except("lasgd")
 @pytest.mark.parametrize("algorithm", slow_except(algorithms.specs(), "allreduce", "lasgd"))
 def test_every_algorithm_lowers_the_loss_and_resumes(algorithm, tmp_path):
     settings = replace(SETTINGS, algorithm=algorithm, optimizer=MUON, run_dir=str(tmp_path))

@@ -44,6 +44,7 @@ def first_is_fast(rank):
     return 4.0 if rank else 1.0
 
 
+@pytest.mark.slow_except("--evaluate*")
 @pytest.mark.parametrize(
     "options", ["", "--worker host", "--evaluate-every-epochs 0.3 --checkpoint-every-minutes 0.4"]
 )
@@ -57,6 +58,7 @@ def test_a_fast_worker_does_more_of_each_epoch(options, used, tmp_path):
     assert fast.num_steps > 3 * slow.num_steps
 
 
+@pytest.mark.slow_except("sizes1")
 @pytest.mark.parametrize("sizes", [(2, 2, 2), (3, 1, 2)])
 def test_stops_and_other_numbers_of_ranks_neither_repeat_nor_skip_a_sample(sizes, used, tmp_path):
     settings = settings_of(f"{OWN} --epochs 1", tmp_path)
@@ -73,6 +75,7 @@ def test_stops_and_other_numbers_of_ranks_neither_repeat_nor_skip_a_sample(sizes
     assert used == ONCE
 
 
+@pytest.mark.slow_except("21")
 @pytest.mark.parametrize("stop_after", [7, 21, 30])
 def test_another_batch_size_skips_no_sample_and_says_how_many_it_repeats(stop_after, used, tmp_path, caplog):
     settings = settings_of(f"{OWN} --epochs 1", tmp_path)

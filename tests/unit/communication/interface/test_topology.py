@@ -59,6 +59,7 @@ def product(topology: Topology, first_round: int, num_rounds: int) -> np.ndarray
 # -- every graph, every number of ranks
 
 
+@pytest.mark.slow_except("exponential", "bipartite-exponential", "ring", "random")
 @every_variant
 def test_neighbours_agree_and_the_union_is_connected(variant: dict) -> None:
     for size in SIZES:
@@ -90,6 +91,7 @@ def test_neighbours_agree_and_the_union_is_connected(variant: dict) -> None:
             )
 
 
+@pytest.mark.slow_except("exponential", "undirected-ring", "random", "two-peers")
 @every_variant
 def test_every_mixing_matrix_conserves_the_sum(variant: dict) -> None:
     for size in SIZES:
@@ -141,6 +143,7 @@ def test_one_rank_alone_has_no_neighbours(variant: dict) -> None:
 # -- exponential
 
 
+@pytest.mark.slow_except("exponential-*")
 @pytest.mark.parametrize(
     ("graph", "exact_from_any_round"), [("exponential", True), ("bipartite-exponential", False)]
 )

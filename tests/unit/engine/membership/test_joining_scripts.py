@@ -68,6 +68,7 @@ def test_a_late_host_skips_the_past_epochs_and_gets_the_weights_and_the_buffers(
     assert means[2].min() > 2
 
 
+@pytest.mark.slow_except("True")
 @pytest.mark.parametrize("inside_consensus", [False, True])
 def test_hosts_resume_from_the_only_checkpoint_among_them(on_hosts, inside_consensus):
     def first(communicator, network):

@@ -146,6 +146,7 @@ def three(*speeds, **keywords):
     )
 
 
+@pytest.mark.slow_except("whitened")
 @pytest.mark.parametrize("outer", ["whitened", "nesterov"])
 def test_undisturbed_hosts_share_the_work_by_their_speeds(outer):
     job = three(1, 1 / 2, 1 / 4, settings=replace(WHITENED, outer=outer, low_memory=True)).run()
@@ -165,6 +166,7 @@ def test_compressed_rounds_stay_near_the_oracle_and_reach_a_joiner_exactly():
     np.testing.assert_allclose(weights[4:8], exact[4:8], atol=1e-4, rtol=0)  # The decay is sent exactly.
 
 
+@pytest.mark.slow_except("0-True", "2-False")
 @pytest.mark.parametrize("is_silent", [False, True])
 @pytest.mark.parametrize("lost", range(3))
 def test_the_others_keep_their_steps_whichever_host_dies(lost, is_silent):
@@ -187,6 +189,7 @@ def test_a_fast_host_that_returns_from_a_partition_does_not_replace_the_majority
     ) in job.lines
 
 
+@pytest.mark.slow_except("0")
 @pytest.mark.parametrize("sleeper", range(2))
 def test_of_two_hosts_the_one_that_has_slept_gives_way(sleeper):
     job = Job([Start("a"), Start("b")], listed="ab")
@@ -195,6 +198,7 @@ def test_of_two_hosts_the_one_that_has_slept_gives_way(sleeper):
     assert (job.restarts_of(sleeper), job.restarts_of(1 - sleeper)) == (1, 0)
 
 
+@pytest.mark.slow
 def test_a_majority_that_has_slept_gives_way_too():
     job = three(1, 1, 1, num_batches=500)
     for index in (1, 2):
@@ -293,6 +297,7 @@ def test_a_host_whose_weights_have_drifted_fetches_them_again(monkeypatch):
     assert sum(job.restarts_of(index) for index in range(3)) == 1
 
 
+@pytest.mark.slow_except("2")
 @pytest.mark.parametrize(
     "seed", [*range(3), *(pytest.param(each, marks=pytest.mark.slow) for each in range(3, 40))]
 )

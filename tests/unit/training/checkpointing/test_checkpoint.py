@@ -266,6 +266,7 @@ def is_whole(checkpoint: Path) -> bool:
     return not any(seal is None or find_file_damage(checkpoint / name, seal) for name, seal in seals.items())
 
 
+@pytest.mark.slow_except("2-True-*", "1-False-*")
 @pytest.mark.parametrize("victim", ["fsync", "replace", "unlink", "rmdir", "mkdir"])
 @pytest.mark.parametrize("before", [True, False])
 @pytest.mark.parametrize("size", [1, 2])

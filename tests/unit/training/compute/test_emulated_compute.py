@@ -171,6 +171,7 @@ def test_settings_that_would_be_ignored_are_refused(ignored):
         check(run_settings(emulation=EmulationSettings(**ignored)))
 
 
+@pytest.mark.slow_except("lasgd")
 @pytest.mark.parametrize("algorithm", ["allreduce", "lasgd"])
 def test_the_loop_records_emulated_time_as_compute(tmp_path: Path, algorithm: str):
     """The times are exact, because nothing else takes virtual time. Each step has two passes."""

@@ -159,6 +159,7 @@ def test_channels_last_is_refused_where_nothing_has_channels(tmp_path: Path) -> 
         SimulatedCluster(1).run(lambda communicator: build(settings, communicator, tmp_path))
 
 
+@pytest.mark.slow_except("lasgd")
 @pytest.mark.parametrize("name", slow_except(algorithms.specs(), "allreduce", "lasgd"))
 def test_a_compiled_model_trains_like_an_uncompiled_one(tmp_path: Path, monkeypatch, name: str) -> None:
     """Code generation takes a minute and is skipped. The captured graph is the same."""

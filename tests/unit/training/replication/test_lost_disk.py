@@ -91,6 +91,7 @@ def test_the_same_disks_resume_exactly(tmp_path):
     torch.testing.assert_close(resumed, saved, rtol=0, atol=0)
 
 
+@pytest.mark.slow_except("options0-0", "*lasgd --compression 2bit-1")
 @pytest.mark.parametrize(
     ("options", "lost"),
     [

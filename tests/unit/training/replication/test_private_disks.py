@@ -155,6 +155,7 @@ def test_each_disk_keeps_its_share_and_rank_0_has_everything(tmp_path):
     assert resume(tmp_path, "aaaaa") == (3, True)
 
 
+@pytest.mark.slow_except("aabc-a", "cbba-b")
 @pytest.mark.parametrize("lost", "abc")
 @pytest.mark.parametrize("then", ["aabc", "cbba"])
 def test_a_run_survives_the_loss_of_any_disk_and_then_of_another(tmp_path, lost, then):
@@ -339,6 +340,7 @@ def test_the_settings_come_from_the_host_that_took_part_last(tmp_path):
     assert [(each.seed, Path(each.run_dir).name) for each in found] == [(2, "n"), (2, "a"), (2, "b")]
 
 
+@pytest.mark.slow_except("abc")
 @pytest.mark.parametrize("disks", ["aaa", "abc"])
 def test_each_host_resumes_with_its_own_data_directory(tmp_path, monkeypatch, disks):
     monkeypatch.setattr(socket, "gethostname", lambda: threading.current_thread().name)

@@ -51,6 +51,7 @@ def test_a_long_first_step_is_no_reason_to_warn(slow_step: int, warns: bool) -> 
     assert [bool(warning) for warning in SimulatedCluster(2).run(body)] == [warns, warns]
 
 
+@pytest.mark.slow_except("allreduce-*")
 @pytest.mark.parametrize(("algorithm", "waits"), [("allreduce", "50 %"), ("adpsgd", "0 %")])
 def test_a_run_warns_once_and_only_synchronised_ranks_wait(algorithm, waits, tmp_path, caplog) -> None:
     settings = replace(

@@ -53,6 +53,7 @@ def save(path, rows):
     return path
 
 
+@pytest.mark.slow_except("*.jsonl", "names0-*", "names3-*")
 @pytest.mark.parametrize("suffix", [".jsonl", ".csv", ".parquet", ""])
 @pytest.mark.parametrize(
     ("names", "options"),

@@ -52,6 +52,7 @@ def test_resnet18_cifar_keeps_the_resolution_in_its_stem(num_channels: int) -> N
     assert features["layer1"].shape == (2, 64, 32, 32)
 
 
+@pytest.mark.slow_except("resnet18-cifar", "resnet50")
 @pytest.mark.parametrize("name", ["resnet18-cifar", "resnet50", "wide_resnet50_2"])
 def test_residual_blocks_begin_as_the_identity(name: str) -> None:
     model = build_model(name, (3, 32, 32), num_classes=10)

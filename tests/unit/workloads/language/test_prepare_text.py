@@ -89,6 +89,7 @@ def prepare_files(directory: Path, contents: list[str], *options: str) -> tuple[
     return read_tokens(directory / "tokens", "train"), read_tokens(directory / "tokens", "validation")
 
 
+@pytest.mark.slow_except("lines", "no spaces")
 @pytest.mark.parametrize("space", ["\n", " ", ""], ids=["lines", "one line", "no spaces"])
 def test_the_end_of_one_long_file_is_held_out(space: str, tmp_path: Path, capsys) -> None:
     text = book(60_000, space) + "Z" * 500
@@ -141,6 +142,7 @@ def test_streaming_writes_the_same_file_as_encoding_whole_documents(normalise, t
     assert files == [expected.getvalue()] * 2
 
 
+@pytest.mark.slow_except("-None")
 @pytest.mark.parametrize(("space", "separator"), [("\n", None), (" ", "---"), ("", None)])
 def test_memory_does_not_grow_with_a_file(space: str, separator, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(documents, "_PART_CHARACTERS", 2000)

@@ -106,6 +106,7 @@ def test_less_precision_changes_little(precision: str) -> None:
     assert 0 < (rounded - exact).norm() / exact.norm() < 0.03
 
 
+@pytest.mark.slow_except("1.5")
 @pytest.mark.parametrize("length_penalty", [0.0, 1.5])
 def test_a_wide_enough_beam_equals_exhaustive_search(length_penalty: float) -> None:
     model = small_model(7)
@@ -160,6 +161,7 @@ def search(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("beam_size", "vocabulary_size", "num_at_once"),
     [slow(1, 12, None), slow(3, 12, None), slow(3, 192, None), slow(1, 12, 2), slow(3, 12, 1), (3, 12, 4)],

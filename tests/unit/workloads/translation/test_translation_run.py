@@ -65,6 +65,7 @@ def _a_model_for_few_words() -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow_except("lasgd")
 @pytest.mark.parametrize("name", slow_except(algorithms.specs(), "allreduce", "lasgd"))
 def test_every_algorithm_trains_it(corpus: Path, tmp_path: Path, name: str) -> None:
     settings = settings_of(corpus, algorithm=name)
