@@ -50,7 +50,11 @@ enter_environment "$root/$venv"
 num_workers=$(env -u OMP_NUM_THREADS nproc)
 max_workers=$(awk '/^MemAvailable/ { n = int($2 / 3 / 1024 / 1024); print (n < 2 ? 2 : n > 16 ? 16 : n) }' /proc/meminfo)
 num_workers=${PUSHREDUCE_TEST_WORKERS:-$((num_workers < max_workers ? num_workers : max_workers))}
+# Prints how long all cores together have been busy since the machine started. The shell's `times` would miss the ranks
+# that are not its descendants. The fields are user, nice, system, irq and softirq.
+machine_cpu_seconds() { awk -v ticks="$(getconf CLK_TCK)" '$1 == "cpu" { printf "%d", ($2 + $3 + $4 + $7 + $8) / ticks }' /proc/stat; }
 SECONDS=0
+cpu_seconds_at_start=$(machine_cpu_seconds)
 logs=$(mktemp -d)
 background=
 # shellcheck disable=SC2317
@@ -210,4 +214,6 @@ wait_for_background
 echo
 echo "Tests with $(cat "$venv/mpi" 2>/dev/null || echo unknown) MPI in $venv ($SECONDS s):"
 sed 's/^/  /' "$summary"
+cpu_seconds=$(($(machine_cpu_seconds) - cpu_seconds_at_start))
+echo "CPU time of the whole machine, including other programs: $((cpu_seconds / 60)).$((cpu_seconds % 60 / 6)) core-minutes"
 if grep -q '^FAILED' "$summary"; then exit 1; fi
