@@ -130,7 +130,9 @@ if [ "$(head -1 "$venv/setup_origin" 2>/dev/null)" != "$root $("$python" --versi
 fi
 rm -f "$venv/setup_stamp"
 run "[2/4] Installing the packages of requirements.txt (up to 3 GB to download; 2-15 minutes)" installed_size \
-  "${pip[@]}" install "${cached[@]}" -r "$root/requirements.txt"
+  "${pip[@]}" install "${cached[@]}" --no-compile -r "$root/requirements.txt"
+# pip would compile the packages on one core. Like pip, this passes over their few files that are not valid Python.
+"$venv/bin/python" -m compileall -qq -j 0 "$venv/lib" "$root/src" >>"$log" 2>&1 || true
 
 horovod=(--replace)
 if [ "$mpi" = system ]; then

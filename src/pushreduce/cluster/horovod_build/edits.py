@@ -61,6 +61,12 @@ def edits(torch_version: str, gpu: bool) -> list[Edit]:
             "other environments reuse the cached wheel, so it must not contain the path of this one",
         ),
         Edit(
+            "setup.py",
+            "else 'RelWithDebInfo'",
+            "else 'Release'",
+            "the same optimisations compile faster without debugging information",
+        ),
+        Edit(
             "horovod/common/common.h",
             "#include <functional>\n",
             "#include <functional>\n#include <stdexcept>\n",
