@@ -241,3 +241,19 @@ def test_hosts_that_differ_agree_on_the_size_of_tcp_messages(library):
     sizes = {name: value for name, value in small.items() if "_tcp_" in name.lower()}
     assert sizes
     assert sizes.items() <= large.items()
+
+
+@pytest.mark.parametrize(
+    ("launch", "cycle", "pause"),
+    [
+        (Launch(2, 2, 0, "PMI_SIZE"), None, 0.0),
+        (Launch(4, 4, 0, "PMI_SIZE"), "5", 0.0002),
+        (Launch(128, 128, 0, "PMI_SIZE"), "160", 0.0064),
+        (Launch(128, 128, 0, "SLURM_STEP_NUM_TASKS"), "5", 0.0),  # Its ranks may be on any number of hosts.
+    ],
+)
+def test_ranks_that_share_a_core_poll_less_often_the_more_they_are(launch, cycle, pause):
+    made = before_mpi(MPICH, launch, 2, [], False, {})
+    assert made.get("HOROVOD_CYCLE_TIME") == cycle
+    assert mpi_settings.crowded_pause_seconds(launch, 2) == pytest.approx(pause)
+    assert ("MPIR_CVAR_CH4_PROGRESS_THROTTLE" in made) == (pause > 0)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
-from pushreduce.communication.runtime.launch import BRIDGE, Launch
+from pushreduce.communication.runtime.launch import BRIDGE, SIZE_OF_SRUN, Launch
 
 CYCLE_MILLISECONDS = 1.0
 """The cycle time of Horovod's background thread. This is Horovod's default."""
@@ -26,6 +26,9 @@ CROWDED_CYCLE_MILLISECONDS = 5.0
 
 _PAUSE_SECONDS_PER_RING = 1e-3
 """The pauses between polls, summed over all ranks, which a ring all-reduce meets one after another."""
+
+_PAUSE_SECONDS_PER_CORE, _CYCLE_MILLISECONDS_PER_CORE = 1e-4, 2.5
+"""Ranks that share a core multiply these by their number, so that their waiting takes a fixed part of that core."""
 
 _DOUBLING_THRESHOLD_BYTES = 4096
 """Smaller all-reduces between hosts use recursive doubling, which takes half as many steps as MPICH's default."""
@@ -68,6 +71,17 @@ def library_name(library_version: str) -> str:
 def launcher_is_open_mpi(mpirun_version: str) -> bool:
     """Returns whether this output of `mpirun --version` is from Open MPI, whose launcher may call itself OpenRTE."""
     return "Open MPI" in mpirun_version or "OpenRTE" in mpirun_version
+
+
+def _ranks_per_core(launch: Launch, num_cores: int) -> float:
+    """Returns 0 if every rank of this host has a core, or under srun, which does not say how many ranks it has."""
+    is_crowded = launch.num_local_ranks > num_cores and launch.variable != SIZE_OF_SRUN
+    return launch.num_local_ranks / num_cores if is_crowded else 0.0
+
+
+def crowded_pause_seconds(launch: Launch, num_cores: int) -> float:
+    """Returns how long every thread should sleep between polls because the ranks share cores, or 0 if they do not."""
+    return _PAUSE_SECONDS_PER_CORE * _ranks_per_core(launch, num_cores)
 
 
 def pause_seconds(launch: Launch, num_cores: int, has_rdma: bool, environment: Mapping[str, str]) -> float:
@@ -140,13 +154,16 @@ def before_mpi(
     is_crowded = launch.num_local_ranks > num_cores
     if is_crowded and library.startswith("openmpi"):
         wanted["OMPI_MCA_mpi_yield_when_idle"] = "1"
-    if pause_seconds(launch, num_cores, has_rdma, environment):
+    if pause_seconds(launch, num_cores, has_rdma, environment) or crowded_pause_seconds(launch, num_cores):
         wanted |= _SLEEP_BETWEEN_POLLS.get(library, {})
         is_crowded = True
     if several_hosts:
         wanted |= _for_long_round_trips(library, has_rdma, environment)
     # A waiting rank must yield the core to the rank that it is waiting for.
-    cycle_milliseconds = time_stretch * (CROWDED_CYCLE_MILLISECONDS if is_crowded else CYCLE_MILLISECONDS)
+    cycle_milliseconds = time_stretch * max(
+        CROWDED_CYCLE_MILLISECONDS if is_crowded else CYCLE_MILLISECONDS,
+        _CYCLE_MILLISECONDS_PER_CORE * _ranks_per_core(launch, num_cores),
+    )
     if cycle_milliseconds != CYCLE_MILLISECONDS:
         wanted["HOROVOD_CYCLE_TIME"] = f"{cycle_milliseconds:g}"
     if library == "openmpi 4":

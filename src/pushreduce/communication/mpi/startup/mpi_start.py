@@ -60,6 +60,7 @@ def start_mpi() -> Any:
         if mpi_settings.library_name(version) == "mpich" and len(libraries) == 1:
             made |= mpi_settings.ring_variables(Path(libraries[0]), launch, os.environ)
         timer_slack.pause_seconds = mpi_settings.pause_seconds(launch, num_cores(), has_rdma, os.environ)
+        timer_slack.lengthen(mpi_settings.crowded_pause_seconds(launch, num_cores()))
         os.environ.update(made)
         settings_made.update(made)
         with keepalive.for_new_sockets():

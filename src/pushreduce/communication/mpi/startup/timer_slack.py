@@ -17,16 +17,19 @@ pause_seconds = 0.0
 """The pause between polls. With 0, it is left as it is. `mpi_start.py` sets it."""
 
 
+def lengthen(seconds: float) -> int:
+    """Raises the timer slack of this thread and of those that it starts later. Returns the former one, in ns."""
+    prctl = ctypes.CDLL(None).prctl
+    before: int = prctl(_PR_GET_TIMERSLACK)
+    prctl(_PR_SET_TIMERSLACK, ctypes.c_ulong(max(before, round(seconds * 1e9))))
+    return before
+
+
 @contextmanager
 def for_new_threads() -> Iterator[None]:
     """Gives `pause_seconds` as timer slack to the threads that the block starts."""
-    if not pause_seconds:
-        yield
-        return
-    prctl = ctypes.CDLL(None).prctl
-    before = prctl(_PR_GET_TIMERSLACK)
-    prctl(_PR_SET_TIMERSLACK, ctypes.c_ulong(max(before, round(pause_seconds * 1e9))))
+    before = lengthen(pause_seconds)
     try:
         yield
     finally:
-        prctl(_PR_SET_TIMERSLACK, ctypes.c_ulong(before))
+        ctypes.CDLL(None).prctl(_PR_SET_TIMERSLACK, ctypes.c_ulong(before))
