@@ -15,6 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -44,6 +45,8 @@ _CHECKPOINT = "speed/pause for a checkpoint, ms"
 
 _NAME = "events.out.tfevents.{}"
 _FLUSH_SECONDS = 5.0
+_MAX_CHARTED = 8
+"""With more ranks or hosts than this, only statistics over all of them get charts."""
 
 
 class _Tags:
@@ -58,6 +61,7 @@ class _Tags:
         }
         self.headline_by_time = f"evaluation/{headline.label}, by wall-clock ms"
         self.headline_of_rank = f"workers/{headline.label} of rank {{:03d}}"
+        self.headline_of_ranks = f"workers/{headline.label}, mean of ranks"
         self.throughput = f"speed/{noun} per second, all ranks"
         self.shown = {quantity.name: f"workers/{quantity.title}" for quantity in run_metadata.shows}
 
@@ -87,7 +91,7 @@ class _Tags:
                 "Training pause per checkpoint, ms": _CHECKPOINT,
             },
             "Agreement between workers": {
-                f"{headline.axis} of each rank's own model": f"workers/{headline.label} of rank .*",
+                f"{headline.axis} of each rank's own model": f"workers/{headline.label}(, mean)? of rank.*",
                 "Consensus distance (L2 distance of the workers to their mean)": _DISTANCE,
                 **shown,
             },
@@ -156,18 +160,20 @@ class TensorBoardView:
         self._shown = record  # This keeps the evaluation out of the iteration times.
         samples = record["samples"]
         tags = self._tags
-        by_rank = {
-            tags.headline_of_rank.format(rank): value for rank, value in enumerate(record["headline_by_rank"])
-        }
+        by_rank = record["headline_by_rank"]
+        measured = [value for value in by_rank if value is not None]
         self._add(
             {
                 tags.validation_loss: record["validation_loss"],
                 **{tag: record[name] for name, tag in tags.metrics.items()},
                 _DISTANCE: record["consensus_distance"],
                 _DISTANCE_IN_UPDATES: record["consensus_distance_updates"],
-                **by_rank,
+                tags.headline_of_ranks: fmean(measured) if len(measured) > 1 else None,
             },
             samples,
+        )
+        self._add_of_each(
+            {tags.headline_of_rank.format(rank): each for rank, each in enumerate(by_rank)}, samples
         )
         self.hosts(record.get("hosts", ()), samples)
         headline = record[self._run_metadata.headline.name]
@@ -177,16 +183,22 @@ class TensorBoardView:
 
     def hosts(self, hosts: Sequence[HostShare], samples: int) -> None:
         """Writes each host's speed, share of the work, waiting and state."""
-        for host in hosts:
-            values = {
-                f"{self._run_metadata.sample_noun} per second": host["samples_per_second"],
-                "percent of the work": 100 * host["share_of_samples"],
-                "percent of the time blocked": 100 * host["blocked_share"],
-                "state, 0 lost to 3 training": STATES.index(host["state"]) if "state" in host else None,
+        figures = {
+            f"{self._run_metadata.sample_noun} per second": [host["samples_per_second"] for host in hosts],
+            "percent of the work": [100 * host["share_of_samples"] for host in hosts],
+            "percent of the time blocked": [100 * host["blocked_share"] for host in hosts],
+        }
+        if any("state" in host for host in hosts):
+            figures["state, 0 lost to 3 training"] = [STATES.index(host["state"]) for host in hosts]
+        for title, values in figures.items():
+            by_host = {
+                f"hosts/{title}, host {host['host']}": each for host, each in zip(hosts, values, strict=True)
             }
-            self._add(
-                {f"hosts/{title}, host {host['host']}": value for title, value in values.items()}, samples
-            )
+            self._add_of_each(by_host, samples)
+            if len(hosts) > _MAX_CHARTED:
+                self._add(
+                    {f"hosts/lowest {title}": min(values), f"hosts/highest {title}": max(values)}, samples
+                )
 
     def checkpoint(self, record: Record) -> None:
         """Writes how long training paused for a checkpoint."""
@@ -265,6 +277,23 @@ class TensorBoardView:
             if value is not None:
                 for each in tensorboard_tags(tag):
                     self._writer.add_scalar(each, value, step)
+
+    def _add_of_each(self, values: Mapping[str, float | None], step: int) -> None:
+        """Writes one value of each rank or host. If there are many, scripts can read them, but they get no charts."""
+        from tensorboard.compat.proto import summary_pb2  # type: ignore[import-untyped]
+
+        if len(values) <= _MAX_CHARTED:
+            self._add(values, step)
+            return
+        # TensorBoard shows only the data of plugins that it knows.
+        metadata = {"plugin_data": {"plugin_name": "pushreduce"}, "data_class": summary_pb2.DATA_CLASS_SCALAR}
+        entries = [
+            {"tag": tag, "simple_value": value, "metadata": metadata}
+            for tag, value in values.items()
+            if value is not None
+        ]
+        assert self._writer.file_writer is not None
+        self._writer.file_writer.add_summary(summary_pb2.Summary(value=entries), step)
 
     def _add_histogram(self, tag: str, counts: Counter[int], step: int) -> None:
         if not counts:

@@ -225,3 +225,24 @@ def test_samples_of_text_are_shown_as_they_are(tmp_path: Path) -> None:
     assert re.findall("<th>(.*?)</th>", page) == ["source", "new"]
     cells = [html.unescape(cell) for cell in re.findall("<td>(.*?)</td>", page)]
     assert cells == [cell for text in texts for cell in (" ".join(text.split()), "eins")]
+
+
+@pytest.mark.parametrize("size", [8, 128])
+def test_many_ranks_and_hosts_get_no_charts_of_their_own_but_keep_their_tags(size, tmp_path):
+    view = TensorBoardView(tmp_path, DECLARED, purge_step=None)
+    hosts = [
+        {"host": each, "samples_per_second": 10.0 + each, "share_of_samples": 1 / size, "blocked_share": 0.0}
+        for each in range(size)
+    ]
+    view.evaluation(evaluation_record(1) | {"headline_by_rank": [100.0, 50.0] * (size // 2), "hosts": hosts})
+    view.close({}, {})
+    events = read(tmp_path)
+    assert events.Scalars("workers/top-1 %, mean of ranks")[0].value == 75
+    assert events.Scalars(f"workers/top-1 % of rank {size - 1:03}")[0].value == 50
+    assert events.Scalars(f"hosts/images per second, host {size - 1}")[0].value == 9 + size
+    without_charts = [
+        tag for tag, each in events.summary_metadata.items() if each.plugin_data.plugin_name == "pushreduce"
+    ]
+    assert len(without_charts) == (0 if size == 8 else 4 * size)
+    if size > 8:
+        assert events.Scalars("hosts/highest images per second")[0].value == 9 + size
