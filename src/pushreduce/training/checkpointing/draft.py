@@ -117,11 +117,12 @@ class Draft:
         return self._publish_if_complete(rank)
 
     def _publish_if_complete(self, rank: int) -> bool:
-        if not all(
-            checksum_path(self.temporary / f"rank{each}.pt").exists() for each in range(self.num_ranks)
-        ):
-            return False
+        seals = {checksum_path(Path(f"rank{each}.pt")).name for each in range(self.num_ranks)}
         try:
+            if not seals.issubset(
+                os.listdir(self.temporary)
+            ):  # One request to the file system serves for all ranks.
+                return False
             self.publish()
         except FileNotFoundError:  # Two ranks finished together, and the other one published first.
             return False
