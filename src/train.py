@@ -9,7 +9,7 @@ from pushreduce.communication.runtime.health import shutdown
 
 if __name__ == "__main__":
     # If an import fails on one rank, the other ranks must not be left waiting for it.
-    shutdown.install_exception_hook()
+    shutdown.install_exception_hook(is_own_command=True)
     from pushreduce.cli.entry import run
     from pushreduce.cli.train import main
 

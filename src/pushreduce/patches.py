@@ -45,8 +45,13 @@ _installed: dict[str, Callable[..., Any]] = {}
 _undoers: list[Callable[[], object]] = []
 
 
-def install(target: str, replacement: Callable[..., Any]) -> None:
-    """Makes calls of `target` go to `replacement(original, *arguments)`. A second call for a target does nothing."""
+def install(target: str, replacement: Callable[..., Any], *, in_all_modules: bool = True) -> None:
+    """Makes calls of `target` go to `replacement(original, *arguments)`. A second call for a target does nothing.
+
+    Args:
+        in_all_modules: whether to replace the names under which other modules have imported a function. That search
+            touches every module's objects, so a forked rank ends up with its own copy of 100 MB of them.
+    """
     assert target in TARGETS, f"add {target} to TARGETS and to docs/patches.md"
     if target in _installed:
         return
@@ -60,8 +65,8 @@ def install(target: str, replacement: Callable[..., Any]) -> None:
         return replacement(original, *arguments, **keywords)
 
     _installed[target] = patched
-    _rebind(target, original, patched)
-    at_undo(lambda: _rebind(target, patched, original))
+    _rebind(target, original, patched, in_all_modules)
+    at_undo(lambda: _rebind(target, patched, original, in_all_modules))
 
 
 def at_undo(action: Callable[[], object]) -> None:
@@ -76,11 +81,12 @@ def undo_all() -> None:
         _undoers.pop()()
 
 
-def _rebind(target: str, old: Callable[..., Any], new: Callable[..., Any]) -> None:
+def _rebind(target: str, old: Callable[..., Any], new: Callable[..., Any], in_all_modules: bool) -> None:
     """Rebinds a method in its class, and a function in all modules, under whichever name they have imported it."""
     module, _, path = target.partition(":")
     class_name = path.rpartition(".")[0]
-    for owner in [resolve_name(f"{module}:{class_name}")] if class_name else list(sys.modules.values()):
+    is_searched = in_all_modules and not class_name
+    for owner in list(sys.modules.values()) if is_searched else [resolve_name(f"{module}:{class_name}")]:
         for name, value in getattr(owner, "__dict__", {}).copy().items():
             if value is old:
                 setattr(owner, name, new)

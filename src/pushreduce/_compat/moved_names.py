@@ -201,7 +201,8 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "training.checkpoint_draft": {"training.checkpointing.draft": "seal_of=checksum_path"},
     "training.checkpoint_pause": {"_compat.adapters.run": "is_stopped_by_disk save_checkpoint"},
     "training.console": {
-        "training.console": "about_emulated_hosts=emulated_host_notes about_warm_up=warm_up_warnings"
+        "training.console": "about_emulated_hosts=emulated_host_notes",
+        "training.learning_checks": "warm_up_warnings about_warm_up=warm_up_warnings",
     },
     "training.declared": {"training.reporting.run_metadata": "Declared=RunMetadata"},
     "training.device": {"communication.runtime.devices.gpus": "synchronise"},

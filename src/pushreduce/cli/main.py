@@ -74,7 +74,7 @@ def _dispatch() -> object:
         from pushreduce.communication.runtime.health import shutdown
 
         # If an import fails on one rank, the other ranks must not be left waiting for it.
-        shutdown.install_exception_hook()
+        shutdown.install_exception_hook(is_own_command=True)
     # The command sees only its own arguments. The first word is what a user types to run it again.
     program = "python -m pushreduce" if Path(sys.argv[0]).name == "__main__.py" else "pushreduce"
     sys.argv = [f"{program} {name}", *arguments]

@@ -6,18 +6,22 @@ signal's number, and a checkpoint has been saved. Any other failure gives a trac
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from pushreduce import algorithms
+from pushreduce import algorithms, workloads
+from pushreduce.cli.entry import importing
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import connection, consistency
 from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.launch import SIZE_OF_TORCHRUN, is_torchrun, this_launch
 from pushreduce.communication.torch_distributed.live import addresses
+from pushreduce.settings.error_text import in_one_line
 from pushreduce.settings.section import SettingsError, documented_option, leaves
-from pushreduce.training.settings.command_line import Request, build_parser
+from pushreduce.training.settings.command_line import HOLDS_A_RUN, Request, build_parser, read_saved_run
 from pushreduce.training.settings.run import Settings, run_settings
 
 if TYPE_CHECKING:  # This import needs torch.
@@ -41,14 +45,18 @@ def main(argv: list[str] | None = None) -> None:
         if settings.join is not None:  # This saves the user the wait for the model and the data.
             addresses.parse_hosts(settings.join)
             addresses.read_secret()
+        if not request.may_resume:  # A run to resume has paths of its own, which another host may know.
+            _check_paths(settings)
+        _say_started()
     except (SettingsError, UsageError) as error:
         problem = str(error)
-    communicator = connection.connect(
-        problem, worker=settings.worker, settings=compared, backend=settings.training.backend
-    )
-    # torch is imported only after the command line has been read, so that --help answers at once.
-    from pushreduce.communication.interface.agreement import AgreedError
-    from pushreduce.training.rank_setup import train_or_evaluate
+    with importing():
+        communicator = connection.connect(
+            problem, worker=settings.worker, settings=compared, backend=settings.training.backend
+        )
+        # torch is imported only after the command line has been read, so that --help answers at once.
+        from pushreduce.communication.interface.agreement import AgreedError
+        from pushreduce.training.rank_setup import train_or_evaluate
 
     try:
         exit_code = train_or_evaluate(_agree_on_settings(request, communicator), communicator)
@@ -56,6 +64,28 @@ def main(argv: list[str] | None = None) -> None:
         shutdown.exit_with_bad_input(str(error))
     shutdown.shut_down()
     sys.exit(exit_code)
+
+
+def _check_paths(settings: Settings) -> None:
+    """Raises UsageError for the wrong paths that can be found without the slow imports."""
+    launch, run_dir = this_launch(), settings.run_dir
+    try:
+        workloads.spec(settings.data.dataset).check_paths(settings.data, settings.of_workload)
+        # If torchrun has restarted the job, the run is its own.
+        if run_dir and not (settings.dry_run or is_torchrun()) and read_saved_run(run_dir):
+            raise ValueError(HOLDS_A_RUN.format(os.path.abspath(run_dir)))
+    except (ValueError, OSError) as error:
+        host = f"on {socket.gethostname()}, " * (launch.num_local_ranks < launch.num_ranks)
+        raise UsageError(host + in_one_line(error)) from error
+
+
+def _say_started() -> None:
+    """Prints one line on each terminal, because the imports and the data can take a minute."""
+    launch = this_launch()
+    has_own_terminal = launch.variable == SIZE_OF_TORCHRUN and os.environ.get("LOCAL_RANK", "0") == "0"
+    if launch.rank == 0 or has_own_terminal:
+        ranks = f" on {launch.num_ranks} ranks" * (launch.num_ranks > 1)
+        shutdown.say(f"starting{ranks}: loading PyTorch, the data and the model")
 
 
 def _agree_on_settings(request: Request, communicator: Communicator) -> Settings:

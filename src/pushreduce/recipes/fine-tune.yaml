@@ -7,6 +7,7 @@ optimizer:
   optimizer: adamw
   base_lr: 5.0e-5                      # For a global batch of 16 sequences. It scales with the batch.
   reference_batch_size: 16
+  max_lr_scaling: 2.0                  # More ranks raise the rate to at most twice base_lr.
   weight_decay: 0.0
   max_grad_norm: 1.0
   schedule: cosine
@@ -15,6 +16,8 @@ optimizer:
 training:
   autocast: auto                       # bfloat16, if all GPUs support it.
   epochs: 1.0
+  min_steps: 200                       # If many ranks would take fewer steps, each gets a smaller batch.
+  adaptable: [batch_size_per_rank]
   evaluate_every_epochs: 0.5
   checkpoint_every_epochs: null
   checkpoint_every_minutes: 30.0

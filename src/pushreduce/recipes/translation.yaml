@@ -12,11 +12,14 @@ optimizer:
   adam_betas: [0.9, 0.98]
   base_lr: 3.0e-3
   reference_batch_size: 1024
+  max_lr_scaling: 1.0  # More ranks do not raise the rate above base_lr.
   weight_decay: 0.0
   schedule: cosine
   warmup_steps: 300
 training:
   epochs: 1.0
+  min_steps: 1000  # If many ranks would take fewer steps, each gets a smaller batch, and the run gets longer.
+  adaptable: [batch_size_per_rank, epochs, evaluate_every_epochs]
   evaluate_every_epochs: 0.5
   checkpoint_every_epochs: null
   checkpoint_every_minutes: 5.0

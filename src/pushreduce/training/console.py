@@ -23,9 +23,9 @@ from pushreduce.engine.membership.algorithm import memory_model_sizes
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.section import leaves, option
 from pushreduce.training import launchers
+from pushreduce.training.learning_checks import learning_warnings
 from pushreduce.training.replication.saved_run import DEFAULT_PARENT
 from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
-from pushreduce.training.reporting.curves import draw_curves
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.reporting.summary import Summary, print_summary, summarise, write_summary
 from pushreduce.training.reporting.view import RunView
@@ -79,7 +79,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
     Call it on rank 0 before the first step.
 
     Args:
-        environment: The result of `describe_environment` on each rank, in rank order.
+        environment: The result of `describe_environment` on each rank, in rank order. Only rank 0's has to be whole.
     """
     run_directory = run.run_directory
     write_environment(run_directory, environment, run.algorithm.worker_of_rank)
@@ -137,7 +137,11 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
             "the run evaluates and saves a moving average of the consensus model over about %.3g epochs",
             samples / workload.num_train_samples,
         )
-    for line in (*warm_up_warnings(run), *_worker_warnings(run), *emulated_host_notes(settings, environment)):
+    for line in (
+        *learning_warnings(run),
+        *_worker_warnings(run),
+        *emulated_host_notes(settings, environment),
+    ):
         logger.warning(line)
     for metric in workload.metrics:
         if metric.definition:
@@ -156,26 +160,13 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
 
 def _origin_of_rate(run: Run) -> str:
     own, size = run.settings.optimizer, run.communicator.size
+    if run.learning_rate.is_limited:
+        return f", because --max-lr-scaling {own.max_lr_scaling:g} keeps it from growing with the ranks"
     if own.learning_rate is not None or run.learning_rate.peak == own.base_lr:
         return ""
     if (num_ranks := own.lr_scaling_ranks or size) < size:
         return f", which is --base-lr scaled to {num_ranks} of the {size} ranks (--lr-scaling-ranks)"
     return ", which is --base-lr scaled to the batches of all ranks"
-
-
-def warm_up_warnings(run: Run) -> list[str]:
-    """Returns a warning if the run ends before the learning rate reaches its peak.
-
-    This is not an error, because a short run is the usual way to try out a recipe.
-    """
-    schedule = run.learning_rate
-    if schedule.warmup_epochs <= schedule.epochs:
-        return []
-    name = "--warmup-epochs" if schedule.settings.warmup_epochs else "--warmup-steps"
-    return [
-        f"warning: the run ends before its learning-rate warm-up of {schedule.warmup_epochs:.3g} epochs is complete: "
-        f"lower {name} or raise {'--max-steps' if run.settings.training.max_steps else '--epochs'}"
-    ]
 
 
 def _worker_warnings(run: Run) -> list[str]:
@@ -273,6 +264,7 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
         memory_model_sizes=memory,
         ema_decay=settings.optimizer.ema_decay,
         seed=settings.seed,
+        **({"validation_loss_before": run.validation_loss_before} if run.workload.is_pretrained else {}),
         **facts,
     )
     if facts["num_skipped_files"]:
@@ -292,6 +284,13 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     logger.info("TensorBoard: tensorboard --logdir %s", shlex.quote(str(directory.path)))
     unit, flag = ("steps", "--max-steps") if settings.training.max_steps else ("epochs", "--epochs")
     logger.info("to train for longer, up to N %s in total:\n  %s %s N", unit, resume, flag)
+
+
+def draw_curves(run_dirs: list[Path], png: Path) -> None:
+    """Plots the runs. It imports matplotlib, which only rank 0 needs, and only at the end."""
+    from pushreduce.training.reporting import curves
+
+    curves.draw_curves(run_dirs, png)
 
 
 def _write_to_log_file(summary: Summary) -> None:

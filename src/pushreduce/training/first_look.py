@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import resource
 from contextlib import suppress
 
@@ -30,11 +31,13 @@ def show_pretrained(loop: TrainingLoop) -> None:
         measured, _ = score_together(
             held.module, workload, loop.communicator, lambda: loop.stop_signal() is not None, held.own_passes
         )
+        if math.isfinite(
+            loss := measured["validation_loss"]
+        ):  # Checkpoints and the summary store it as JSON.
+            loop.validation_loss_before = loss
         if is_first:
             shown = (f"{each.title} {each.show(measured[each.name])}" for each in workload.metrics)
-            logger.info(
-                "before training: %s, validation loss %.4f", ", ".join(shown), measured["validation_loss"]
-            )
+            logger.info("before training: %s, validation loss %.4f", ", ".join(shown), loss)
 
 
 def show_forecast(loop: TrainingLoop) -> None:

@@ -25,12 +25,13 @@ from pushreduce.algorithms.auto.choice import Choice
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.accounting import account_of
-from pushreduce.communication.runtime.environment import describe_environment
+from pushreduce.communication.runtime.environment import describe_environment, describe_host
 from pushreduce.communication.runtime.health import shutdown, stop_signals
 from pushreduce.communication.runtime.launch import is_torchrun
 from pushreduce.engine.automatic_choice import choose_by_trial
 from pushreduce.engine.membership.host import automatic_candidate
 from pushreduce.training import console, first_look, memory
+from pushreduce.training.adaptation import adapt_to_ranks
 from pushreduce.training.compute.autocast import autocast, precision_on
 from pushreduce.training.compute.device_batches import DeviceBatches
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
@@ -87,7 +88,9 @@ def train_or_evaluate(settings: Settings, communicator: Communicator) -> int:
         workload,
         device,
         stop_signal=stop_signals.install_signal_flag(settings.training.grace_seconds),
-        environment=describe_environment(communicator.size),
+        environment={"host": describe_host()}
+        if communicator.rank
+        else describe_environment(communicator.size),
         start_command=console.launcher_command(communicator),
     )
 
@@ -111,7 +114,7 @@ def run_rank(
 
     Args:
         stop_signal: returns the number of a signal that asks the run to stop, or None.
-        environment: this rank's result of `describe_environment`.
+        environment: the result of `describe_environment`. Ranks other than 0 need only its "host".
         start_command: the words that a user types before the options to resume the run.
         in_own_process: False if all ranks share one process, in which case only rank 0 opens the log.
         recorded_ranks: the ranks whose metrics are kept, which must include rank 0. The default is all ranks.
@@ -123,6 +126,7 @@ def run_rank(
     settings = replace(settings, data=workloads.resolve(settings.data))
     first_device = torch.device("cpu") if settings.training.fsdp else device
     settings = _completed(settings, communicator, workload, device)
+    settings, adaptation = adapt_to_ranks(settings, workload, communicator.size)
 
     def build_model() -> nn.Module:
         with memory.explaining_lack_of_memory(settings, workload):
@@ -174,6 +178,8 @@ def run_rank(
             build_on_all(communicator, open_log)
         else:
             agree_with_root(communicator, open_log)
+        if adaptation and communicator.rank == 0:
+            logger.info("%s", adaptation)
         if choice is not None and communicator.rank == 0:
             logger.info("%s", choice.reason)
             if choice.warning:

@@ -171,6 +171,8 @@ class Run:
         self.num_steps = 0
         self.wall_seconds = 0.0  # Counts training only, without evaluations and checkpoints.
         self.resumed_from_samples = 0
+        self.validation_loss_before: float | None = None
+        """The loss before the run's first step. It is measured only for a pretrained model."""
 
     @property
     def algorithm(self) -> Algorithm:
@@ -323,6 +325,7 @@ class Run:
                 "batches_by_rank": list(positions),  # They outlive the disk of a rank's state.
                 **({"shared_batches": order.gather_state()} if order else {}),
                 "wall_seconds": self.wall_seconds,
+                "validation_loss_before": self.validation_loss_before,
                 "milestones": self.milestones.state_dict(),
                 "data": self.data_description,
             },
@@ -358,6 +361,7 @@ class Run:
             _warn_of_other_data(loaded.path, facts.get("data", {}), self.data_description)
         self.milestones.load_state_dict(facts["milestones"])
         self.wall_seconds = facts["wall_seconds"]
+        self.validation_loss_before = facts.get("validation_loss_before")
         steps_by_rank = dict(enumerate(facts["steps_by_rank"]))
         self.num_steps = steps_by_rank.get(self.communicator.rank, 0)
         self._restore_position(loaded)

@@ -37,6 +37,7 @@ from pushreduce.training.replication.run_identity import (
     read_identity,
 )
 from pushreduce.training.replication.saved_run import DEFAULT_PARENT
+from pushreduce.training.settings.command_line import HOLDS_A_RUN
 from pushreduce.training.settings.run import Settings
 
 _LOCK_TIMEOUT_SECONDS = 120.0
@@ -193,9 +194,7 @@ def _check_and_lock(
     if is_resumed and not held:
         raise AgreedError(f"{looks[0][1]} holds no run to resume: correct --run-dir, or remove --resume")
     if held and not is_resumed:
-        raise AgreedError(
-            f"{held[0][1]} already holds a run: add --resume to continue it, or change --run-dir"
-        )
+        raise AgreedError(HOLDS_A_RUN.format(held[0][1]))
     places = {identity.run: where for identity, where in reversed(held)}
     if len(places) > 1:
         raise AgreedError(

@@ -3,7 +3,8 @@
 The learning rate is a function of the global sample count, because workers may take different numbers of steps. Its
 peak is base_lr x global batch size / reference batch size (the linear scaling rule of Goyal et al. 2017). The global
 batch is the samples that all *ranks* process between two updates of one worker. Ranks that are much slower than
-the fastest do not count, because the rate that suits their samples is too high for the fastest one's own steps.
+the fastest do not count, because the rate that suits their samples is too high for the fastest one's own steps. The
+rule also fails once the batch is large, so `max_lr_scaling` can end the scaling there.
 """
 
 from __future__ import annotations
@@ -29,19 +30,27 @@ class LearningRate:
         global_batch_size: The samples in one step of all ranks, including gradient accumulation.
         num_train_samples: The samples in one epoch.
         epochs: The length of the run. The cosine schedule ends there.
+        max_batch_size: The largest global batch to which the rate is scaled.
     """
 
     def __init__(
-        self, settings: OptimizerSettings, *, global_batch_size: int, num_train_samples: int, epochs: float
+        self,
+        settings: OptimizerSettings,
+        *,
+        global_batch_size: int,
+        num_train_samples: int,
+        epochs: float,
+        max_batch_size: float = math.inf,
     ) -> None:
         self.settings = settings
         self.num_train_samples = num_train_samples
         self.epochs = epochs
-        self.peak = (
-            settings.learning_rate or settings.base_lr * global_batch_size / settings.reference_batch_size
-        )
+        self.is_limited = settings.learning_rate is None and global_batch_size > max_batch_size
+        """Whether `max_batch_size` has lowered the rate."""
+        scaled_to = min(global_batch_size, max_batch_size)
+        self.peak = settings.learning_rate or settings.base_lr * scaled_to / settings.reference_batch_size
         # Compare the batch sizes and not the learning rates, because 0.1 * 96 / 96 > 0.1 in floating point.
-        is_scaled_up = settings.learning_rate is None and global_batch_size > settings.reference_batch_size
+        is_scaled_up = settings.learning_rate is None and scaled_to > settings.reference_batch_size
         self.start = settings.base_lr if is_scaled_up else 0.0
         self.warmup_epochs = (
             settings.warmup_epochs or settings.warmup_steps * global_batch_size / num_train_samples
@@ -50,12 +59,15 @@ class LearningRate:
     @classmethod
     def of_run(cls, settings: Settings, workload: Workload, num_ranks: int) -> LearningRate:
         optimizer = settings.optimizer
-        num_batches = optimizer.accumulation_steps * min(num_ranks, optimizer.lr_scaling_ranks or num_ranks)
+        of_one_rank = workload.batch_size_per_rank * optimizer.accumulation_steps
         return cls(
             optimizer,
-            global_batch_size=workload.batch_size_per_rank * num_batches,
+            global_batch_size=of_one_rank * min(num_ranks, optimizer.lr_scaling_ranks or num_ranks),
             num_train_samples=workload.num_train_samples,
             epochs=settings.training.epochs,
+            max_batch_size=max(
+                of_one_rank, (optimizer.max_lr_scaling or math.inf) * optimizer.reference_batch_size
+            ),
         )
 
     def __call__(self, samples: int) -> float:

@@ -61,6 +61,8 @@ class Workload(ABC):
     """The number of training samples of each rank."""
     batch_size_per_rank: int
     """The number of samples in a training batch. It is an upper bound if samples come in groups, as tokens do."""
+    min_batch_size_per_rank: int | None = None
+    """If it is set, a run on many ranks may lower `batch_size_per_rank` this far before it asks for any batch."""
     data_warnings: Sequence[str] = ()
     """What the user should know about the data, such as files that are not used. Each warning is one line."""
     exports: bool = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import ClassVar, Literal
 
 from pushreduce.settings.section import OnlyWith, Section
@@ -62,3 +63,8 @@ class DataSettings(Section):
     }
     FORMER_DEFAULTS: ClassVar[dict[str, object]] = {"num_loader_workers": 0}
     ONLY_WITH = (OnlyWith(("dirichlet_alpha",), "shards", ("dirichlet",)),)
+
+    def require_data_dir(self, remedy: str) -> None:
+        """Raises ValueError if the directory of the data does not exist. `remedy` says how to get the data there."""
+        if not (path := Path(self.data_dir or f"data/{self.dataset}")).exists():
+            raise ValueError(f"{path} does not exist: correct --data-dir, or {remedy}")

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pkgutil import resolve_name
 from typing import Any
 
 from pushreduce.settings.section import Section
+from pushreduce.workloads.settings import DataSettings
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,11 @@ class WorkloadSpec:
     """The class of the workload's own settings section, or None if it has none."""
     uses: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """For each field of `DataSettings` that only some data sets use, the data sets of this workload that use it."""
+    check_paths: Callable[[DataSettings, Any], None] = lambda _data, _own: None
+    """Raises ValueError if a path in the data settings or in the workload's own ones does not exist.
+
+    A new run calls it before it imports torch, so it must import nothing slow itself.
+    """
 
     def load_builder(self) -> Any:
         """Imports and returns the function that opens and partitions the data set."""

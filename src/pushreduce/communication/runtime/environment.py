@@ -45,9 +45,6 @@ def describe_process(num_ranks: int) -> dict[str, Any]:
     """Returns the part of `environment.json` that does not depend on the backend."""
     import torch
 
-    from pushreduce.communication.runtime.devices.gpus import num_started_gpus
-
-    host = emulated_host.this_host()
     return {
         "commit": find_commit(),
         "command": sys.argv,
@@ -55,14 +52,23 @@ def describe_process(num_ranks: int) -> dict[str, Any]:
         "torch": torch.__version__,
         "platform": platform.platform(),
         "num_ranks": num_ranks,
-        "host": {
-            "name": socket.gethostname(),
-            "cores": num_cores(),
-            "gpus": [torch.cuda.get_device_name(index) for index in range(num_started_gpus())],
-            "slowness": host.slowness,
-        },
-        "time_stretch": host.time_stretch,
+        "host": describe_host(),
+        "time_stretch": emulated_host.this_host().time_stretch,
         "torch_threads_per_rank": torch.get_num_threads(),
+    }
+
+
+def describe_host() -> dict[str, Any]:
+    """Returns this host's entry of `environment.json`, which is all that it records of ranks other than 0."""
+    import torch
+
+    from pushreduce.communication.runtime.devices.gpus import num_started_gpus
+
+    return {
+        "name": socket.gethostname(),
+        "cores": num_cores(),
+        "gpus": [torch.cuda.get_device_name(index) for index in range(num_started_gpus())],
+        "slowness": emulated_host.this_host().slowness,
     }
 
 

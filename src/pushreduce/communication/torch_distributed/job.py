@@ -39,6 +39,8 @@ _is_aborting = threading.Event()
 
 
 def connect(problem: str, worker: str, settings: Mapping[str, str]) -> Communicator:
+    if problem and this_launch().num_ranks == 1:  # No other rank has to be told, so torch is not needed.
+        raise StartupError(problem)
     one_thread = os.environ.setdefault("OMP_NUM_THREADS", "1") == "1"
     import torch
 

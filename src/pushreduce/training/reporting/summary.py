@@ -31,6 +31,8 @@ PHASES = ("loading", "compute", "local_update", "communication", "blocked")
 MAX_WARM_UP_STEPS = 20
 # A short run must keep enough steps for a median.
 _WARM_UP_SHARE = 0.1
+_MIN_GAIN = 0.05
+"""The share of its first loss that a new model must shed. It loses about that much by merely guessing evenly."""
 
 Summary = dict[str, Any]
 
@@ -59,6 +61,8 @@ def summarise(
         - From the last evaluation: `validation_loss`, `consensus_distance`, `consensus_distance_updates` (the distance
           divided by the norm of one mean update), the workload's metrics, and the algorithm's quantities (`<name>_mean`
           for a distribution). `headline` has the name, value and direction of the first metric.
+        - `first_training_loss`, the ranks' mean loss in the run's first step, and `has_learnt`, which says whether
+          `validation_loss` is clearly lower. The fact `validation_loss_before` takes the place of the first loss.
         - `samples_per_second` of all ranks together. `samples_per_second_first_epoch` covers the epoch in which files
           come from the disk, and `samples_per_second_later` covers the other epochs.
         - `loading_percent`, the share of time spent waiting for data.
@@ -86,7 +90,24 @@ def summarise(
         summary[f"{name}_ms_mean"] = 1000 * float(np.mean(seconds)) if seconds.size else None
     iteration = summary["iteration_ms_mean"]
     summary["loading_percent"] = 100 * summary["loading_ms_mean"] / iteration if iteration else None
-    return with_format(summary_with_old_keys({**summary, **facts}))
+    losses = [rank.first_loss for rank in ranks if rank.first_loss is not None]
+    summary |= {"first_training_loss": sum(losses) / len(losses) if losses else None, **facts}
+    summary["has_learnt"] = _has_learnt(summary) if first.last_evaluation else None
+    return with_format(summary_with_old_keys(summary))
+
+
+def _loss_at_start(summary: Summary) -> float | None:
+    loss: float | None = summary.get("validation_loss_before", summary["first_training_loss"])
+    return loss
+
+
+def _has_learnt(summary: Summary) -> bool | None:
+    """Returns None if the loss at the start is unknown, as on a host that has joined late."""
+    before, after = _loss_at_start(summary), summary["validation_loss"]
+    if before is None:
+        return None
+    margin = 0.0 if "validation_loss_before" in summary else _MIN_GAIN * abs(before)
+    return after is not None and bool(after < before - margin)
 
 
 def _last_evaluation_entries(rank: _RankTimings) -> Summary:
@@ -126,6 +147,7 @@ class _RankTimings:
         self.run_metadata = RunMetadata.from_json(header)
         self.last: Record = {}
         self.last_evaluation: Record = {}
+        self.first_loss: float | None = None
         self.num_steps = self.num_checkpoints = 0
         self.checkpoint_seconds = 0.0
         # Each iteration adds a row with the step's index, the epoch, the samples, the total seconds and the seconds of
@@ -139,6 +161,10 @@ class _RankTimings:
             if record["kind"] == "evaluation":
                 self.last_evaluation = record
             elif record["kind"] == "step":
+                if (
+                    self.num_steps == record["samples"] == 0
+                ):  # A rank that is added later starts with a trained model.
+                    self.first_loss = record["loss"]
                 if self.last.get("kind") == "step" and not record.get("follows_gap"):
                     seconds = record["wall_seconds"] - self.last["wall_seconds"]
                     num_samples = record["samples"] - self.last["samples"]
@@ -199,6 +225,7 @@ _ROWS = (
     ("payload_model_sizes", "sent per exchange", "{:.3g} x the model size"),
     ("memory_model_sizes", "extra memory", "{:g} x the model size"),
     ("validation_loss", "validation loss", "{:.4f}"),
+    ("validation_loss_before", "  before training", "{:.4f}"),
     ("consensus_distance_updates", "consensus distance", "{:.3g} updates"),
     ("epochs", "epochs", "{:.2f}"),
     ("wall_seconds", "training time", "{:.1f} s"),
@@ -248,12 +275,24 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
         '  "blocked" is the time spent waiting for other workers.',
         "  The consensus distance is how far the workers' models were from the consensus model, as a multiple",
         "  of the last step. An outer step adds to it, and so does a learning rate that ends near 0.",
+        *_verdict(summary),
         "",
         "",
     ]
     # Write the table in one call, because horovodrun prefixes every piece of output with the rank.
     stream.write("\n".join(lines))
     stream.flush()
+
+
+def _verdict(summary: Summary) -> list[str]:
+    if summary.get("has_learnt") is not False:
+        return []
+    after = "not finite" if summary["validation_loss"] is None else f"{summary['validation_loss']:.4f}"
+    return [
+        "",
+        f"warning: the model has learnt little or nothing, as its loss was {_loss_at_start(summary):.4f} at the start "
+        f"and is {after} now: try more steps, a warm-up or another learning rate",
+    ]
 
 
 def shown_rows(summary: Summary, run_metadata: RunMetadata) -> list[tuple[str, float | None]]:

@@ -25,6 +25,7 @@ from pushreduce.settings.section import (
     leaves,
     option,
 )
+from pushreduce.training.settings import many_ranks
 from pushreduce.training.settings.known_elsewhere import ADVICE
 from pushreduce.training.settings.migrations import migrate_settings
 from pushreduce.training.settings.run import (
@@ -45,7 +46,8 @@ Without options, it trains a small CNN on scikit-learn's digits with {algorithms
 
 In a checkout, `python src/train.py` is the same command. The value None resets an optional setting.
 """
-_OVERRIDES = {"max_steps": ("epochs",), "learning_rate": ("base_lr",)}
+HOLDS_A_RUN = "{} already holds a run: add --resume to continue it, or change --run-dir"
+_OVERRIDES = {"max_steps": ("epochs", "min_steps"), "learning_rate": ("base_lr", "max_lr_scaling")}
 """If one of these settings has a value, the others have no effect."""
 
 
@@ -155,6 +157,11 @@ class Request:
             chosen = {"algorithm", "worker", *names_of_algorithm_settings()}
             from_file = {name: value for name, value in from_file.items() if name not in chosen}
             given = {name: value for name, value in given.items() if name not in ("algorithm", "worker")}
+        kept = {
+            *many_ranks.DEFAULTS,
+            *(saved.load().training.adaptable or ()),
+        }  # The run stays as it was adapted.
+        from_file = {name: value for name, value in from_file.items() if name not in kept}
         base = with_values(saved.load(), {**saved.of_host, **from_file})
         # The ranks connect before they can see the saved settings, so a run does not keep its backend.
         given["backend"] = self.unresumed.training.backend
@@ -209,7 +216,8 @@ def _read_settings_file(given: Mapping[str, Any]) -> tuple[Path | None, Settings
     except OSError as error:
         raise SettingsError(f"{error.filename}: {error.strerror}: correct the path") from error
     try:
-        return file, run_settings() if file is None else load(file)
+        base = run_settings() if file is None else load(file)
+        return file, many_ranks.with_defaults(base, given, file)
     except UnreadableFileError as error:
         if given["settings"] is None:
             raise
@@ -227,6 +235,7 @@ def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None)
             if given.get(name) is not None:
                 raise SettingsError(f"{option(name)} takes the place of {option(meant[0])}: remove one")
             base = with_values(base, {name: None})  # Otherwise the file's value would silently win.
+    base = many_ranks.sparing(base, given)
     is_evaluation = given.get("evaluate") is not None
     if is_evaluation:
         base = replace(base, trace=False)  # The saved value applied to the training.

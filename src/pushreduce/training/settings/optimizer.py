@@ -64,12 +64,17 @@ class OptimizerSettings(Section):
     """
     learning_rate: float | None = None
     """The peak learning rate, which is used as it is, in place of --base-lr and its scaling."""
+    max_lr_scaling: float | None = None
+    """More ranks raise the learning rate to at most this multiple of --base-lr. A new run has 0.5, unless its recipe
+    sets it or you set the learning rate or a warm-up.
+    """
 
     INTERVALS: ClassVar[dict[str, str]] = {
         "base_lr": "(0, inf)",
         "reference_batch_size": "[1, inf)",
         "learning_rate": "(0, inf)",
         "lr_scaling_ranks": "[1, inf)",
+        "max_lr_scaling": "(0, inf)",
         "momentum": "[0, 1)",
         "muon_momentum": "[0, 1)",
         "adam_betas": "[0, 1)",

@@ -7,6 +7,14 @@ from typing import ClassVar, Literal
 
 from pushreduce.settings.section import Section, SettingsError
 
+ADAPTABLE = (
+    "batch_size_per_rank",
+    "epochs",
+    "evaluate_every_epochs",
+    "checkpoint_every_epochs",
+    "warmup_epochs",
+)
+
 
 @dataclass(frozen=True)
 class TrainingSettings(Section):
@@ -16,6 +24,15 @@ class TrainingSettings(Section):
     """The number of passes over the training set, counting the samples of all workers together."""
     max_steps: int | None = field(default=None, kw_only=True)
     """End the run when all ranks have taken this many steps, counted in full batches, instead of after --epochs."""
+    min_steps: int | None = field(default=None, kw_only=True)
+    """If many ranks would take fewer steps than this, adapt the run to them. A new run has 200, unless its recipe
+    sets it.
+    """
+    adaptable: tuple[str, ...] | None = field(default=None, kw_only=True)
+    """The settings that --min-steps may change, out of batch_size_per_rank, epochs, evaluate_every_epochs,
+    checkpoint_every_epochs and warmup_epochs. A new run lists those that you have not set, unless its recipe has
+    a list.
+    """
     evaluate_every_epochs: float = 1.0
     """The number of epochs between evaluations of the consensus model."""
     checkpoint_every_epochs: float | None = 5.0
@@ -74,12 +91,15 @@ class TrainingSettings(Section):
         "checkpoint_every_steps": "[1, inf)",
         "checkpoint_every_minutes": "(0, 1e6]",
         "max_steps": "[1, inf)",
+        "min_steps": "[1, inf)",
         "keep_checkpoints": "[1, inf)",
         "grace_seconds": "(0, 1e6]",
         "profile_steps": "[0, 1000]",
     }
 
     def check(self) -> None:
+        if unknown := [name for name in self.adaptable or () if name not in ADAPTABLE]:
+            raise SettingsError(f"--adaptable has {unknown[0]}: choose from {', '.join(ADAPTABLE)}")
         if self.autocast not in ("none", "auto") and self.dtype != "float32":
             raise SettingsError(
                 f"--autocast {self.autocast} needs float32 parameters: remove --dtype {self.dtype} or --autocast"

@@ -1,6 +1,7 @@
 """Fine-tuning: a pretrained causal language model from Hugging Face, trained on the user's text or chats."""
 
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
+from pushreduce.workloads.fine_tuning.sources import check_paths
 from pushreduce.workloads.workload_spec import Metric, WorkloadSpec
 
 SPEC = WorkloadSpec(
@@ -13,4 +14,5 @@ SPEC = WorkloadSpec(
     sample_noun="sequences",
     settings=FineTuningSettings,
     uses={"data_dir": ("fine-tuning",)},
+    check_paths=check_paths,
 )

@@ -13,7 +13,6 @@ from typing import Any
 
 import datasets
 import pyarrow
-from trl.data_utils import pack_dataset
 
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.workloads.fine_tuning.sequences import Example, TokenSequences
@@ -106,6 +105,8 @@ def _tables_of(examples: Iterator[Example]) -> Iterator[pyarrow.Table]:
 
 
 def _packed(table: pyarrow.Table, length: int) -> pyarrow.Table:
+    from trl.data_utils import pack_dataset  # A rank that finds its tokens in the cache needs no TRL.
+
     had_bars = datasets.is_progress_bar_enabled()
     datasets.disable_progress_bar()
     try:

@@ -30,6 +30,7 @@ from pushreduce.settings.error_text import listed
 from pushreduce.workloads.components.fingerprint import fingerprint
 from pushreduce.workloads.fine_tuning.causal_model import CausalModel
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
+from pushreduce.workloads.fine_tuning.sources import check_model_path
 from pushreduce.workloads.fine_tuning.templates import template_named
 
 _LORA_ALPHA_PER_RANK = 2
@@ -52,16 +53,8 @@ class Pretrained:
         self.stop_token: int | None = None
         """If it is set, generation also ends at this token."""
         self.has_adapters = lora_rank is not None
+        check_model_path(name)
         path = Path(name)
-        if not path.is_dir() and (path.exists() or name.startswith((".", "/"))):
-            raise ValueError(
-                f"--model {name} is not a folder: give the folder that holds the model's config.json"
-            )
-        if (path / "adapter_config.json").is_file() and not (path / "config.json").is_file():
-            raise ValueError(
-                f"--model {name} holds only LoRA adapters: continue their run with --resume, and add --merge-adapters "
-                "for a whole model"
-            )
         if lora_rank is not None:
             import peft  # noqa: F401  # A missing package should be reported before a long download.
         if settings.load_in_4bit:

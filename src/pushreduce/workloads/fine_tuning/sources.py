@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-import datasets
-
 from pushreduce.settings.error_text import listed
 from pushreduce.workloads.components.data_file import is_system_file, plain_name
 from pushreduce.workloads.fine_tuning.rows import is_named_as_table
+from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
+from pushreduce.workloads.settings import DataSettings
 
 _SPLIT_OF_WORD = {
     **dict.fromkeys(("train", "training"), "train"),
@@ -20,6 +20,7 @@ _SPLIT_OF_WORD = {
 }
 _NAME_OF_TEXT_SPLIT = re.compile(rf"(^|[/.])({'|'.join(_SPLIT_OF_WORD)})([/.]|$)")
 _NAME_ON_HUB = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?::([\w.-]+))?(?:@([\w.-]+))?")
+_REMEDY = "give the file or folder with your text or chats, or a data set's name on the Hub, as {}"
 _METADATA = {"dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json"}
 """The `datasets` library writes these beside the data."""
 
@@ -38,6 +39,33 @@ class Splits(NamedTuple):
     test: list[Path]
     other: list[Path]
     """Beside named splits, a file such as all.jsonl may hold them all."""
+
+
+def check_paths(data: DataSettings, own: FineTuningSettings) -> None:
+    """Raises ValueError if the data or the model is neither on the disk nor named like something on the Hub."""
+    if data.model is not None:
+        check_model_path(data.model)
+    for option, name in (("--data-dir", data_path(data)), ("--validation-data", own.validation_data)):
+        if name is not None and not Path(name).exists():
+            _name_on_hub(Path(name), option)
+
+
+def data_path(data: DataSettings) -> Path:
+    return Path(data.data_dir or "data/fine-tuning")
+
+
+def check_model_path(name: str) -> None:
+    """Raises ValueError if `name` is a path, but not that of a folder with a whole model."""
+    path = Path(name)
+    if not path.is_dir() and (path.exists() or name.startswith((".", "/"))):
+        raise ValueError(
+            f"--model {name} is not a folder: give the folder that holds the model's config.json"
+        )
+    if (path / "adapter_config.json").is_file() and not (path / "config.json").is_file():
+        raise ValueError(
+            f"--model {name} holds only LoRA adapters: continue their run with --resume, and add --merge-adapters "
+            "for a whole model"
+        )
 
 
 def open_source(path: Path, option: str) -> Source:
@@ -61,14 +89,21 @@ def open_source(path: Path, option: str) -> Source:
         return Source({path: "train"})
     if path.exists():
         raise ValueError(f"{path} is not a regular file, and the data is read several times: save it first")
-    remedy = f"give the file or folder with your text or chats, or a data set's name on the Hub, as {option}"
+    name = _name_on_hub(path, option)
+    return Source(_download(name[1], name[2], name[3], _REMEDY.format(option)))
+
+
+def _name_on_hub(path: Path, option: str) -> re.Match[str]:
+    """Reads a path that does not exist as a data set's name. Raises ValueError if it looks like a mistyped path."""
     name = _NAME_ON_HUB.fullmatch(str(path))
     if name is None or path.parent.exists() or path.parent.name == "data" or is_named_as_table(path):
-        raise ValueError(f"{path} does not exist: {remedy}")
-    return Source(_download(name[1], name[2], name[3], remedy))
+        raise ValueError(f"{path} does not exist: {_REMEDY.format(option)}")
+    return name
 
 
 def _download(name: str, subset: str | None, wanted: str | None, remedy: str) -> dict[Path, str]:
+    import datasets  # It takes seconds, and `check_paths` must answer at once.
+
     try:
         splits = datasets.load_dataset(name, subset)
     except Exception as error:  # The Hub's client and each format's reader have their own errors.

@@ -15,8 +15,6 @@ from typing import Any
 
 import numpy as np
 from jinja2 import TemplateError
-from trl.chat_template_utils import get_training_chat_template, has_generation_markers
-from trl.data_utils import common_prefix_length
 
 from pushreduce.workloads.components.data_file import read_text
 from pushreduce.workloads.fine_tuning.chats import REASONING, Chat
@@ -42,8 +40,6 @@ FIXED_DATE = (
 _STAND_IN = "\ue000response\ue001"
 _OTHER_TEMPLATE = "give a --chat-template that suits the data"
 _ONE_RESPONSE_OR_OTHER_TEMPLATE = f"give one response per row, or {_OTHER_TEMPLATE}"
-_IS_NEWER_TRL = "require_prefix_preservation" in signature(get_training_chat_template).parameters
-"""A newer TRL trains without prefix preservation, and also corrects templates that already mark their responses."""
 _Messages = list[dict[str, Any]]
 
 
@@ -80,11 +76,17 @@ class ChatFormat:
     """The chat template of a tokenizer, in the version that suits training."""
 
     def __init__(self, tokenizer: Any) -> None:
-        self._tokenizer, self._patched = tokenizer, None
+        # TRL takes a second to import, and only the rank that tokenises needs it.
+        from trl.chat_template_utils import get_training_chat_template, has_generation_markers
+        from trl.data_utils import common_prefix_length
+
+        self._tokenizer, self._patched, self._common_prefix_length = tokenizer, None, common_prefix_length
         self._has_marks = has_generation_markers(tokenizer.get_chat_template())
         self._checked_shapes: set[int] = set()
-        if not self._has_marks or _IS_NEWER_TRL:
-            options: dict[str, Any] = {"require_prefix_preservation": False} if _IS_NEWER_TRL else {}
+        # A newer TRL trains without prefix preservation, and also corrects templates that already mark their responses.
+        is_newer = "require_prefix_preservation" in signature(get_training_chat_template).parameters
+        if not self._has_marks or is_newer:
+            options: dict[str, Any] = {"require_prefix_preservation": False} if is_newer else {}
             try:
                 self._patched, self._has_marks = get_training_chat_template(tokenizer, **options), True
             except (ValueError, TemplateError):  # TRL has no version of this template.
@@ -205,7 +207,7 @@ class ChatFormat:
             prompt = encode(chat.messages[: chat.num_prompt_messages], add_generation_prompt=True)[
                 "input_ids"
             ]
-            is_response[: common_prefix_length(prompt, tokens)] = False
+            is_response[: self._common_prefix_length(prompt, tokens)] = False
         return np.array(tokens, np.int32), is_response
 
     def _by_parts(self, chat: Chat, learnt: list[int]) -> Example:
@@ -245,8 +247,8 @@ class ChatFormat:
                 f"its messages: {_ONE_RESPONSE_OR_OTHER_TEMPLATE}"
             )
         ending = self._text_of(chat, replaced[: number + 1]).partition(_STAND_IN)[2]
-        start = common_prefix_length(before.rstrip(" "), text)
-        return start, len(text) - len(after) + common_prefix_length(ending, after)
+        start = self._common_prefix_length(before.rstrip(" "), text)
+        return start, len(text) - len(after) + self._common_prefix_length(ending, after)
 
 
 def _with_renamed_calls(message: dict[str, Any]) -> dict[str, Any]:

@@ -27,6 +27,7 @@ from pushreduce.workloads.fine_tuning.pretrained import Pretrained
 from pushreduce.workloads.fine_tuning.preview import marked_example
 from pushreduce.workloads.fine_tuning.sequences import IGNORED
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
+from pushreduce.workloads.fine_tuning.sources import data_path
 from pushreduce.workloads.interface import TextSamples, WholeStream, Workload
 from pushreduce.workloads.settings import DataSettings
 
@@ -49,7 +50,7 @@ def partition_examples(
             f"--sequence-length is {own.sequence_length}, but {pretrained.name} takes at most {pretrained.max_length} "
             "tokens: lower it"
         )
-    examples = read_examples(Path(settings.data_dir or "data/fine-tuning"), own, pretrained.tokenizer)
+    examples = read_examples(data_path(settings), own, pretrained.tokenizer)
     pretrained.stop_token, largest = examples.stop_token, _totals_of(examples).largest_token
     if largest >= pretrained.num_tokens:
         raise ValueError(
@@ -74,6 +75,7 @@ class FineTuning(Workload):
 
     sample_noun = SPEC.sample_noun
     num_skipped = 0
+    min_batch_size_per_rank = 1
     exports = is_pretrained = True
 
     def __init__(

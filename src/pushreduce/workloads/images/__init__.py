@@ -1,9 +1,18 @@
 """Image classification on digits, Fashion-MNIST, CIFAR-10, ImageNet (directories or shards) and synthetic images."""
 
 from pushreduce.workloads.images.settings import ImageSettings
+from pushreduce.workloads.settings import DataSettings
 from pushreduce.workloads.workload_spec import Metric, WorkloadSpec
 
 _DATASETS = ("digits", "fashion-mnist", "cifar10", "imagefolder", "webdataset", "synthetic")
+
+
+def _check_paths(data: DataSettings, _own: ImageSettings) -> None:
+    if data.dataset in ("imagefolder", "webdataset"):
+        data.require_data_dir("put the images there")
+    elif data.data_dir is not None and not data.download:
+        data.require_data_dir("add --download")
+
 
 SPEC = WorkloadSpec(
     name="images",
@@ -22,4 +31,5 @@ SPEC = WorkloadSpec(
         "skip_corrupt": ("imagefolder", "webdataset"),
         "shards": _DATASETS,  # A partition by class needs labels, which text does not have.
     },
+    check_paths=_check_paths,
 )

@@ -9,6 +9,7 @@ import tarfile
 from collections.abc import Callable
 from contextlib import suppress
 from http.client import HTTPException
+from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
@@ -97,14 +98,17 @@ def crop_and_flip(images: Tensor, padding: int, words: np.ndarray) -> Tensor:
 
 def open_digits(_settings: DataSettings, _own: ImageSettings, _seed: int) -> ImageDataset:
     """Opens scikit-learn's 1,797 handwritten 8x8 digits. Every fifth image of each class is used for validation."""
-    from sklearn.datasets import load_digits
-
-    digits = load_digits()
-    labels = digits.target
+    # `sklearn.datasets.load_digits` reads the same file, but importing it takes every rank a second and 100 MB.
+    package = find_spec("sklearn")
+    if package is None or package.origin is None:
+        raise ValueError(
+            "the digits come with scikit-learn, which is not installed: run pip install scikit-learn"
+        )
+    rows = np.loadtxt(Path(package.origin).parent / "datasets/data/digits.csv.gz", np.uint8, delimiter=",")
+    images, labels = rows[:, :-1].reshape(-1, 1, 8, 8), rows[:, -1]
     is_validation = np.zeros(len(labels), dtype=bool)
     for label in range(10):
         is_validation[np.flatnonzero(labels == label)[::5]] = True
-    images = digits.images.astype(np.uint8)[:, None]
     normalisation = Normalisation((0.3053,), (0.3760,))
     return ImageDataset(
         train=ImageArrays(images[~is_validation], labels[~is_validation], normalisation, white=16),

@@ -80,6 +80,7 @@ class ImageClassification(Workload):
 
     metrics = SPEC.metrics
     sample_noun = SPEC.sample_noun
+    min_batch_size_per_rank = 8  # With fewer, the noise of local steps costs accuracy.
 
     def __init__(
         self,

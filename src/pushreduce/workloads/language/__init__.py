@@ -13,4 +13,5 @@ SPEC = WorkloadSpec(
     sample_noun="sequences",
     settings=LanguageSettings,
     uses={"data_dir": ("text",), "dropout": ("text",)},
+    check_paths=lambda data, _: data.require_data_dir("prepare the text with pushreduce prepare-text"),
 )

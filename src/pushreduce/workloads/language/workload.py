@@ -101,6 +101,7 @@ class LanguageModelling(Workload):
 
     sample_noun = SPEC.sample_noun
     num_skipped = 0
+    min_batch_size_per_rank = 1
 
     def __init__(
         self,

@@ -13,4 +13,7 @@ SPEC = WorkloadSpec(
     sample_noun="tokens",
     settings=TranslationSettings,
     uses={"data_dir": ("translation",), "dropout": ("translation",)},
+    check_paths=lambda data, _: data.require_data_dir(
+        "put the text there and run pushreduce prepare-translation"
+    ),
 )

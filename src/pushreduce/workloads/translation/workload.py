@@ -105,6 +105,7 @@ class Translation(Workload):
         self.num_validation_samples = int((corpus.validation[1].lengths + 1).sum())
         self.shard_sizes = shard_sizes
         self.batch_size_per_rank = batch_size
+        self.min_batch_size_per_rank = int(corpus.train[1].lengths.max()) + 1  # The longest target must fit.
         self._size = find_size(settings.model or SPEC.default_model, settings.dropout)
         self._label_smoothing = settings.label_smoothing
         self._own = own

@@ -92,12 +92,13 @@ def notify_launcher(exit_code: int) -> None:
         os.write(int(connection), f"cmd=abort exitcode={exit_code}\n".encode())
 
 
-def install_exception_hook(*, usage_errors_in_one_line: bool = False) -> None:
+def install_exception_hook(*, usage_errors_in_one_line: bool = False, is_own_command: bool = False) -> None:
     """Makes an uncaught exception in any thread print its traceback and end all ranks with exit code 1.
 
     Args:
         usage_errors_in_one_line: makes a `UsageError` print one line and exit with code 2 instead. This is for users'
             own scripts. Our commands keep code 1 for a time limit, because the supervisor then restarts the job.
+        is_own_command: says that no script is involved, which might have imported `sys.exit` under its own name.
     """
 
     def end(kind: type[BaseException], value: BaseException | None, trace: TracebackType | None) -> None:
@@ -117,7 +118,8 @@ def install_exception_hook(*, usage_errors_in_one_line: bool = False) -> None:
 
     sys.excepthook = end
     threading.excepthook = end_thread
-    patches.install("sys:exit", _exit)  # SystemExit never reaches an exception hook.
+    # SystemExit never reaches an exception hook.
+    patches.install("sys:exit", _exit, in_all_modules=not is_own_command)
 
 
 def _exit(original: Callable[[Any], NoReturn], status: Any = None, /) -> NoReturn:

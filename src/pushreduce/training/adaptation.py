@@ -1,0 +1,80 @@
+"""Adapts the defaults and the recipes to many ranks, so that a run keeps enough steps to learn.
+
+Every further rank enlarges the global batch, so the same epochs give fewer steps. A run first gives each rank a
+smaller batch, which costs no further computation, and then trains for more epochs. `schedule.py` limits the other
+consequence of a large batch, the higher learning rate.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from pushreduce.settings.command_line import with_values
+from pushreduce.settings.error_text import listed
+from pushreduce.settings.section import leaves, option
+from pushreduce.training.settings.run import Settings
+from pushreduce.workloads.interface import Workload
+
+_WARM_UP_SHARE = 0.1
+_INTERVALS = ("evaluate_every_epochs", "checkpoint_every_epochs")
+
+
+def adapt_to_ranks(settings: Settings, workload: Workload, num_ranks: int) -> tuple[Settings, str]:
+    """Changes those settings in `adaptable` that `min_steps` calls for, and the workload's batch size with them.
+
+    Returns:
+        The settings, and a line that tells the user about the changes, or "". In the settings, `min_steps` is None
+        and `adaptable` lists what has changed, so a run that is resumed or repeated with them is not adapted again.
+    """
+    if settings.resume:
+        return settings, ""
+    before = dict(leaves(settings)) | {"batch_size_per_rank": workload.batch_size_per_rank}
+    changes = {
+        name: each for name, each in _wanted(settings, workload, num_ranks).items() if each != before[name]
+    }
+    workload.batch_size_per_rank = (before | changes)["batch_size_per_rank"]
+    adapted = with_values(settings, changes | {"min_steps": None, "adaptable": tuple(changes) or None})
+    if not changes:
+        return adapted, ""
+    steps_before, steps = (_num_steps(each, workload, num_ranks) for each in (before, before | changes))
+    described = [f"{option(name)} {each:g} (was {before[name]:g})" for name, each in changes.items()]
+    return adapted, (
+        f"adapted to {num_ranks} ranks, for {steps:.0f} steps"
+        + f" instead of {steps_before:.0f}" * (round(steps) != round(steps_before))
+        + f": {listed(described, 'and')}"
+    )
+
+
+def _num_steps(values: dict[str, Any], workload: Workload, num_ranks: int) -> float:
+    global_batch_size = values["batch_size_per_rank"] * values["accumulation_steps"] * num_ranks
+    return float(values["epochs"] * workload.num_train_samples / global_batch_size)
+
+
+def _wanted(settings: Settings, workload: Workload, num_ranks: int) -> dict[str, Any]:
+    """Returns values for the adaptable settings, or nothing if the ranks' batches are small enough as they are."""
+    optimizer, training, batch_size = settings.optimizer, settings.training, workload.batch_size_per_rank
+    adaptable, num_batches = training.adaptable or (), optimizer.accumulation_steps * num_ranks
+    # No run needs more steps than on one rank, or than with the largest batch to which the rate is scaled.
+    usual_batch_size = max(
+        batch_size * optimizer.accumulation_steps,
+        (optimizer.max_lr_scaling or 1.0) * optimizer.reference_batch_size,
+    )
+    # Hosts that join do not know each other's ranks.
+    is_fixed = training.min_steps is None or training.max_steps is not None or settings.join is not None
+    if is_fixed or batch_size * num_batches <= usual_batch_size:
+        return {}
+    num_samples, wanted = training.epochs * workload.num_train_samples, dict[str, Any]()
+    num_steps = min(training.min_steps or 0, num_samples / usual_batch_size)
+    if "batch_size_per_rank" in adaptable and workload.min_batch_size_per_rank is not None:
+        fitting = max(int(num_samples / num_steps / num_batches + 1e-9), workload.min_batch_size_per_rank)
+        wanted["batch_size_per_rank"] = batch_size = min(batch_size, fitting)
+    epochs = num_steps * batch_size * num_batches / workload.num_train_samples
+    if "epochs" in adaptable and epochs > training.epochs + 1e-9:
+        wanted["epochs"] = float(math.ceil(epochs - 1e-9))
+        for name in _INTERVALS:  # The run evaluates and saves as many times as before.
+            if name in adaptable and (interval := getattr(training, name)) is not None:
+                wanted[name] = round(interval * wanted["epochs"] / training.epochs, 6)
+    if "warmup_epochs" in adaptable and optimizer.warmup_epochs == optimizer.warmup_steps == 0:
+        wanted["warmup_epochs"] = round(_WARM_UP_SHARE * wanted.get("epochs", training.epochs), 6)
+    return wanted

@@ -1,0 +1,220 @@
+"""The defaults and the recipes keep enough steps and a safe rate on many ranks, and a run says if it cannot learn."""
+
+import json
+import math
+import re
+from types import SimpleNamespace
+
+import pytest
+
+from pushreduce import recipes
+from pushreduce.cli.simulate import main
+from pushreduce.communication.runtime.health import stop_signals
+from pushreduce.settings.file import to_yaml
+from pushreduce.settings.section import SettingsError, leaves
+from pushreduce.training import console
+from pushreduce.training.adaptation import adapt_to_ranks
+from pushreduce.training.reporting.summary import read_summary
+from pushreduce.training.schedule import LearningRate
+from pushreduce.training.settings.command_line import parse
+from pushreduce.training.settings.run import load
+
+NUM_DIGITS = 1433
+TINY = "--dataset synthetic --image-size 2 --num-synthetic-samples 256 --model mlp"
+
+
+def plan(options, num_ranks, num_samples=NUM_DIGITS, min_batch_size=8):
+    """Returns what a run would use, without any data."""
+    settings = parse(options.split()) if isinstance(options, str) else options
+    workload = SimpleNamespace(
+        num_train_samples=num_samples,
+        batch_size_per_rank=settings.data.batch_size_per_rank or min(32, num_samples // num_ranks),
+        min_batch_size_per_rank=min_batch_size,
+    )
+    settings, line = adapt_to_ranks(settings, workload, num_ranks)
+    values = dict(leaves(settings)) | {"batch_size_per_rank": workload.batch_size_per_rank}
+    steps = values["epochs"] * num_samples / (workload.batch_size_per_rank * num_ranks)
+    rate = LearningRate.of_run(settings, workload, num_ranks)
+    return SimpleNamespace(**values, settings=settings, line=line, steps=steps, rate=rate)
+
+
+@pytest.fixture
+def simulate(tmp_path, monkeypatch, capsys):
+    """Returns a function that trains in this process, and returns the output and the summary."""
+    monkeypatch.setattr(stop_signals, "install_signal_flag", lambda *_: lambda: None)
+    monkeypatch.setattr(console, "draw_curves", lambda *_: None)
+
+    def run(num_workers, options):
+        with pytest.raises(SystemExit, match="0"):
+            main(
+                [
+                    "--num-workers",
+                    str(num_workers),
+                    "--",
+                    *options.split(),
+                    "--run-dir",
+                    str(tmp_path / "run"),
+                ]
+            )
+        return "".join(capsys.readouterr()), read_summary(tmp_path / "run")
+
+    return run
+
+
+def test_the_default_job_keeps_its_steps_and_its_rate_on_every_number_of_ranks():
+    settings = parse([])
+    for num_ranks in range(1, 129):
+        run = plan(settings, num_ranks)
+        assert run.steps >= 200
+        assert run.rate.peak <= 0.05
+        assert run.epochs / run.evaluate_every_epochs == pytest.approx(20)
+        assert run.epochs / run.checkpoint_every_epochs == pytest.approx(4)
+        assert bool(run.line) == bool(run.warmup_epochs) == (num_ranks > 4)
+
+
+def test_the_quickstart_is_not_adapted():
+    run = plan("", 4)
+    assert (run.batch_size_per_rank, run.epochs, run.rate.peak, run.rate(0)) == (32, 20, 0.05, 0.05)
+
+
+def test_a_large_data_set_keeps_its_batch_and_its_epochs():
+    run = plan("", 128, num_samples=60_000)
+    assert (run.batch_size_per_rank, run.epochs, run.rate.peak) == (32, 20, 0.05)
+
+
+@pytest.mark.parametrize("in_file", [False, True])
+@pytest.mark.parametrize(
+    ("section", "name", "value"),
+    [
+        ("data", "batch_size_per_rank", 10),
+        ("training", "epochs", 20),
+        ("training", "evaluate_every_epochs", 1),
+        ("training", "checkpoint_every_epochs", 5),
+        ("optimizer", "warmup_epochs", 0),
+    ],
+)
+def test_a_value_of_the_user_stays_even_if_it_is_the_default(section, name, value, in_file, tmp_path):
+    (file := tmp_path / "own.yaml").write_text(json.dumps({section: {name: value}}))
+    run = plan(f"--settings {file}" if in_file else f"--{name} {value}", 128)
+    assert getattr(run, name) == value
+    assert run.line, "the other settings are still adapted"
+
+
+@pytest.mark.parametrize(
+    ("options", "peak", "warmup_epochs"),
+    [
+        ("--base-lr 0.1", 0.4, 0),
+        ("--reference-batch-size 512", 0.2, 0),
+        ("--lr-scaling-ranks 16", 0.2, 0),
+        ("--learning-rate 0.3", 0.3, 0),
+        ("--warmup-epochs 5 --batch-size-per-rank 32", 0.4, 5),
+    ],
+)
+def test_a_rate_of_the_user_keeps_its_meaning(options, peak, warmup_epochs):
+    run = plan(options, 32)
+    assert (run.rate.peak, run.warmup_epochs) == (pytest.approx(peak), warmup_epochs)
+
+
+def test_one_rank_is_never_adapted():
+    run = plan("--batch-size-per-rank 512", 1)
+    assert (run.line, run.rate.peak) == ("", 0.2)
+
+
+@pytest.mark.parametrize("num_ranks", [16, 128])
+@pytest.mark.parametrize("recipe", recipes.names())
+def test_only_the_recipes_of_the_papers_scale_without_a_limit(recipe, num_ranks):
+    before = parse(["--recipe", recipe])
+    batch_size = before.data.batch_size_per_rank or 32
+    run = plan(before, num_ranks, num_samples=400 * batch_size, min_batch_size=1)
+    scaling = run.rate.peak / run.base_lr
+    if recipe in ("imagenet", "wmt16-en-de"):
+        assert (run.line, scaling) == ("", pytest.approx(num_ranks * batch_size / run.reference_batch_size))
+    else:
+        assert scaling <= 2
+        assert run.steps >= 2 * before.training.epochs * 400 / num_ranks
+
+
+def test_a_copy_of_a_recipe_is_adapted_like_the_recipe(tmp_path):
+    (file := tmp_path / "copy.yaml").write_text(recipes.path_of("lora").read_text())
+    assert (
+        plan(f"--settings {file}", 16, min_batch_size=1).line
+        == plan("--recipe lora", 16, min_batch_size=1).line
+        != ""
+    )
+
+
+@pytest.mark.parametrize(
+    ("options", "num_ranks"), [("--resume", 2), ("--recipe translation --auto-resume", 64)]
+)
+def test_a_run_resumes_and_repeats_as_it_was_adapted(options, num_ranks, tmp_path):
+    sizes = {"num_samples": 100_000, "min_batch_size": 64}
+    first = plan("--recipe translation", 64, **sizes)
+    assert (first.batch_size_per_rank, first.epochs) == (64, 4)
+    (tmp_path / "settings.yaml").write_text(to_yaml(first.settings, versioned=True))
+    for again in (f"{options} --run-dir {tmp_path}", f"--settings {tmp_path}/settings.yaml"):
+        run = plan(again, num_ranks, **sizes)
+        assert (run.batch_size_per_rank, run.epochs, run.evaluate_every_epochs, run.line) == (64, 4, 2, "")
+        assert run.max_lr_scaling == 1
+
+
+@pytest.mark.parametrize("options", ["--resume", "--recipe lora --auto-resume"])
+def test_a_run_of_an_earlier_release_resumes_without_the_limits(options, tmp_path):
+    text = re.sub(r".*(max_lr_scaling|min_steps|adaptable).*\n", "", recipes.path_of("lora").read_text())
+    (tmp_path / "settings.yaml").write_text(text)
+    run = plan(f"{options} --run-dir {tmp_path}", 16, min_batch_size=1)
+    assert (run.batch_size_per_rank, run.rate.peak, run.line) == (4, 2e-3, "")
+
+
+@pytest.mark.parametrize(
+    "options", ["--max-steps 9 --min-steps 9", "--learning-rate 1 --max-lr-scaling 2", "--adaptable seed"]
+)
+def test_a_limit_without_effect_is_refused(options):
+    with pytest.raises(SettingsError, match=options.split()[-2]):
+        parse(options.split())
+
+
+@pytest.mark.parametrize(
+    ("num_workers", "options"),
+    [
+        (24, "--model mlp"),
+        *(
+            pytest.param(19, f"--algorithm {each}", marks=pytest.mark.slow)
+            for each in ("lasgd", "sgp", "allreduce")
+        ),
+    ],
+)
+def test_the_defaults_learn_on_many_workers(num_workers, options, simulate, tmp_path):
+    output, summary = simulate(num_workers, options)
+    assert summary["top1_percent"] >= (94 if "mlp" in options else 96)
+    assert summary["has_learnt"]
+    assert f"adapted to {num_workers} ranks, for 20" in output
+    assert "warning: the run" not in output
+    saved = load(tmp_path / "run" / "settings.yaml")
+    assert math.isclose(summary["epochs"], saved.training.epochs, abs_tol=0.5)
+    assert summary["steps_per_rank"][0] >= 200
+
+
+def test_a_run_that_cannot_learn_says_so_at_its_start_and_at_its_end(simulate, tmp_path):
+    output, summary = simulate(2, f"{TINY} --epochs 1 --base-lr 1e-6 --reference-batch-size 16")
+    assert "warning: the run takes only 4 steps" in output
+    assert "warning: the learning rate starts at 4 times --base-lr without a warm-up" in output
+    assert summary["has_learnt"] is False
+    assert "warning: the model has learnt little or nothing" in output
+    assert "learnt little or nothing" in (tmp_path / "run" / "log.txt").read_text()
+
+
+def test_a_pretrained_model_is_judged_by_its_loss_before_the_first_start(simulate, tmp_path):
+    tiny = pytest.importorskip("tiny_pretrained")
+    data = (
+        f"--model {tiny.save_model(tmp_path / 'base')} --data-dir {tiny.save_chats(tmp_path / 'chats.jsonl')}"
+    )
+    _, first = simulate(1, f"--recipe fine-tune {data} --max-steps 2 --warmup-steps 0")
+    # Fine-tuning often gains less than the margin that a new model must clear.
+    assert 0.95 * first["validation_loss_before"] < first["validation_loss"] < first["validation_loss_before"]
+    assert first["has_learnt"]
+    output, resumed = simulate(1, "--resume --max-steps 4 --learning-rate 3")
+    assert (resumed["validation_loss_before"], resumed["has_learnt"]) == (
+        first["validation_loss_before"],
+        False,
+    )
+    assert "learnt little or nothing" in output
