@@ -63,6 +63,10 @@ class Job:
         return Finished(exit_code, self.output)
 
     @property
+    def is_running(self) -> bool:
+        return self._process.poll() is None
+
+    @property
     def output(self) -> str:
         """The output so far."""
         lines = self._log.read_text(errors="replace").replace("\r", "\n").split("\n")
@@ -72,7 +76,7 @@ class Job:
         """Returns once `condition()` holds. Raises AssertionError if the job ends or the timeout passes first."""
         deadline = time.monotonic() + timeout_seconds
         while not condition():
-            if self._process.poll() is not None or time.monotonic() > deadline:
+            if not self.is_running or time.monotonic() > deadline:
                 self.kill()
                 raise AssertionError(f"the job ended or timed out before the condition held:\n{self.output}")
             time.sleep(0.05)
