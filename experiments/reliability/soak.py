@@ -37,6 +37,9 @@ from pushreduce.training.reporting.metrics import read_records
 
 NUM_RANKS = 8
 TRAINING = "--dataset digits --model mlp --checkpoint-every-epochs 5 --evaluate-every-epochs 20".split()
+TRAINING += (
+    "--min-steps None --max-lr-scaling None".split()
+)  # Runs of different lengths must have one schedule.
 EMULATED = "--emulated-step-seconds 0.2".split()
 LONGEST_PAUSE_SECONDS = 10.0
 GIVEN_UP_AFTER_SECONDS = 900.0  # Horovod itself ends a hanging job after 600 s.

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import fields
 from functools import wraps
-from typing import Any, NoReturn, ParamSpec, get_args, get_type_hints
+from typing import Any, NoReturn, ParamSpec, get_args
 
 import torch
 
@@ -17,7 +17,7 @@ from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.compression.setting import compression_named
 from pushreduce.settings import file, section
 from pushreduce.settings.error_text import listed
-from pushreduce.settings.section import SettingsError, is_hidden
+from pushreduce.settings.section import SettingsError, is_hidden, types_of
 
 P = ParamSpec("P")
 
@@ -75,7 +75,7 @@ def keyword_spelling(algorithm: str) -> Iterator[None]:
 
 
 def _as_keywords(message: str, spec: AlgorithmSpec) -> str:
-    hints = get_type_hints(spec.settings) if spec.settings is not None else {}
+    hints = types_of(spec.settings) if spec.settings is not None else {}
     choices = {each for hint in hints.values() for each in get_args(hint) if isinstance(each, str)}
 
     def rewrite(match: re.Match[str]) -> str:

@@ -19,10 +19,10 @@ from dataclasses import fields, is_dataclass, replace
 from functools import cache, partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Literal, NoReturn, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Literal, NoReturn, TypeVar, get_args, get_origin
 
 from pushreduce.settings.error_text import listed
-from pushreduce.settings.section import BAD_INPUT, SettingsError, is_hidden, option
+from pushreduce.settings.section import BAD_INPUT, SettingsError, is_hidden, option, types_of
 from pushreduce.settings.spelling import meant_name, meant_value, number_advice, without_none
 
 T = TypeVar("T")
@@ -177,7 +177,7 @@ def add_settings(parser: Parser, settings: Any, *, title: str = "", positional: 
         positional: the name of a field that becomes a positional argument.
     """
     group = parser.add_argument_group(title or title_of(type(settings)))
-    annotations = get_type_hints(type(settings))
+    annotations = types_of(type(settings))
     for item in fields(settings):
         name, value = item.name, getattr(settings, item.name)
         if is_dataclass(value):
@@ -198,7 +198,7 @@ def add_options(parser: Parser, defaults: Any) -> None:
     The parsed arguments therefore include the defaults, and there is no `None` or `--no-...` to undo a value. A field's
     metadata holds further arguments of `add_argument`.
     """
-    annotations = get_type_hints(type(defaults))
+    annotations = types_of(type(defaults))
     for item in fields(defaults):
         kind, _ = without_none(annotations[item.name])
         how: dict[str, Any] = {"action": "store_true"} if kind is bool else _how_to_read(kind)

@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import MISSING, asdict, fields, is_dataclass
 from pathlib import Path
-from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Literal, TypeVar, get_args, get_origin
 
 import yaml
 
 from pushreduce.settings import yaml_text
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.format_version import FORMAT_KEY, FormatError, with_format
-from pushreduce.settings.section import Alias, SettingsError
+from pushreduce.settings.section import Alias, SettingsError, types_of
 from pushreduce.settings.spelling import meant_name, meant_value, number_advice, without_none
 from pushreduce.settings.text_file import read_small_text
 
@@ -65,8 +65,12 @@ def load_values(dataclass: type, path: Path, *, kind: str, migrate: Migration | 
     Raises:
         SettingsError: if the file cannot be read or is not valid YAML, or if `migrate` refuses the format.
     """
-    text = read_text(path, kind)
-    with _naming(str(path)):
+    return values_from_yaml(dataclass, read_text(path, kind), source=str(path), migrate=migrate)
+
+
+def values_from_yaml(dataclass: type, text: str, *, source: str, migrate: Migration | None = None) -> Any:
+    """Like `load_values`, but takes the file's text."""
+    with _naming(source):
         return _content(dataclass, text, migrate)
 
 
@@ -213,7 +217,7 @@ def _aliases(dataclass: Any) -> dict[str, Alias]:
 
 
 def _types_by_name(dataclass: type) -> dict[str, Any]:
-    hints = get_type_hints(dataclass)
+    hints = types_of(dataclass)
     return {item.name: hints[item.name] for item in fields(dataclass)}
 
 

@@ -7,14 +7,18 @@ by inheriting it (`SharedSection`), or give their own fields a common name (`Ali
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
-from typing import Any, ClassVar, NamedTuple
+from functools import cache
+from typing import Any, ClassVar, NamedTuple, get_type_hints
 
 from pushreduce.settings.error_text import listed, without_breaks
 
 BAD_INPUT = 2
 """The exit code after a mistake that the user can correct."""
+
+types_of: Callable[[type], Mapping[str, Any]] = cache(get_type_hints)
+"""Returns the types of a class's fields. They are cached, because evaluating them is slow."""
 
 
 class SettingsError(ValueError):

@@ -16,7 +16,7 @@ from pushreduce.settings.section import leaves, option
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
 
-_WARM_UP_SHARE = 0.1
+_WARM_UP_SHARE, _MAX_WARM_UP_STEPS = 0.1, 50
 _INTERVALS = ("evaluate_every_epochs", "checkpoint_every_epochs")
 
 
@@ -76,5 +76,8 @@ def _wanted(settings: Settings, workload: Workload, num_ranks: int) -> dict[str,
             if name in adaptable and (interval := getattr(training, name)) is not None:
                 wanted[name] = round(interval * wanted["epochs"] / training.epochs, 6)
     if "warmup_epochs" in adaptable and optimizer.warmup_epochs == optimizer.warmup_steps == 0:
-        wanted["warmup_epochs"] = round(_WARM_UP_SHARE * wanted.get("epochs", training.epochs), 6)
+        longest = _MAX_WARM_UP_STEPS * batch_size * num_batches / workload.num_train_samples
+        wanted["warmup_epochs"] = round(
+            min(_WARM_UP_SHARE * wanted.get("epochs", training.epochs), longest), 6
+        )
     return wanted

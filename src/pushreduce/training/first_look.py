@@ -31,9 +31,8 @@ def show_pretrained(loop: TrainingLoop) -> None:
         measured, _ = score_together(
             held.module, workload, loop.communicator, lambda: loop.stop_signal() is not None, held.own_passes
         )
-        if math.isfinite(
-            loss := measured["validation_loss"]
-        ):  # Checkpoints and the summary store it as JSON.
+        # Checkpoints and the summary store it as JSON.
+        if math.isfinite(loss := measured["validation_loss"]):
             loop.validation_loss_before = loss
         if is_first:
             shown = (f"{each.title} {each.show(measured[each.name])}" for each in workload.metrics)

@@ -25,6 +25,7 @@ _OF_HOST = {
     "validation_data",
     "chat_template",
     "accumulation_steps",
+    "max_lr_scaling",
 }
 """Hosts may differ in these. The model may be a path, so its layers and frozen weights are compared instead."""
 _CHART_SECONDS = 5.0

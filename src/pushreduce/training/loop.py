@@ -150,7 +150,7 @@ class TrainingLoop(Run):
         try:
             yield
         except FloatingPointError as error:
-            rate = "--learning-rate" if self.settings.optimizer.learning_rate else "--base-lr"
+            rate = self.settings.optimizer.rate_option
             # A loss, or weights that the algorithm holds, received or was about to send, are not finite.
             self._abort(f"{error}: lower {rate}, or add --warmup-epochs or --max-grad-norm")
         except torch.OutOfMemoryError:

@@ -2,6 +2,7 @@
 
 import json
 import math
+import os
 import re
 from types import SimpleNamespace
 
@@ -78,8 +79,52 @@ def test_the_quickstart_is_not_adapted():
 
 
 def test_a_large_data_set_keeps_its_batch_and_its_epochs():
-    run = plan("", 128, num_samples=60_000)
-    assert (run.batch_size_per_rank, run.epochs, run.rate.peak) == (32, 20, 0.05)
+    run = plan("--dataset fashion-mnist", 128, num_samples=60_000)
+    assert (run.batch_size_per_rank, run.epochs, run.rate.peak) == (32, 20, 0.1)
+    assert plan("--dataset fashion-mnist", 8, num_samples=60_000).line == ""
+
+
+def test_a_very_long_run_gets_a_short_warm_up():
+    run = plan("--epochs 1e6", 8)
+    assert run.rate(51 * 8 * 32) == pytest.approx(run.rate.peak)
+
+
+def test_the_epochs_stay_if_the_user_has_placed_the_decays_in_them():
+    assert plan("--schedule step --decay-epochs 10 15", 128).epochs == 20
+
+
+def test_a_rate_of_the_user_costs_no_steps():
+    assert plan("--learning-rate 0.05", 128).steps == plan("", 128).steps
+
+
+def test_turning_the_adaptation_off_keeps_the_rate_and_the_length(tmp_path):
+    (file := tmp_path / "own.yaml").write_text(
+        "{optimizer: {learning_rate: 0.001}, training: {max_steps: 50}}"
+    )
+    for options in (f"--settings {file}", "--learning-rate 0.001 --max-steps 50"):
+        run = plan(f"{options} --min-steps None --max-lr-scaling None", 8)
+        assert (run.rate.peak, run.max_steps) == (0.001, 50)
+
+
+def test_the_values_in_a_piped_file_count_as_the_users():
+    reading, writing = os.pipe()
+    with open(reading):
+        with open(writing, "w") as pipe:
+            pipe.write(recipes.path_of("imagenet").read_text())
+        assert plan(f"--settings /dev/fd/{reading}", 128).rate.peak == 3.2
+
+
+@pytest.mark.parametrize("options", ["--resume --run-dir {}", "--settings {}/settings.yaml"])
+def test_a_lower_base_rate_lowers_the_rate_of_a_saved_run(options, tmp_path):
+    (tmp_path / "settings.yaml").write_text(to_yaml(plan("", 128).settings, versioned=True))
+    assert plan(f"{options.format(tmp_path)} --base-lr 0.05", 128).rate.peak == 0.025
+
+
+def test_a_value_that_is_added_to_the_file_applies_to_an_adapted_run(tmp_path):
+    (tmp_path / "settings.yaml").write_text(to_yaml(plan("", 32).settings, versioned=True))
+    (file := tmp_path / "own.yaml").write_text("training: {epochs: 100}")
+    run = plan(f"--settings {file} --auto-resume --run-dir {tmp_path}", 32)
+    assert (run.epochs, run.batch_size_per_rank, run.warmup_epochs) == (100, 8, 3.6)
 
 
 @pytest.mark.parametrize("in_file", [False, True])
@@ -107,7 +152,9 @@ def test_a_value_of_the_user_stays_even_if_it_is_the_default(section, name, valu
         ("--reference-batch-size 512", 0.2, 0),
         ("--lr-scaling-ranks 16", 0.2, 0),
         ("--learning-rate 0.3", 0.3, 0),
-        ("--warmup-epochs 5 --batch-size-per-rank 32", 0.4, 5),
+        ("--dataset cifar10 --warmup-epochs 5 --batch-size-per-rank 32", 0.4, 5),
+        ("--dataset cifar10 --warmup-epochs 0 --batch-size-per-rank 32", 0.1, 0),
+        ("--recipe lora --base-lr 0.001", 0.008, 0),
     ],
 )
 def test_a_rate_of_the_user_keeps_its_meaning(options, peak, warmup_epochs):
@@ -166,7 +213,15 @@ def test_a_run_of_an_earlier_release_resumes_without_the_limits(options, tmp_pat
 
 
 @pytest.mark.parametrize(
-    "options", ["--max-steps 9 --min-steps 9", "--learning-rate 1 --max-lr-scaling 2", "--adaptable seed"]
+    "options",
+    [
+        "--max-steps 9 --min-steps 9",
+        "--learning-rate 1 --max-lr-scaling 2",
+        "--adaptable seed",
+        "--epochs 9 --adaptable epochs",
+        "--resume --min-steps 9",
+        "--recipe lora --batch-size-per-rank 2 --min-steps 9",
+    ],
 )
 def test_a_limit_without_effect_is_refused(options):
     with pytest.raises(SettingsError, match=options.split()[-2]):

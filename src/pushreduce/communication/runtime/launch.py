@@ -6,7 +6,7 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from pushreduce.communication.interface.errors import UsageError
 
@@ -48,6 +48,8 @@ class Launch:
     """The variable that `num_ranks` comes from, or None without a launcher."""
     local_rank: int = 0
     """The index of this process on its host, in rank order, or 0 if the launcher does not report it."""
+    has_local_size: bool = field(default=True, compare=False)
+    """Whether an MPI launcher has reported `num_local_ranks`."""
 
 
 def read_launch(environment: Mapping[str, str], *, on_terminal: bool) -> Launch:
@@ -85,6 +87,7 @@ def read_launch(environment: Mapping[str, str], *, on_terminal: bool) -> Launch:
         variable,
         # Without a rank, the variable comes from an outer launcher.
         0 if rank is None else first((_LOCAL_RANK_VARIABLE,))[1] or 0,
+        has_local_size=first(_LOCAL_SIZE_VARIABLES)[1] is not None,
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, fields, replace
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from typing import Any, Literal, get_args, get_origin
 
 from pushreduce import algorithms
 from pushreduce.algorithms.base.shared_settings import (
@@ -14,7 +14,7 @@ from pushreduce.algorithms.base.shared_settings import (
     WireSettings,
 )
 from pushreduce.algorithms.base.spec import AlgorithmSpec
-from pushreduce.settings.section import documented_option, leaves
+from pushreduce.settings.section import documented_option, leaves, types_of
 
 _SHARED_VALUES = {STALENESS: 2, COMPRESSION_RANK: 2, ALLREDUCE_WARMUP_STEPS: 3}
 """The value that is tried for each option that several algorithms share."""
@@ -75,7 +75,7 @@ def _variants(defaults: Any) -> Iterator[Any]:
         for alias in defaults.ALIASES
         if alias.shared in _SHARED_VALUES
     ]
-    annotations = get_type_hints(type(defaults))
+    annotations = types_of(type(defaults))
     for item in fields(defaults):
         if get_origin(annotations[item.name]) is Literal:
             changes += [(item.name, choice) for choice in get_args(annotations[item.name])]

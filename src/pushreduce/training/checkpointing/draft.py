@@ -119,9 +119,8 @@ class Draft:
     def _publish_if_complete(self, rank: int) -> bool:
         seals = {checksum_path(Path(f"rank{each}.pt")).name for each in range(self.num_ranks)}
         try:
-            if not seals.issubset(
-                os.listdir(self.temporary)
-            ):  # One request to the file system serves for all ranks.
+            # One request to the file system serves for all ranks.
+            if not seals.issubset(os.listdir(self.temporary)):
                 return False
             self.publish()
         except FileNotFoundError:  # Two ranks finished together, and the other one published first.

@@ -161,9 +161,8 @@ class _RankTimings:
             if record["kind"] == "evaluation":
                 self.last_evaluation = record
             elif record["kind"] == "step":
-                if (
-                    self.num_steps == record["samples"] == 0
-                ):  # A rank that is added later starts with a trained model.
+                # A rank that is added later starts with a trained model.
+                if self.num_steps == record["samples"] == 0:
                     self.first_loss = record["loss"]
                 if self.last.get("kind") == "step" and not record.get("follows_gap"):
                     seconds = record["wall_seconds"] - self.last["wall_seconds"]

@@ -95,9 +95,10 @@ class RunView:
             self._may_warn = False
             logger.warning(
                 "warning: the workers' models are %.3g updates away from their mean, and in our experiments accuracy "
-                "dropped at %g or more: compare with a short run of --algorithm allreduce, or lower --base-lr",
+                "dropped at %g or more: compare with a short run of --algorithm allreduce, or lower %s",
                 distance,
                 CONSENSUS_DISTANCE_LIMIT,
+                self._settings.optimizer.rate_option,
             )
         self._tensorboard.evaluation(record)
         if samples is not None:

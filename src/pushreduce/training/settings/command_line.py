@@ -10,12 +10,12 @@ import argparse
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, get_type_hints
+from typing import Any
 
 from pushreduce import algorithms, recipes
 from pushreduce.settings.command_line import Parser, add_settings, from_word, help_of, metavar_of, with_values
 from pushreduce.settings.error_text import listed
-from pushreduce.settings.file import UnreadableFileError, dataclass_from_yaml, read_text
+from pushreduce.settings.file import UnreadableFileError, dataclass_from_yaml, read_text, values_from_yaml
 from pushreduce.settings.section import (
     Alias,
     SettingsError,
@@ -24,6 +24,7 @@ from pushreduce.settings.section import (
     is_hidden,
     leaves,
     option,
+    types_of,
 )
 from pushreduce.training.settings import many_ranks
 from pushreduce.training.settings.known_elsewhere import ADVICE
@@ -31,7 +32,6 @@ from pushreduce.training.settings.migrations import migrate_settings
 from pushreduce.training.settings.run import (
     Settings,
     check,
-    load,
     names_of_algorithm_settings,
     run_settings,
     settings_class,
@@ -83,7 +83,7 @@ def build_parser() -> Parser:
             if is_hidden(settings, alias.setting):
                 text = help_of(settings(), alias.setting)
             lines.append(f"- {name}: {text}")
-            metavar = metavar_of(get_type_hints(settings)[alias.setting])
+            metavar = metavar_of(types_of(settings)[alias.setting])
         # The type depends on the algorithm, so the word is converted once the algorithm is known.
         group.add_argument(
             option(shared.name), default=argparse.SUPPRESS, metavar=metavar, help="\n".join(lines)
@@ -157,12 +157,10 @@ class Request:
             chosen = {"algorithm", "worker", *names_of_algorithm_settings()}
             from_file = {name: value for name, value in from_file.items() if name not in chosen}
             given = {name: value for name, value in given.items() if name not in ("algorithm", "worker")}
-        kept = {
-            *many_ranks.DEFAULTS,
-            *(saved.load().training.adaptable or ()),
-        }  # The run stays as it was adapted.
+        before = saved.load()
+        kept = many_ranks.kept_on_resume(before, self.unresumed)
         from_file = {name: value for name, value in from_file.items() if name not in kept}
-        base = with_values(saved.load(), {**saved.of_host, **from_file})
+        base = with_values(before, {**saved.of_host, **from_file})
         # The ranks connect before they can see the saved settings, so a run does not keep its backend.
         given["backend"] = self.unresumed.training.backend
         if not self.must_resume:
@@ -216,14 +214,17 @@ def _read_settings_file(given: Mapping[str, Any]) -> tuple[Path | None, Settings
     except OSError as error:
         raise SettingsError(f"{error.filename}: {error.strerror}: correct the path") from error
     try:
-        base = run_settings() if file is None else load(file)
-        return file, many_ranks.with_defaults(base, given, file)
+        text = "" if file is None else read_text(file, "settings file")  # A pipe can be read only once.
     except UnreadableFileError as error:
         if given["settings"] is None:
             raise
         raise SettingsError(
             f"{error}: check the path, or create the file with `pushreduce recipes NAME > FILE`"
         ) from error
+    base = dataclass_from_yaml(settings_class(), text, source=str(file), migrate=migrate_settings)
+    content = values_from_yaml(settings_class(), text, source=str(file), migrate=migrate_settings)
+    stated = {name for section in content.values() if isinstance(section, dict) for name in section}
+    return file, many_ranks.with_limits(base, stated, given)
 
 
 def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None) -> Settings:
@@ -231,11 +232,10 @@ def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None)
     if base.resume:
         raise SettingsError(f"{file}: resume belongs on the command line: remove it and add --resume")
     for name, overridden in _OVERRIDES.items():
-        if meant := [each for each in overridden if each in given]:
+        if meant := [each for each in overridden if given.get(each) is not None]:
             if given.get(name) is not None:
                 raise SettingsError(f"{option(name)} takes the place of {option(meant[0])}: remove one")
             base = with_values(base, {name: None})  # Otherwise the file's value would silently win.
-    base = many_ranks.sparing(base, given)
     is_evaluation = given.get("evaluate") is not None
     if is_evaluation:
         base = replace(base, trace=False)  # The saved value applied to the training.
@@ -306,7 +306,7 @@ def _values_of_shared_names(given: Mapping[str, Any], algorithm: str) -> dict[st
         settings: Any = algorithms.spec(algorithm).settings
         name = users[algorithm].setting
         try:
-            values[name] = from_word(get_type_hints(settings)[name], given[shared.name])
+            values[name] = from_word(types_of(settings)[name], given[shared.name])
         except argparse.ArgumentTypeError as error:
             raise SettingsError(f"argument {flag}: {error}; see `pushreduce train --help`") from error
         settings.check_alias(shared, values[name])
@@ -341,6 +341,8 @@ def _check_resume(given: Mapping[str, Any]) -> None:
         raise SettingsError(
             f"--resume uses the settings saved with the run: remove {' and '.join(named)}, or use --auto-resume instead"
         )
+    if named := [option(name) for name in ("min_steps", "adaptable") if given.get(name)]:
+        raise SettingsError(f"only a new run is adapted to its ranks: remove {named[0]}")
     if given.get("run_dir") is None:
         raise SettingsError("--resume needs the directory of the run: add --run-dir")
 

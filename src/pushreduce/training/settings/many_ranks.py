@@ -1,55 +1,78 @@
-"""Decides which settings a run may adapt to many ranks: the defaults and a recipe's values, but none that a user gives.
+"""Decides which settings a new run may adapt to many ranks: the defaults and a recipe's, but none that a user gives.
 
 `training/adaptation.py` and `training/schedule.py` then adapt them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from pathlib import Path
+from collections.abc import Collection, Mapping
+from typing import Any
 
 from pushreduce.settings.command_line import with_values
-from pushreduce.settings.file import load_values
-from pushreduce.training.settings.migrations import migrate_settings
-from pushreduce.training.settings.run import Settings, run_settings, settings_class
+from pushreduce.settings.section import SettingsError, leaves, option
+from pushreduce.training.settings.run import Settings
 from pushreduce.training.settings.training import ADAPTABLE
+from pushreduce.workloads.settings import DataSettings
 
-DEFAULTS = {"max_lr_scaling": 0.5, "min_steps": 200, "adaptable": ADAPTABLE}
-"""They are not the fields' own defaults, because stored runs and programs that build their settings are not adapted."""
+# These are not the fields' own defaults, because stored runs and programs that build their settings are not adapted.
+_MIN_STEPS, _MAX_LR_SCALING, _MAX_LR_SCALING_OF_DEFAULT_DATA = 200, 1.0, 0.5
 
 _SCALING = {"base_lr", "reference_batch_size", "lr_scaling_ranks"}
-_WARM_UP = {"warmup_epochs", "warmup_steps"}
-_ALSO_FIXED_BY = {"batch_size_per_rank": _SCALING, "warmup_epochs": {*_SCALING, *_WARM_UP, "learning_rate"}}
-"""A smaller batch would lower a rate that the user has chosen to scale, and a warm-up would change any chosen rate."""
+_ALSO_FIXED_BY = {
+    "batch_size_per_rank": _SCALING,
+    "epochs": {"decay_epochs"},
+    "warmup_epochs": {*_SCALING, "learning_rate", "warmup_steps"},
+}
+"""Adapting a setting would also change the learning rates that these others stand for."""
 
 
-def with_defaults(settings: Settings, given: Collection[str], file: Path | None) -> Settings:
-    """Adds `DEFAULTS` to the settings from `file`, as far as they spare what the file states.
+def with_limits(settings: Settings, stated: Collection[str], given: Mapping[str, Any]) -> Settings:
+    """Completes `max_lr_scaling`, `min_steps` and `adaptable`, so that they spare the user's own values.
 
     Args:
-        given: The names of the options on the command line.
+        settings: The defaults or the content of a file, to which the options have yet to be applied.
+        stated: The names of the settings in that file.
+        given: The options.
+
+    Raises:
+        SettingsError: if an option gives a value and also allows to adapt it.
     """
-    content = (
-        load_values(settings_class(), file, kind="settings file", migrate=migrate_settings) if file else {}
+    if both := [name for name in given.get("adaptable") or () if name in given]:
+        raise SettingsError(
+            f"{option(both[0])} is given, so it cannot be adapted: remove it from --adaptable"
+        )
+    values = dict(leaves(settings)) | dict(given)
+    limit = settings.optimizer.max_lr_scaling
+    if "max_lr_scaling" not in stated:
+        limit = _default_limit(values) if _SCALING.isdisjoint({*stated, *given}) else None
+    elif given["recipe"] is not None and not _SCALING.isdisjoint(given):
+        limit = None
+    # A file that lists the adaptable settings itself means its own values too.
+    listed, chosen = (
+        (settings.training.adaptable, given) if "adaptable" in stated else (ADAPTABLE, {*stated, *given})
     )
-    stated = {name for section in content.values() if isinstance(section, dict) for name in section}
-    spared = sparing(with_values(run_settings(), DEFAULTS), stated)
-    is_for_scaling = _WARM_UP & {*stated, *given}  # A warm-up is what lets the rate grow with the batch.
-    defaults = {
-        "max_lr_scaling": None if is_for_scaling else spared.optimizer.max_lr_scaling,
-        "min_steps": spared.training.min_steps,
-        "adaptable": spared.training.adaptable,
-    }
-    return with_values(settings, {name: value for name, value in defaults.items() if name not in stated})
-
-
-def sparing(settings: Settings, chosen: Collection[str]) -> Settings:
-    """Returns the settings without any adaptation that would change the meaning of the `chosen` ones."""
     adaptable = tuple(
-        name
-        for name in settings.training.adaptable or ()
-        if {name, *_ALSO_FIXED_BY.get(name, ())}.isdisjoint(chosen)
+        name for name in listed or () if {name, *_ALSO_FIXED_BY.get(name, ())}.isdisjoint(chosen)
     )
-    is_rate_chosen = not {*_SCALING, "learning_rate"}.isdisjoint(chosen)
-    limit = None if is_rate_chosen else settings.optimizer.max_lr_scaling
-    return with_values(settings, {"adaptable": adaptable or None, "max_lr_scaling": limit})
+    if given.get("min_steps") and not given.get("adaptable", adaptable):
+        raise SettingsError(
+            "--min-steps has no setting that it may change: name some with --adaptable, or remove it"
+        )
+    min_steps = settings.training.min_steps if "min_steps" in stated else _MIN_STEPS
+    return with_values(
+        settings, {"max_lr_scaling": limit, "min_steps": min_steps, "adaptable": adaptable or None}
+    )
+
+
+def _default_limit(values: Mapping[str, Any]) -> float | None:
+    if values["dataset"] == DataSettings.dataset:
+        return _MAX_LR_SCALING_OF_DEFAULT_DATA
+    # A warm-up is what lets the rate grow with the batch in a long run.
+    return None if values["warmup_epochs"] or values["warmup_steps"] else _MAX_LR_SCALING
+
+
+def kept_on_resume(saved: Settings, new: Settings) -> set[str]:
+    """Returns the settings for which a saved run keeps its own value over that of the file that would start `new`."""
+    adapted = set(saved.training.adaptable or ()).intersection(new.training.adaptable or ())
+    is_unlimited = saved.optimizer.max_lr_scaling is None  # So are all runs of earlier releases.
+    return {"min_steps", "adaptable", *adapted, *["max_lr_scaling"] * is_unlimited}

@@ -65,8 +65,8 @@ class OptimizerSettings(Section):
     learning_rate: float | None = None
     """The peak learning rate, which is used as it is, in place of --base-lr and its scaling."""
     max_lr_scaling: float | None = None
-    """More ranks raise the learning rate to at most this multiple of --base-lr. A new run has 0.5, unless its recipe
-    sets it or you set the learning rate or a warm-up.
+    """Further ranks do not raise the learning rate above this multiple of --base-lr. A new run has 1, or 0.5 on digits,
+    or its recipe's value. It has no limit if you give --base-lr.
     """
 
     INTERVALS: ClassVar[dict[str, str]] = {
@@ -95,6 +95,11 @@ class OptimizerSettings(Section):
         OnlyWith(("min_lr_factor",), "schedule", ("cosine",)),
         OnlyWith(("decay_epochs", "decay_factor"), "schedule", ("step",)),
     )
+
+    @property
+    def rate_option(self) -> str:
+        """The option to recommend for another rate. Giving --base-lr would lift the limit of its scaling."""
+        return "--learning-rate" if self.learning_rate or self.max_lr_scaling else "--base-lr"
 
     def check(self) -> None:
         if self.weight_decay == 0 and not self.decay_norms_and_biases:

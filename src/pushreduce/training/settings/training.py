@@ -25,8 +25,8 @@ class TrainingSettings(Section):
     max_steps: int | None = field(default=None, kw_only=True)
     """End the run when all ranks have taken this many steps, counted in full batches, instead of after --epochs."""
     min_steps: int | None = field(default=None, kw_only=True)
-    """If many ranks would take fewer steps than this, adapt the run to them. A new run has 200, unless its recipe
-    sets it.
+    """If many ranks would take fewer steps than this, adapt the run to them, but to no more steps than a few ranks
+    would take. A new run has 200, or its recipe's value.
     """
     adaptable: tuple[str, ...] | None = field(default=None, kw_only=True)
     """The settings that --min-steps may change, out of batch_size_per_rank, epochs, evaluate_every_epochs,

@@ -249,7 +249,11 @@ def test_hosts_that_differ_agree_on_the_size_of_tcp_messages(library):
         (Launch(2, 2, 0, "PMI_SIZE"), None, 0.0),
         (Launch(4, 4, 0, "PMI_SIZE"), "5", 0.0002),
         (Launch(128, 128, 0, "PMI_SIZE"), "160", 0.0064),
-        (Launch(128, 128, 0, "SLURM_STEP_NUM_TASKS"), "5", 0.0),  # Its ranks may be on any number of hosts.
+        (
+            read_launch({"PMI_SIZE": "128"}, on_terminal=False),
+            "5",
+            0.0,
+        ),  # Its ranks may be on any number of hosts.
     ],
 )
 def test_ranks_that_share_a_core_poll_less_often_the_more_they_are(launch, cycle, pause):

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
-from pushreduce.communication.runtime.launch import BRIDGE, SIZE_OF_SRUN, Launch
+from pushreduce.communication.runtime.launch import BRIDGE, Launch
 
 CYCLE_MILLISECONDS = 1.0
 """The cycle time of Horovod's background thread. This is Horovod's default."""
@@ -74,8 +74,8 @@ def launcher_is_open_mpi(mpirun_version: str) -> bool:
 
 
 def _ranks_per_core(launch: Launch, num_cores: int) -> float:
-    """Returns 0 if every rank of this host has a core, or under srun, which does not say how many ranks it has."""
-    is_crowded = launch.num_local_ranks > num_cores and launch.variable != SIZE_OF_SRUN
+    """Returns 0 if every rank of this host has a core, or if the launcher does not say how many ranks it has."""
+    is_crowded = launch.num_local_ranks > num_cores and launch.has_local_size
     return launch.num_local_ranks / num_cores if is_crowded else 0.0
 
 

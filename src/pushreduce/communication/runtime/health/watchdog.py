@@ -40,6 +40,8 @@ _POLL_SECONDS = 0.02
 A killed rank releases its memory before it closes its connection. A rank that reads that memory fails at once, and on a
 busy machine its connection may close first.
 """
+_RANKS_PER_POLL = 8
+"""With more ranks, the interval grows with their number. Otherwise 128 of them would keep a fifth of a core busy."""
 _NOTICE_SECONDS, _OUTAGE_POLL_SECONDS = 10.0, 1.0
 """The silence after which an outage is reported, and the interval at which silences are read."""
 _LAST_ACK = struct.Struct("=56xI")
@@ -116,7 +118,8 @@ class Watchdog:
             and each.pid is None
             and (each.is_announced or self._has_own_output)
         ]
-        poll_seconds = _POLL_SECONDS if len(local) > 1 else _OUTAGE_POLL_SECONDS if remote else None
+        of_ranks = _POLL_SECONDS * max(1, len(local) / _RANKS_PER_POLL)
+        poll_seconds = of_ranks if len(local) > 1 else _OUTAGE_POLL_SECONDS if remote else None
         while True:
             # On a busy machine several peers may be gone by now, because they failed without the lost rank or the
             # launcher killed them. epoll reports the events in the order in which they happened.
