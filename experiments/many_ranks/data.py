@@ -10,7 +10,7 @@ from experiments.harness.checkout import ROOT
 
 FOLDER = ROOT / "data" / "many_ranks"
 _DOCUMENTATION, _MESSAGES = ROOT / "data" / "documentation", ROOT / "data" / "gettext_en_de"
-_TEXT_BYTES, _TUNING_BYTES, _NUM_PAIRS, _MAX_WORDS = 600_000, 140_000, 20_000, 6
+_TEXT_BYTES, _TUNING_BYTES, _NUM_PAIRS, _MAX_WORDS = 600_000, 140_000, 8000, 6
 _PRETRAINING_STEPS, _LENGTH = 600, 32
 
 

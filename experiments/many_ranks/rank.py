@@ -7,6 +7,7 @@ The costs go to FOLDER/PID.json. `real_ranks.py` puts this file between the laun
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import pickle
@@ -76,8 +77,14 @@ def main() -> None:
     _follow_phases()
     try:
         runpy.run_path(sys.argv[0], run_name="__main__")
-    finally:
+    except SystemExit as ending:
+        from mpi4py import MPI
+
         (folder / f"{os.getpid()}.json").write_text(json.dumps(_costs))
+        MPI.Finalize()
+        sys.stdout.flush()
+        # Python's own clean-up writes to most pages that the forks share, so all ranks would copy them at once.
+        ctypes.CDLL(None).exit(ending.code)
 
 
 if __name__ == "__main__":
