@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[3]
 def call(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
     """Runs the program in this process, and returns its exit code, its output and its errors."""
     monkeypatch.setattr("gc.freeze", lambda: None)
-    monkeypatch.setattr(shutdown, "install_exception_hook", lambda: None)
+    monkeypatch.setattr(shutdown, "install_exception_hook", lambda **_: None)
 
     def call(*words: str, program: str = "/env/bin/pushreduce") -> tuple[object, str, str]:
         monkeypatch.setattr(sys, "argv", [program, *words])

@@ -57,7 +57,7 @@ def test_every_pin_is_within_a_lower_and_an_upper_bound(key: str) -> None:
 
 
 def test_what_the_package_imports_is_what_it_depends_on() -> None:
-    imported = set()
+    imported = {"sklearn"}  # The package reads its file of digits without importing it.
     for path in (ROOT / "src" / "pushreduce").rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import):

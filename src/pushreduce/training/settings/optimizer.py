@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from pushreduce.settings.section import OnlyWith, Section, SettingsError
@@ -64,7 +64,8 @@ class OptimizerSettings(Section):
     """
     learning_rate: float | None = None
     """The peak learning rate, which is used as it is, in place of --base-lr and its scaling."""
-    max_lr_scaling: float | None = None
+    # The parser fills this in, and programs rely on `parse([])` being equal to the default settings.
+    max_lr_scaling: float | None = field(default=None, compare=False)
     """Further ranks do not raise the learning rate above this multiple of --base-lr. A new run has 1, or 0.5 on digits,
     or its recipe's value. It has no limit if you give --base-lr.
     """

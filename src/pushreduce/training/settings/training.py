@@ -24,11 +24,12 @@ class TrainingSettings(Section):
     """The number of passes over the training set, counting the samples of all workers together."""
     max_steps: int | None = field(default=None, kw_only=True)
     """End the run when all ranks have taken this many steps, counted in full batches, instead of after --epochs."""
-    min_steps: int | None = field(default=None, kw_only=True)
+    # The parser fills in these two, and programs rely on `parse([])` being equal to the default settings.
+    min_steps: int | None = field(default=None, kw_only=True, compare=False)
     """If many ranks would take fewer steps than this, adapt the run to them, but to no more steps than a few ranks
     would take. A new run has 200, or its recipe's value.
     """
-    adaptable: tuple[str, ...] | None = field(default=None, kw_only=True)
+    adaptable: tuple[str, ...] | None = field(default=None, kw_only=True, compare=False)
     """The settings that --min-steps may change, out of batch_size_per_rank, epochs, evaluate_every_epochs,
     checkpoint_every_epochs and warmup_epochs. A new run lists those that you have not set, unless its recipe has
     a list.

@@ -9,7 +9,7 @@ import pytest
 from tiny_pretrained import END, chat, save_chats, save_model, save_rows
 from transformers import AutoTokenizer
 
-from pushreduce.workloads.fine_tuning import chat_examples, sources
+from pushreduce.workloads.fine_tuning import chat_examples
 from pushreduce.workloads.fine_tuning.chats import read_chats
 from pushreduce.workloads.fine_tuning.examples import Totals, read_examples
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
@@ -128,7 +128,7 @@ def test_a_data_set_is_loaded_from_the_hub_by_its_name(is_text, read, learnt, tm
         for each in ("train_sft", "train_gen", "validation", "test")
     }
     datasets.DatasetDict(splits).save_to_disk(tmp_path / "hub")
-    monkeypatch.setattr(sources.datasets, "load_dataset", load_dataset)
+    monkeypatch.setattr("datasets.load_dataset", load_dataset)
     found = read("owner/name:main@train_sft")
     assert (learnt(found.train), learnt(found.validation)) == ([" train_sft"], [" validation"])
     with pytest.raises(ValueError, match="name one, as in owner/name@train_sft"):

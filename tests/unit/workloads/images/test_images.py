@@ -16,7 +16,7 @@ from threaded_ranks import results_of
 
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.batches import WORDS_PER_SAMPLE
-from pushreduce.workloads.images.arrays import crop_and_flip
+from pushreduce.workloads.images.arrays import crop_and_flip, open_digits
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.interface import Workload
 from pushreduce.workloads.settings import DataSettings
@@ -291,3 +291,18 @@ for dataset in ("digits", "synthetic"):
 assert "torchvision" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_the_digits_are_those_of_scikit_learn():
+    from sklearn.datasets import load_digits
+
+    digits, ours = load_digits(), open_digits(DataSettings(), ImageSettings(), 0)
+    splits = (ours.train, ours.validation)
+    read = [
+        (int(label), *image.flatten().tolist())
+        for each in splits
+        for label, image in zip(each.labels, each._images, strict=True)
+    ]
+    assert sorted(read) == sorted(
+        (label, *pixels) for label, pixels in zip(digits.target, digits.data, strict=True)
+    )
