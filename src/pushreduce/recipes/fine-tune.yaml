@@ -2,7 +2,7 @@
 data:
   dataset: fine-tuning                 # Give the file or folder as --data-dir.
   model: HuggingFaceTB/SmolLM2-135M    # Any causal language model, by name or folder.
-  batch_size_per_rank: 4
+  batch_size_per_rank: 4               # Many ranks may lower it, unless you remove it from `adaptable` below.
 optimizer:
   optimizer: adamw
   base_lr: 5.0e-5                      # For a global batch of 16 sequences. It scales with the batch.

@@ -3,7 +3,7 @@ data:
   dataset: translation
   data_dir: data/gettext_en_de
   model: transformer-tiny
-  batch_size_per_rank: 512
+  batch_size_per_rank: 512  # Many ranks may change this and the epochs, unless you remove them from `adaptable` below.
   dropout: 0.0  # No pair is seen often enough to be memorised.
 translation:
   max_extra_tokens: 20

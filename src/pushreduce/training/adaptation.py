@@ -42,7 +42,7 @@ def adapt_to_ranks(settings: Settings, workload: Workload, num_ranks: int) -> tu
     return adapted, (
         f"adapted to {num_ranks} ranks, for {steps:.0f} steps"
         + f" instead of {steps_before:.0f}" * (round(steps) != round(steps_before))
-        + f": {listed(described, 'and')}"
+        + f": {listed(described, 'and')}. To keep a value, give it as an option"
     )
 
 

@@ -161,7 +161,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
 def _origin_of_rate(run: Run) -> str:
     own, size = run.settings.optimizer, run.communicator.size
     if run.learning_rate.is_limited:
-        return f", because --max-lr-scaling {own.max_lr_scaling:g} keeps it from growing with the ranks"
+        return f", because --max-lr-scaling {own.max_lr_scaling:g} keeps further ranks from raising it"
     if own.learning_rate is not None or run.learning_rate.peak == own.base_lr:
         return ""
     if (num_ranks := own.lr_scaling_ranks or size) < size:

@@ -27,7 +27,7 @@ def _step_warnings(run: Run) -> list[str]:
     if training.max_steps is None and run.communicator.size > 1:
         remedy += ", or use fewer ranks"
     steps = f"{num_steps} steps" if num_steps > 1 else "one step"
-    return [f"warning: the run takes only {steps}, which is probably too few to learn much: {remedy}"]
+    return [f"warning: the run takes only {steps}, which is probably too few to learn well: {remedy}"]
 
 
 def warm_up_warnings(run: Run) -> list[str]:

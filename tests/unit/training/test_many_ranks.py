@@ -7,6 +7,7 @@ import re
 from types import SimpleNamespace
 
 import pytest
+from declared import DECLARED
 
 from pushreduce import recipes
 from pushreduce.cli.simulate import main
@@ -15,7 +16,7 @@ from pushreduce.settings.file import to_yaml
 from pushreduce.settings.section import SettingsError, leaves
 from pushreduce.training import console
 from pushreduce.training.adaptation import adapt_to_ranks
-from pushreduce.training.reporting.summary import read_summary
+from pushreduce.training.reporting.summary import read_summary, summarise
 from pushreduce.training.schedule import LearningRate
 from pushreduce.training.settings.command_line import parse
 from pushreduce.training.settings.run import load
@@ -258,12 +259,19 @@ def test_a_run_that_cannot_learn_says_so_at_its_start_and_at_its_end(simulate, t
     assert "learnt little or nothing" in (tmp_path / "run" / "log.txt").read_text()
 
 
+@pytest.mark.parametrize(("after", "has_learnt"), [(3.9999999, False), (3.99, True), (None, False)])
+def test_rounding_does_not_count_as_learning(after, has_learnt):
+    header = {"kind": "declared", "step": 0, **DECLARED.to_json()}
+    records = [header, {"kind": "evaluation", "validation_loss": after}]
+    assert summarise(records, validation_loss_before=4.0)["has_learnt"] is has_learnt
+
+
 def test_a_pretrained_model_is_judged_by_its_loss_before_the_first_start(simulate, tmp_path):
     tiny = pytest.importorskip("tiny_pretrained")
     data = (
         f"--model {tiny.save_model(tmp_path / 'base')} --data-dir {tiny.save_chats(tmp_path / 'chats.jsonl')}"
     )
-    _, first = simulate(1, f"--recipe fine-tune {data} --max-steps 2 --warmup-steps 0")
+    _, first = simulate(1, f"--recipe fine-tune {data} --max-steps 2 --warmup-steps 0 --learning-rate 3e-4")
     # Fine-tuning often gains less than the margin that a new model must clear.
     assert 0.95 * first["validation_loss_before"] < first["validation_loss"] < first["validation_loss_before"]
     assert first["has_learnt"]

@@ -31,8 +31,8 @@ PHASES = ("loading", "compute", "local_update", "communication", "blocked")
 MAX_WARM_UP_STEPS = 20
 # A short run must keep enough steps for a median.
 _WARM_UP_SHARE = 0.1
-_MIN_GAIN = 0.05
-"""The share of its first loss that a new model must shed. It loses about that much by merely guessing evenly."""
+_MIN_GAIN, _MIN_GAIN_IF_PRETRAINED = 0.05, 0.001
+"""The share of its first loss that a model must shed. A new one loses a few percent by merely guessing evenly."""
 
 Summary = dict[str, Any]
 
@@ -106,7 +106,7 @@ def _has_learnt(summary: Summary) -> bool | None:
     before, after = _loss_at_start(summary), summary["validation_loss"]
     if before is None:
         return None
-    margin = 0.0 if "validation_loss_before" in summary else _MIN_GAIN * abs(before)
+    margin = abs(before) * (_MIN_GAIN_IF_PRETRAINED if "validation_loss_before" in summary else _MIN_GAIN)
     return after is not None and bool(after < before - margin)
 
 
