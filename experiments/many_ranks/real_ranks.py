@@ -63,6 +63,7 @@ JOBS = {
 def measure(name: str) -> dict[str, Any]:
     """Runs a job to its end, and returns its row."""
     layout, work = JOBS[name], ROOT / "runs" / "many_ranks" / name
+    commit = (find_commit() or "")[:8]
     shutil.rmtree(work, ignore_errors=True)
     work.mkdir(parents=True)
     (work / "src").symlink_to(ROOT / "src")
@@ -91,7 +92,7 @@ def measure(name: str) -> dict[str, Any]:
             for phase in _PHASES
             for cost in _COSTS
         },
-        "commit": (find_commit() or "")[:8],
+        "commit": commit,
     }
 
 

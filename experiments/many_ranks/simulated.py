@@ -23,7 +23,7 @@ from pushreduce.communication.runtime.environment import find_commit
 HERE = Path(__file__).parent
 _ROWS = HERE / "simulated.csv"
 _ALGORITHMS = {"lasgd": "LASGD", "sgp": "SGP", "allreduce": "SGD-AR"}
-_NUMS_OF_DEFAULTS, _NUMS_OF_RECIPES = (1, 3, 5, 8, 15, 16, 32, 50), (1, 16, 128)
+_NUMS_OF_DEFAULTS, _NUMS_OF_RECIPES = (1, 3, 5, 8, 15, 16, 32), (1, 16, 128)
 _FINE_TUNING = f"--model {data.FOLDER}/model --data-dir {data.FOLDER}/tuning --sequence-length 32"
 _RECIPES = {
     "language-model": f"--model gpt-nano --data-dir {data.FOLDER}/text --context-length 32 --warmup-steps 20",

@@ -3,8 +3,8 @@
     python -m experiments.harness.tables.regenerate                regenerates and copies the tables
     python -m experiments.harness.tables.regenerate --copy-only    only copies the existing tables into the pages
 
-It measures and trains nothing. The training curves, the tables of real_size, fine_tuning, unequal_hosts and
-changing_hosts, elastic.md, lost_disk.md, whole_job.md and the predictions of lasgd_paper/times are written only by
+It measures and trains nothing. The training curves, the tables of real_size, fine_tuning, many_ranks, unequal_hosts
+and changing_hosts, elastic.md, lost_disk.md, whole_job.md and the predictions of lasgd_paper/times are written only by
 their own scripts.
 """
 
