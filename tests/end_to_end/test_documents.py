@@ -139,7 +139,7 @@ def test_training_options_are_valid(document: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.chdir(ROOT)  # The commands name settings files by relative paths.
     for block in blocks("options", document):
         for command in commands_of(block):
-            _, options = re.split(" (?:src/train.py|pushreduce train) ", f" {command}")
+            _, options = re.split(" (?:src/train.py|pushreduce train) ", f" {command} ")
             command_line.parse(options.split())
 
 
