@@ -207,7 +207,7 @@ def test_a_run_resumes_and_repeats_as_it_was_adapted(options, num_ranks, tmp_pat
 
 @pytest.mark.parametrize("options", ["--resume", "--recipe lora --auto-resume"])
 def test_a_run_of_an_earlier_release_resumes_without_the_limits(options, tmp_path):
-    text = re.sub(r".*(max_lr_scaling|min_steps|adaptable).*\n", "", recipes.path_of("lora").read_text())
+    text = re.sub(r"  (max_lr_scaling|min_steps|adaptable):.*\n", "", recipes.path_of("lora").read_text())
     (tmp_path / "settings.yaml").write_text(text)
     run = plan(f"{options} --run-dir {tmp_path}", 16, min_batch_size=1)
     assert (run.batch_size_per_rank, run.rate.peak, run.line) == (4, 2e-3, "")
