@@ -25,15 +25,16 @@ def pytest_sessionfinish() -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_pycollect_makeitem():
+def pytest_pycollect_makeitem(collector: pytest.Collector):
     """Marks the cases of a test with `slow_except` as slow, unless their ids match one of its shell patterns."""
     made = yield
     cases = [each for each in made if hasattr(each, "callspec")] if isinstance(made, list) else []
     if cases and (mark := cases[0].get_closest_marker("slow_except")):
-        kept = set()
+        # The ids of a real cluster's cases have its own number of ranks, so the patterns may match none.
+        kept, is_real = set(), collector.config.getoption("cluster", None) == "real"
         for pattern in mark.args:
             matching = {case for case in cases if fnmatchcase(case.callspec.id, pattern)}
-            assert matching, f"{cases[0].originalname} has no case that matches {pattern!r}"
+            assert matching or is_real, f"{cases[0].originalname} has no case that matches {pattern!r}"
             kept |= matching
         for case in set(cases) - kept:
             case.add_marker(pytest.mark.slow)
