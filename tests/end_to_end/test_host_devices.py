@@ -12,7 +12,6 @@ from pushreduce.algorithms.lasgd.algorithm import LASGD
 from pushreduce.engine.host_worker import HostWorker
 from pushreduce.engine import host_worker
 from pushreduce.engine.host_exchange import DeviceExchange
-from pushreduce.communication.runtime.devices import host_memory
 from pushreduce.communication.runtime.health.shutdown import shut_down
 from pushreduce.communication.mpi.connection import connect
 
@@ -31,21 +30,7 @@ def allocate(*arguments, make=DeviceExchange.__init__):
     make(*arguments)
 
 
-class Forgetful:
-    def __init__(self, group):
-        self.group = group
-
-    def allreduce(self, tensor, **options):
-        return self.group.allreduce(tensor.clone(), **options)
-
-
-def new_group(*arguments, make=host_memory._new_group):
-    problem("connect")
-    group = make(*arguments)
-    return Forgetful(group) if is_last and PLACE == "sum" else group
-
-
-DeviceExchange.__init__, host_memory._new_group = allocate, new_group
+DeviceExchange.__init__ = allocate
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 worker = HostWorker(model, optimizer, communicator, lambda leaders: LASGD(model, optimizer, leaders))
@@ -70,8 +55,6 @@ if communicator.rank == 0:
     [
         ("nowhere", "RuntimeError", 0, "weight "),
         slow("allocate", "MemoryError", 1, "AgreedError: there is not enough memory"),
-        slow("connect", "RuntimeError", 2, "cannot average (first line the last line): set NCCL_DEBUG"),
-        slow("sum", "RuntimeError", 2, "cannot average (a sum of 3 ones gave 1.0 to 1.0)"),
         slow("step", "KeyError", 1, "the last line"),
     ],
 )

@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 
 from pushreduce import torch_private
+from pushreduce.communication.runtime.devices import nccl_probe
 from pushreduce.communication.runtime.health import keepalive
-from pushreduce.communication.torch_distributed import nccl_probe
 
 FOREVER = timedelta(days=3650)
 """The timeout of every transfer. A lost rank is detected by other means, and a slow link may take any time."""

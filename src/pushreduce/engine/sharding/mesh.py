@@ -55,7 +55,4 @@ def new_host_mesh(communicator: Communicator, device_type: str) -> DeviceMesh:
 
 def _check_gpus(host: HostGroup) -> None:
     if obstacle := host.obstacle_to_averages(torch.device("cuda", torch.cuda.current_device()), 0):
-        raise ValueError(
-            f"a host cannot shard the model, because {obstacle}: give each rank a GPU of its own with "
-            "torch.cuda.set_device(pushreduce.local_rank()), and use a build of torch with NCCL"
-        )
+        raise ValueError(f"a host cannot shard the model, because {obstacle}")

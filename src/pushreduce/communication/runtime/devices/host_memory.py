@@ -4,8 +4,8 @@ The shared memory is a file in /dev/shm, which is unlinked as soon as every rank
 with the last tensor or process, however that ends. An MPI window would not work, because it must be freed before MPI is
 finalised, while the parameters are still views of it. This module does not use MPI directly.
 
-Each host that acts as one worker gets its own torch process group, so the default group remains free for the user. On
-CPUs the group uses gloo, which lets tests run the surrounding code. NCCL runs on a separate stream from Horovod's NCCL
+Each host that acts as one worker gets its own torch process group, so the default group remains free for the user. The
+group uses gloo on CPUs, and wherever NCCL fails its probe. NCCL runs on a separate stream from Horovod's NCCL
 operations. With a single queue for all streams (CUDA_DEVICE_MAX_CONNECTIONS=1), the two cannot overlap.
 """
 
@@ -17,20 +17,18 @@ import socket
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import timedelta
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from pushreduce.communication.interface.communicator import DeviceGroup, HostGroup
+from pushreduce.communication.runtime.devices.nccl_probe import Probe
 from pushreduce.communication.runtime.health import shutdown
 
 _DIRECTORY = "/dev/shm"
 
 _LOOPBACK = "127.0.0.1"
-_SELF_TEST_TIMEOUT = timedelta(minutes=1)
-"""Applies only to the self-test, where unreachable devices often hang. Later sums may wait for a step's computation."""
 
 
 class HostMemory(HostGroup):
@@ -83,10 +81,10 @@ class HostMemory(HostGroup):
 
     def obstacle_to_averages(self, device: torch.device, num_bytes: int) -> str:
         if device.type == "cuda":
-            gpus = self._allgather(str(torch.cuda.get_device_properties(device).uuid))
-            if len(set(gpus)) < len(gpus):
-                return "two ranks share a GPU"
-            return "" if dist.is_nccl_available() else "torch has no NCCL"
+            probe, create = _nccl_among(self, open_store(self), device)
+            problem = probe.find_problem(create)
+            self.barrier()  # After this, no rank uses the first rank's store.
+            return problem
         if os.access(_DIRECTORY, os.W_OK) and shutil.disk_usage(_DIRECTORY).free >= num_bytes:
             return ""
         return f"a host's {_DIRECTORY} has less than {num_bytes / 2**20:.0f} MiB free (docker run --shm-size)"
@@ -118,13 +116,9 @@ def _new_file(num_bytes: int) -> tuple[str, str]:
 class HostDevices(DeviceGroup):
     """A `DeviceGroup` over a torch process group. All ranks of the host must create it together.
 
-    NCCL connects lazily, so the constructor tests every operation that will be used. If only one rank fails, the others
-    are stuck inside NCCL and cannot be notified. The failing rank therefore prints one line and aborts with exit code
-    2.
-
     Args:
         host: the ranks of this host.
-        scratch: a tensor on this rank's device, as large as those that will be summed. It is overwritten.
+        scratch: a tensor on this rank's device.
 
     Raises:
         ValueError: on all ranks, if torch has no backend for this type of device.
@@ -132,36 +126,20 @@ class HostDevices(DeviceGroup):
 
     def __init__(self, host: HostGroup, scratch: torch.Tensor) -> None:
         kind = scratch.device.type
-        if (
-            not dist.is_available()
-            or kind not in ("cuda", "cpu")
-            or (kind == "cuda" and not dist.is_nccl_available())
-        ):
+        if not dist.is_available() or kind not in ("cuda", "cpu"):
             raise ValueError(
                 f"--worker host: this torch cannot average between devices of type {kind}: use --device cpu"
             )
-        self._host, self._device = host, scratch.device
-        try:
-            self._group = _new_group(kind, open_store(host), host)
-            problem = self._self_test(scratch)
-        except RuntimeError as error:
-            problem = " ".join(str(error).split()) or type(error).__name__
-        if problem:
-            shutdown.abort(
-                f"error: the {host.size} {kind} devices of a host cannot average ({problem}): set NCCL_DEBUG=INFO for "
-                "details, or name an algorithm and use --worker process",
-                shutdown.BAD_INPUT,
-            )
+        self._host, self._device, store = host, scratch.device, open_store(host)
+        self._group: Any = None
+        if kind == "cuda":
+            probe, create = _nccl_among(host, store, scratch.device)
+            self._group = probe.open(create)
+        self._is_nccl = self._group is not None
+        if not self._is_nccl:
+            self._group = dist.ProcessGroupGloo(dist.PrefixStore("gloo", store), host.rank, host.size)
+        self._store = store  # The first rank's is the server.
         shutdown.before_shut_down(self.close)
-
-    def _self_test(self, scratch: torch.Tensor) -> str:
-        """Tests an all-reduce and a broadcast, and returns a description of the problem, or ""."""
-        self._host.barrier()
-        self._group.allreduce(scratch.fill_(1), timeout=_SELF_TEST_TIMEOUT).wait()
-        if not bool((scratch == self._host.size).all()):
-            return f"a sum of {self._host.size} ones gave {scratch.min().item()} to {scratch.max().item()}"
-        self._group.broadcast(scratch.fill_(self._host.rank + 1), 0, timeout=_SELF_TEST_TIMEOUT).wait()
-        return "" if bool((scratch == 1).all()) else "a broadcast did not arrive"
 
     def sum_in_place(self, tensor: torch.Tensor) -> None:
         self._host.barrier()
@@ -174,7 +152,7 @@ class HostDevices(DeviceGroup):
         group, self._group = self._group, None
         if group is None:
             return
-        if self._device.type == "cuda":
+        if self._is_nccl:
             torch.cuda.synchronize(self._device)
             self._host.barrier()  # After this, all data that other ranks wait for has been sent.
             group.abort()
@@ -202,8 +180,14 @@ def open_store(host: HostGroup) -> dist.Store:
     return store
 
 
-def _new_group(kind: str, store: dist.Store, host: HostGroup) -> Any:
-    """Returns a raw torch backend. It is typed as Any because torch's type hints omit some of its methods."""
-    if kind == "cuda":
-        return dist.ProcessGroupNCCL(store, host.rank, host.size, dist.ProcessGroupNCCL.Options())
-    return dist.ProcessGroupGloo(store, host.rank, host.size)
+def _nccl_among(
+    host: HostGroup, store: dist.Store, device: torch.device
+) -> tuple[Probe, Callable[[str], Any]]:
+    """Returns a probe of the host's GPUs, and the function that creates their groups."""
+
+    def create(purpose: str) -> Any:
+        # A connection to the store serves one call at a time, and NCCL's may never return.
+        own = dist.PrefixStore(purpose, store.clone())
+        return dist.ProcessGroupNCCL(own, host.rank, host.size, dist.ProcessGroupNCCL.Options())
+
+    return Probe(store, host.rank, host.size, device, is_local=True), create

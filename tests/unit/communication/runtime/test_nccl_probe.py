@@ -10,8 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from pushreduce.communication.runtime.devices import nccl
-from pushreduce.communication.torch_distributed import nccl_probe
+from pushreduce.communication.runtime.devices import host_memory, nccl, nccl_probe
 from pushreduce.communication.torch_distributed.groups import Groups
 
 RANKS = range(3)
@@ -28,7 +27,8 @@ RANKS = range(3)
         ("shared", "two ranks share a GPU"),
     ],
 )
-def test_all_ranks_fall_back_if_nccl_fails_on_one(fault, note, monkeypatch):
+@pytest.mark.parametrize("caller", ["job", "host", "auto"])
+def test_all_ranks_fall_back_if_nccl_fails_on_one(fault, note, caller, monkeypatch):
     notes, created, own = [], [], threading.local()
 
     class Nccl:
@@ -61,13 +61,31 @@ def test_all_ranks_fall_back_if_nccl_fails_on_one(fault, note, monkeypatch):
     monkeypatch.setattr(nccl_probe, "_SECONDS_TO_ANSWER", 0.2 if fault == "hang" else 60)
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
+    gpu, barrier = SimpleNamespace(type="cuda"), threading.Barrier(len(RANKS), timeout=60)
+    monkeypatch.setattr(host_memory, "open_store", lambda _: store.clone())
+    monkeypatch.setattr(host_memory.shutdown, "before_shut_down", lambda _: None)
+    monkeypatch.setattr(torch, "full", lambda *each, device, full=torch.full, **more: full(*each, **more))
+
     def open_group(rank):
+        """Returns None if the rank does without NCCL."""
         own.rank = rank
-        return Groups(dist.PrefixStore("job", store), rank, "127.0.0.1").nccl("x", RANKS, torch.device("cpu"))
+        host = host_memory.HostMemory(rank, len(RANKS), barrier=barrier.wait, allgather=None)
+        if caller == "job":
+            return Groups(dist.PrefixStore("job", store), rank, "127.0.0.1").nccl("x", RANKS, gpu)
+        if caller == "auto":
+            obstacle = host.obstacle_to_averages(gpu, 0)
+            notes.extend([obstacle] if obstacle and rank == 0 else [])
+            return None if obstacle else "nccl"
+        devices = host.on_devices(SimpleNamespace(device=gpu))
+        if isinstance(devices._group, Nccl):
+            return devices._group
+        devices.sum_in_place(values := torch.ones(2))
+        assert values.tolist() == [len(RANKS)] * 2
+        return None
 
     with ThreadPoolExecutor(len(RANKS)) as pool:
         groups = list(pool.map(open_group, RANKS, timeout=100))
-    assert [note in each for each in notes] == ([True] if fault else [])
+    assert [note in each.replace("local rank", "rank") for each in notes] == ([True] if fault else [])
     assert [each is None for each in groups] == [bool(fault)] * len(RANKS)
     assert all(each.aborted.wait(60) for each in created if each not in groups)
 

@@ -25,32 +25,40 @@ _PAUSE_SECONDS = 0.02
 _LENGTHS = (1, 1 << 18)
 """NCCL picks its algorithm by the size, and makes the connections of each when it is first used."""
 _ERROR_HANDLING, _CLEAN_UP_ONLY = "TORCH_NCCL_ASYNC_ERROR_HANDLING", "2"
-_REMEDY = "set NCCL_NET=Socket if the hosts share no InfiniBand network, or NCCL_DEBUG=INFO for details"
+_BETWEEN_HOSTS = "on rank {}: set NCCL_NET=Socket if the hosts share no InfiniBand network"
+_WITHIN_HOST = "on local rank {}: set NCCL_P2P_DISABLE=1 if /dev/shm is large enough"
 
 
 class Probe:
     """One rank's part of the trial. The ranks agree on its outcome through `store`."""
 
-    def __init__(self, store: dist.Store, rank: int, size: int, device: torch.device) -> None:
+    def __init__(
+        self, store: dist.Store, rank: int, size: int, device: torch.device, *, is_local: bool = False
+    ) -> None:
+        self._remedy = (_WITHIN_HOST if is_local else _BETWEEN_HOSTS).format(rank)
         self._store, self._rank, self._size, self._device = store, rank, size, device
         self._groups: list[Any] = []
 
     def open(self, create: Callable[[str], Any]) -> Any:
         """Returns a working group on all ranks, or None on all. `create` makes a group with the given name."""
-
-        def create_for_trial() -> Any:
-            with _surviving_errors():
-                return create("trial")
-
         # A group that survives errors could return wrong sums later, so training gets another one.
-        problem = self._find_mismatch() or self._try("trial", create_for_trial)
-        self._abort()
-        if problem := problem or self._try("averages", partial(create, "averages")):
+        if problem := self.find_problem(create) or self._try("averages", partial(create, "averages")):
             self._abort()
             if self._rank == 0:
                 nccl.announce_fallback("gloo", problem)
             return None
         return self._groups[0]
+
+    def find_problem(self, create: Callable[[str], Any]) -> str:
+        """Tries a group and closes it. Returns the cause and the remedy if it fails, which all ranks agree on."""
+
+        def create_for_trial() -> Any:
+            with _surviving_errors():
+                return create("trial")
+
+        problem = self._find_mismatch() or self._try("trial", create_for_trial)
+        self._abort()
+        return problem
 
     def _find_mismatch(self) -> str:
         versions = self.allgather("version", nccl.version())
@@ -84,7 +92,9 @@ class Probe:
             thread.join(_PAUSE_SECONDS)
         if own := outcome[0] if outcome else f"did not answer within {_SECONDS_TO_ANSWER:g} s":
             # Only the first problem is kept, because it causes the others.
-            self._store.compare_set("problem", "", f"NCCL {own} on rank {self._rank}: {_REMEDY}")
+            self._store.compare_set(
+                "problem", "", f"NCCL {own} {self._remedy}, or NCCL_DEBUG=INFO for details"
+            )
         return self._store.get("problem").decode() if any(self.allgather(name, own)) else ""
 
     def _gives_right_results(self, group: Any) -> bool:
