@@ -43,6 +43,17 @@ def is_view(tensor: torch.Tensor) -> bool:
     return tensor._base is not None
 
 
+def dtype_of_output(node: Any) -> torch.dtype:
+    """Returns the dtype of the first result of the operation behind a node of the autograd graph."""
+    return node._input_metadata[0].dtype
+
+
+def free_cached_pinned_memory() -> None:
+    """Returns to the system the pinned memory that no tensor uses."""
+    if torch.cuda.is_initialized():
+        torch._C._host_emptyCache()
+
+
 def shares_memory(tensor: torch.Tensor) -> bool:
     """Returns whether another tensor uses this one's storage."""
     # The two expected references are the tensor and the temporary storage object of this query.

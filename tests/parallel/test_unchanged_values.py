@@ -9,7 +9,7 @@ from torch.nn.utils import parameters_to_vector
 
 from pushreduce import algorithms
 from pushreduce.algorithms.auto.choice import peak_rate
-from pushreduce.algorithms.localsgd import outer_step
+from pushreduce.algorithms.localsgd import algorithm as local_sgd
 from pushreduce.algorithms.oracles.global_view import SGD
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.keywords import settings_of
@@ -219,13 +219,13 @@ def test_auto_ignores_a_large_group_that_does_not_train():
 
 @pytest.mark.parametrize(("error", "num_corrections"), [(1e-5, 0), (0.5, 1)])
 def test_hardware_that_rounds_differently_costs_only_a_rare_correction(monkeypatch, error, num_corrections):
-    exact, generator = outer_step.make_isotropic, torch.Generator().manual_seed(0)
+    exact, generator = local_sgd.make_isotropic, torch.Generator().manual_seed(0)
 
     def inexact(matrix):
         exact(matrix)
         matrix.mul_(1 + error * torch.randn(matrix.shape, generator=generator))
 
-    monkeypatch.setattr(outer_step, "make_isotropic", inexact)
+    monkeypatch.setattr(local_sgd, "make_isotropic", inexact)
 
     def body(communicator):
         model, names = new_model(), []

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from pushreduce.algorithms.localsgd import outer_step
+from pushreduce.algorithms.localsgd import algorithm as local_sgd
 from pushreduce.algorithms.oracles.compressed import CompressedMean
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.compression.weight_decay import remove_decay
@@ -27,13 +27,13 @@ def step_and_prune(model, optimizer):
 
 @pytest.fixture(params=[1e-5, 0.5])
 def hardware_error(request, monkeypatch):
-    exact, generator = outer_step.make_isotropic, torch.Generator().manual_seed(0)
+    exact, generator = local_sgd.make_isotropic, torch.Generator().manual_seed(0)
 
     def inexact(matrix):
         exact(matrix)
         matrix.mul_(1 + request.param * torch.randn(matrix.shape, generator=generator))
 
-    monkeypatch.setattr(outer_step, "make_isotropic", inexact)
+    monkeypatch.setattr(local_sgd, "make_isotropic", inexact)
     return request.param
 
 

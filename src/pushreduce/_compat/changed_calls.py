@@ -18,8 +18,8 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "algorithms.families.gradient_averaging:GradientAveraging._rate_watch": "_learning_rate_check",
     "algorithms.families.weight_averaging:Fragment.rounded": "compressed",
     "algorithms.families.weight_averaging:WeightAveraging._is_rounded": "_is_compressed",
-    "algorithms.families.weight_averaging:WeightAveraging._take_note": "_apply_counters",
-    "algorithms.families.weight_averaging:WeightAveraging._rate_watch": "_learning_rate_check",
+    "algorithms.families.counted_rounds:CountedRounds._take_note": "_apply_counters",
+    "algorithms.families.counted_rounds:CountedRounds._rate_watch": "_learning_rate_check",
     "algorithms.families.weight_averaging:WeightAveraging._rounds": "_is_compressed",
     "algorithms.base.algorithm:Algorithm._company": "_algorithm_group",
     "algorithms.base.algorithm:Algorithm._gradients_are_finite": "base_classes:gradients_are_finite",
@@ -42,8 +42,8 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "algorithms.components.round_counters:RoundCounters.some_train": "others_are_training",
     "algorithms.components.sharded_vector:ShardedVector.what_changed": "trace_entries",
     "algorithms.components.round_counters:LooselyCoupled._tally": "_counters",
-    "algorithms.families.weight_averaging:WeightAveraging._go_on": "_after_local_step",
-    "algorithms.families.weight_averaging:WeightAveraging._under_way": "_in_flight",
+    "algorithms.families.counted_rounds:CountedRounds._go_on": "_after_local_step",
+    "algorithms.families.counted_rounds:CountedRounds._under_way": "_in_flight",
     "algorithms.pipesgd.payloads:LowRankSlots.rests": "residuals",
     "algorithms.pipesgd.payloads:LowRankSlots.stacks": "compression:stacks",
     "algorithms.pipesgd.settings:PipeSGDSettings.__init_subclass__": "pipesgd_settings:init_subclass",
@@ -165,6 +165,8 @@ The adapter receives the current function, followed by the arguments of the old 
 """
 
 INTERCEPTED_CALLS: dict[str, str] = {
+    "algorithms.families.weight_averaging:WeightAveraging.__init__": "streaming:init_weight_averaging",
+    "algorithms.localsgd.algorithm:LocalSGD.__init__": "streaming:init_local_sgd",
     "engine.resuming.saved_state:load": "engine:load_state_dict",
     "engine.process:mean": "engine:mean",
     "algorithms.pipesgd.settings:PipeSGDSettings.__post_init__": "pipesgd_settings:post_init",

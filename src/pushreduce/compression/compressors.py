@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from itertools import accumulate
 from typing import Any
 
 import torch
@@ -117,56 +116,6 @@ class ElementwiseCompressor(Compressor):
         self._weight = state.get("weight", 1.0 if state.get("rests") else 0.0)
 
 
-class LeanCompressor(Compressor):
-    """Sends 16-bit or quantised values and discards the error, so that it stores no copy of the parameters.
-
-    It feeds the error back only in the few blocks that hold parts of several parameters. One that changes slowly would
-    otherwise follow the rounding errors of its neighbour.
-    """
-
-    def __init__(
-        self, communicator: Communicator, name: str, parameters: Tensors, workspace: torch.Tensor
-    ) -> None:
-        super().__init__(communicator, parameters, may_overflow=False)
-        self._format, self.feedback = format_named(name), ErrorFeedback({}, {})
-        self.num_bytes = self._format.num_bytes(self.num_elements)
-        self.workspace = workspace
-        """The memory [num_elements] that the next average uses while it is in flight."""
-        size = self._format.block_elements
-        ends = list(accumulate(each.numel() for each in parameters.values()))
-        starts = sorted({end - end % size for end in ends[:-1] if end % size})
-        mixed = [index for start in starts for index in range(start, min(start + size, ends[-1]))]
-        self._mixed = torch.tensor(mixed, dtype=torch.int64, device=workspace.device)
-        self._residual = workspace.new_zeros(len(mixed))
-
-    @torch.no_grad()
-    def average_async(self, values: Tensors, name: str, *, out: torch.Tensor, weight: float = 1.0) -> Handle:
-        for index, place in self.views(self.workspace).items():
-            if index in values:
-                torch.mul(values[index], weight, out=place)
-            else:
-                place.zero_()
-        is_changed = self.workspace.index_select(0, self._mixed) != 0
-        self.workspace.index_add_(0, self._mixed, self._residual * is_changed)
-        handle = self._communicator.average_compressed_async(self.workspace, name, self._format, out=out)
-
-        def complete() -> torch.Tensor:
-            torch.index_select(self.workspace, 0, self._mixed, out=self._residual)
-            return out
-
-        return CombinedHandle([handle], complete)
-
-    def state_dict(self) -> dict[str, Any]:
-        return {**super().state_dict(), "mixed_blocks": [self._mixed, self._residual]}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        places, residual = state.get("mixed_blocks") or (None, None)
-        if places is not None and residual is not None and torch.equal(places.cpu(), self._mixed.cpu()):
-            self._residual.copy_(residual)
-        else:
-            self._residual.zero_()
-
-
 class LowRankCompressor(Compressor):
     """Sends two thin factors for each matrix, and other parameters as they are. See `projection.py`."""
 
@@ -242,11 +191,6 @@ def states_of(compressors: Sequence[Compressor]) -> dict[str, Any]:
     return {
         "rests": {index: residual for state in states for index, residual in state["rests"].items()},
         "bases": [state.get("bases", []) for state in states],
-        **(
-            {"mixed_blocks": mixed}
-            if (mixed := [s["mixed_blocks"] for s in states if "mixed_blocks" in s])
-            else {}
-        ),
     }
 
 
@@ -260,10 +204,8 @@ def load_states(compressors: Sequence[Compressor], state: Mapping[str, Any]) -> 
     feedbacks = [each.feedback for each in compressors]
     refuse_lost_residuals(residuals, feedbacks, "resume with the run's own --compression or --wire-dtype")
     for number, compressor in enumerate(compressors):
-        own = {
-            key: state[key][number] for key in ("bases", "mixed_blocks") if number < len(state.get(key, ()))
-        }
-        compressor.load_state_dict({"rests": residuals, **own})
+        bases = state["bases"][number] if number < len(state.get("bases", ())) else ()
+        compressor.load_state_dict({"rests": residuals, "bases": bases})
 
 
 class CombinedHandle:

@@ -16,10 +16,10 @@ import torch
 
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.communication.interface.host_copy import LateReads
-from pushreduce.compression.compressors import CombinedHandle, LeanCompressor, compressor_for
+from pushreduce.compression.compressors import CombinedHandle, compressor_for
 from pushreduce.compression.error_feedback import Tensors
 from pushreduce.compression.setting import Compression
-from pushreduce.compression.weight_decay import remove_decay
+from pushreduce.compression.weight_decay import add_decay, remove_decay
 
 _PIECE_ELEMENTS = 1 << 22
 
@@ -33,7 +33,6 @@ class CompressedWeights:
             weights, as long as that is the same on all ranks.
         late_reads: if it is given, it reports an overflow on a GPU a step later, without waiting for the device.
         decaying: the indices of the matrices whose weight decay is sent apart (`weight_decay.py`).
-        workspace: if it is given, hardly any residual is kept. See `LeanCompressor`.
     """
 
     def __init__(
@@ -47,14 +46,11 @@ class CompressedWeights:
         late_reads: LateReads | None = None,
         counts_senders: bool = False,
         decaying: Sequence[int] = (),
-        workspace: torch.Tensor | None = None,
     ) -> None:
         self._communicator, self._late_reads, self.common = communicator, late_reads, common
         self._may_not_fit = compression.name == "float16"
-        self.compressor = (
-            compressor_for(communicator, compression, parameters, seed=seed, counts_senders=counts_senders)
-            if workspace is None
-            else LeanCompressor(communicator, compression.name, parameters, workspace)
+        self.compressor = compressor_for(
+            communicator, compression, parameters, seed=seed, counts_senders=counts_senders
         )
         self.full_precision = True
         """Whether the next all-reduce is uncompressed, because c is not known yet or no residual may remain.
@@ -72,12 +68,6 @@ class CompressedWeights:
         """Whether each mean becomes c. Otherwise the algorithm sets c, as an outer optimizer does."""
         self.decaying = decaying
         self._decay = common.new_zeros(len(decaying))
-
-    def use_workspace(self, workspace: torch.Tensor | None) -> None:
-        """Replaces the constructor's `workspace` for the next average."""
-        if workspace is not None:
-            assert isinstance(self.compressor, LeanCompressor)
-            self.compressor.workspace = workspace
 
     def num_bytes(self, message: torch.Tensor) -> int:
         """Returns the number of bytes that the next all-reduce of `message` sends."""
@@ -129,9 +119,7 @@ class CompressedWeights:
         if self.decaying:
             changes, before = self.compressor.views(change), self.compressor.views(weights)
             for index, factor in zip(self.decaying, self._decay, strict=True):
-                if factor.device.type != "cpu" or factor != 0:
-                    # Unlike a fused operation, these two round in the same way on all hardware.
-                    changes[index].add_(before[index] * factor, alpha=sign)
+                add_decay(changes[index], before[index], factor, sign)
 
     def _flush(self, message: torch.Tensor, name: str, out: torch.Tensor) -> Handle:
         """Averages the weights plus the residual without compression, so that no residual remains."""
@@ -150,9 +138,9 @@ class CompressedWeights:
 
     def _check_fits(self, fits: torch.Tensor) -> None:
         if self._late_reads is None:
-            _refuse_overflow(bool(fits))
+            refuse_overflow(bool(fits))
         else:
-            self._late_reads.add(fits, _refuse_overflow)
+            self._late_reads.add(fits, refuse_overflow)
 
 
 def undo_rounding(mean: torch.Tensor, before: torch.Tensor, num_ranks: int) -> None:
@@ -163,7 +151,8 @@ def undo_rounding(mean: torch.Tensor, before: torch.Tensor, num_ranks: int) -> N
             torch.where((new - old).div_(old).abs_() <= tolerance, old, new, out=new)
 
 
-def _refuse_overflow(fits: bool) -> None:
+def refuse_overflow(fits: bool) -> None:
+    """Raises FloatingPointError unless the changes that were sent in float16 have stayed finite."""
     if not fits:
         raise FloatingPointError(
             "the change of the weights does not fit float16: choose bfloat16, which has a larger range"

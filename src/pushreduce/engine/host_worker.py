@@ -320,8 +320,7 @@ class HostWorker(Algorithm):
         try:
             yield
         finally:
-            for buffer, saved in zip(self.parameters.buffers, own, strict=True):
-                buffer.copy_(saved)
+            self.parameters.restore(own)
 
     def _state(self) -> dict[str, Any]:
         # The state is the same as that of a single-process worker.

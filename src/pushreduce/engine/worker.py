@@ -13,12 +13,11 @@ from torch import nn
 from pushreduce.algorithms import spec
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.batch_queue import BatchQueue
-from pushreduce.algorithms.base.spec import load
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import NoLockedVectorsError
 from pushreduce.engine.host_worker import HostWorker
-from pushreduce.engine.membership.algorithm import LiveLocalSGD
+from pushreduce.engine.membership.algorithm import ChangingRounds
 from pushreduce.engine.membership.host import LiveHost
 from pushreduce.engine.sharding import is_sharded
 
@@ -58,7 +57,7 @@ class Worker:
         return self.algorithm if isinstance(self.algorithm, LiveHost) else None
 
     @property
-    def live_leader(self) -> LiveLocalSGD | None:
+    def live_leader(self) -> ChangingRounds | None:
         """The algorithm between the hosts, if they come and go and this is a host's first rank."""
         return self.live.leader if self.live else None
 
@@ -219,7 +218,7 @@ def build_algorithm(
         from pushreduce.engine.sharding.host_worker import ShardedHostWorker
 
         return ShardedHostWorker(name, model, optimizer, communicator, settings, seed=seed, **shared)
-    implementation = load((drop_in and spec(name).drop_in) or spec(name).implementation)
+    implementation = spec(name).load_implementation(settings, drop_in=drop_in)
 
     def build_among(workers: Communicator) -> Algorithm:
         try:

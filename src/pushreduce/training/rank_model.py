@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -11,15 +11,20 @@ from torch import Tensor
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.initial_model import broadcast_model
 from pushreduce.training.checkpointing.stored_once import sharing_memory
+from pushreduce.training.compute.autocast import autocast
 from pushreduce.workloads.batches import Batch
 from pushreduce.workloads.interface import Samples, Workload
 
 
 class RankModel:
-    """A whole model on every rank. `sharding.py` has the counterpart for `--fsdp`."""
+    """A whole model on every rank. `sharding.py` has the counterpart for `--fsdp`.
 
-    def __init__(self, algorithm: Algorithm, workload: Workload) -> None:
-        self._algorithm, self._workload = algorithm, workload
+    Args:
+        precision: the value of --autocast in which evaluations run.
+    """
+
+    def __init__(self, algorithm: Algorithm, workload: Workload, precision: str = "none") -> None:
+        self._algorithm, self._workload, self._precision = algorithm, workload, precision
         self.module = algorithm.model
         """The module that runs the forward passes."""
 
@@ -46,7 +51,7 @@ class RankModel:
 
     def own_passes(self) -> AbstractContextManager[None]:
         """Returns a context in which each rank may make any number of forward passes. All ranks enter it."""
-        return nullcontext()
+        return autocast(next(self.module.parameters()).device, self._precision)
 
     def samples(self, batch: Batch | None, num_samples: int) -> Samples | None:
         """Returns the model's outputs for the batch of rank 0. All ranks call it, and the others get None."""
@@ -56,7 +61,8 @@ class RankModel:
 
     def _samples_of(self, batch: Batch, num_samples: int) -> Samples | None:
         self.module.eval()
-        samples = self._workload.samples(self.module, batch, num_samples)
+        with RankModel.own_passes(self):
+            samples = self._workload.samples(self.module, batch, num_samples)
         self.module.train()
         return samples
 

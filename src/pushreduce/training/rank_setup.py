@@ -291,7 +291,8 @@ def _evaluate_file(
     settings: Settings, communicator: Communicator, workload: Workload, device: torch.device
 ) -> None:
     model = build_on_all(communicator, lambda: load_model(settings, workload, device))
-    measured, _ = score_together(model, workload, communicator)
+    passes = partial(autocast, device, settings.training.autocast)
+    measured, _ = score_together(model, workload, communicator, own_passes=passes)
     if communicator.rank == 0:
         print(
             f"{settings.evaluate} on {settings.data.dataset}: "

@@ -127,7 +127,7 @@ class Run:
         if settings.training.fsdp:
             from pushreduce.training.sharding import ShardedRankModel  # FSDP is slow to import.
 
-            self._sharded = ShardedRankModel(self.algorithm, workload)
+            self._sharded = ShardedRankModel(self.algorithm, workload, settings.training.autocast)
         self.moving_average: MovingAverage | None = None
         if settings.optimizer.ema_decay is not None:
             self.moving_average = MovingAverage(
@@ -206,7 +206,7 @@ class Run:
     @property
     def rank_model(self) -> RankModel:
         """This rank's part of the model. `algorithm.model` is always the whole one."""
-        return self._sharded or RankModel(self.algorithm, self.workload)
+        return self._sharded or RankModel(self.algorithm, self.workload, self.settings.training.autocast)
 
     @cached_property
     def data_description(self) -> dict[str, int | str]:

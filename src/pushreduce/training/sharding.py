@@ -23,6 +23,7 @@ from pushreduce.engine.sharding.host_worker import ShardedHostWorker
 from pushreduce.engine.sharding.lockstep import Activity
 from pushreduce.engine.sharding.mesh import new_host_mesh
 from pushreduce.engine.sharding.shards import local_part, reshard
+from pushreduce.training.compute.recasting import cast_weights_twice
 from pushreduce.training.rank_model import RankModel
 from pushreduce.workloads.batches import Batch
 from pushreduce.workloads.interface import Samples, Workload
@@ -54,6 +55,7 @@ def shard_model(
         for each in [*_layers_of(model), model]:
             each.register_forward_hook(_without_views)
             fully_shard(each, mesh=mesh)
+        cast_weights_twice(model)
 
     agree(communicator, check)
     mesh = new_host_mesh(communicator, device.type)
@@ -94,9 +96,9 @@ class ShardedRankModel(RankModel):
         AgreedError: On all ranks, if a training sample cannot be read.
     """
 
-    def __init__(self, algorithm: Algorithm, workload: Workload) -> None:
+    def __init__(self, algorithm: Algorithm, workload: Workload, precision: str) -> None:
         assert isinstance(algorithm, ShardedHostWorker)
-        super().__init__(algorithm, workload)
+        super().__init__(algorithm, workload, precision)
         self._host_worker, self._shards, self._lockstep = algorithm, algorithm.shards, algorithm.lockstep
         self.module = algorithm.shards.model
         parameter: Any = self._shards.parameters[0]
@@ -125,15 +127,16 @@ class ShardedRankModel(RankModel):
 
     @contextmanager
     def own_passes(self) -> Iterator[None]:
-        try:
-            yield
-        except (
-            ValueError,
-            OSError,
-        ):  # The ranks can agree on these errors only once all have made their passes.
+        with super().own_passes():
+            try:
+                yield
+            except (
+                ValueError,
+                OSError,
+            ):  # The ranks can agree on these only once all have made their passes.
+                self._fill_in()
+                raise
             self._fill_in()
-            raise
-        self._fill_in()
 
     @torch.no_grad()
     def _fill_in(self) -> None:

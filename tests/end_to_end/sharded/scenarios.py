@@ -325,7 +325,10 @@ def a_late_mean_survives_the_next_step():
     optimizer.finish()
     before, inner = weights_of(model), optimizer.algorithm._inner
     if inner is not None:
-        inner._deferred.add(torch.ones(inner.parameters.num_elements), 0, inner.parameters.num_elements)
+        with inner._deferred.collecting(
+            inner.parameters, weights := torch.zeros(inner.parameters.num_elements)
+        ):
+            weights.add_(1)
     optimizer.zero_grad()
     optimizer.step()
     assert torch.allclose(end(model, optimizer)["gate.weight"], before["gate.weight"] + 1)

@@ -6,8 +6,10 @@ import torch
 from choices_of_auto import NOT_WHITENED, WHITENED
 from torch import nn
 
-from pushreduce.algorithms.localsgd import oracle, whitening
+from pushreduce.algorithms.localsgd import oracle
+from pushreduce.algorithms.streaming import whitening
 from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.interface.staging import Staging
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.worker import build_algorithm
@@ -18,7 +20,7 @@ def noise(*shape, dtype=torch.float32):
 
 
 def whitened(matrix):
-    whitening.whiten(result := matrix.clone(), matrix.device)
+    whitening.whiten(result := matrix.clone(), torch.ones_like(matrix), Staging(matrix.device))
     return result
 
 

@@ -52,13 +52,15 @@ class Gloo:
         return slot
 
 
-def average(values, wire_format, device=CUDA, *, damages=False):
+def average(values, wire_format, device=CUDA, *, damages=False, is_pinned=False):
     """Averages the rows of `values`, and returns each rank's results and costs."""
     posted = defaultdict(deque)
 
     def body(communicator, gpu):
         residual = values[communicator.rank].to(device, copy=True)
         mean, gloo = torch.empty_like(residual), Gloo(communicator, posted, damages)
+        if is_pinned:
+            residual, mean = residual.pin_memory(), mean.pin_memory()
         compressed = CompressedAverage(residual, "x", wire_format, mean, communicator.rank, communicator.size)
         operation, before = Operation("x", "compressed average", residual, mean, compressed), gpu.num_bytes
         with gpu.step():
@@ -137,6 +139,17 @@ def test_a_gpu_sends_the_messages_of_a_cpu(wire_format):
     for on_gpu, on_cpu in zip(on_gpus, on_cpus, strict=True):
         assert on_gpu.sent == on_cpu.sent
         assert torch.equal(on_gpu.mean, on_cpu.mean)
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_a_gpu_encodes_values_in_pinned_memory():
+    values, wire_format = normal(3, 5000), format_named("4bit:hadamard")
+    pinned, resident = average(values, wire_format, "cpu", is_pinned=True), average(values, wire_format)
+    for staged, expected in zip(pinned, resident, strict=True):
+        assert staged.launches > 0
+        assert staged.sent == expected.sent
+        assert torch.equal(staged.mean, expected.mean)
+        assert torch.equal(staged.residual, expected.residual)
 
 
 def test_a_damaged_part_is_an_error_on_all_ranks():

@@ -23,10 +23,12 @@ MODEL_BYTES = 4 * 2 * NUM_LAYERS * WIDTH**2
 PIECES = (
     "algorithms.auto.measurement._MAX_ELEMENTS",
     "algorithms.auto.measurement._MAX_ELEMENTS_ON_CPU",
-    "algorithms.localsgd.algorithm._PIECE_ELEMENTS",
-    "algorithms.localsgd.whitening._BATCH_ELEMENTS",
+    "algorithms.localsgd.replicas._PIECE_ELEMENTS",
+    "algorithms.streaming.whitening._BATCH_ELEMENTS",
     "communication.interface.flat._PIECE_ELEMENTS",
     "communication.interface.flat._STAGED_ELEMENTS",
+    "communication.interface.compressed_average._MAX_CHUNK_ELEMENTS",
+    "communication.interface.staging._MIN_ELEMENTS",
     "training.checkpointing.stored_once._PIECE_ELEMENTS",
     "training.reporting.update_size._MAX_SENT_ELEMENTS",
 )
@@ -37,7 +39,7 @@ def pieces_in_proportion(monkeypatch):
     """With these pieces, the model of one million parameters stands for one of 128 million."""
     for path in PIECES:
         monkeypatch.setattr(f"pushreduce.{path}", resolve_name(f"pushreduce.{path}") // 128)
-    monkeypatch.setattr("pushreduce.algorithms.localsgd.whitening._MAX_BLOCK_ROWS", 16)
+    monkeypatch.setattr("pushreduce.algorithms.streaming.whitening._MAX_BLOCK_ROWS", 16)
 
 
 class AdamWithoutState(torch.optim.SGD):

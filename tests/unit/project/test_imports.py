@@ -65,8 +65,9 @@ def test_an_algorithm_is_named_only_in_its_package_and_the_registry(name: str) -
     naming = {relative(path) for path in elsewhere if {name, folder} & words_in_code(path)}
     if name in pushreduce.__all__:  # Horovod's function has the name of an algorithm
         naming.remove("__init__.py")
-    # `auto` chooses among the algorithms, and hosts that come and go extend Local SGD.
-    users = ("algorithms/auto/", *(("engine/membership/", "engine/joining.py") * (name == "localsgd")))
+    # `auto` chooses among the algorithms. Streaming Local SGD has the settings of Local SGD, also under `join`.
+    streaming = ("algorithms/streaming/", "engine/membership/", "engine/joining.py")
+    users = ("algorithms/auto/", *(streaming * (name == "localsgd")))
     assert {each for each in naming if not each.startswith(users)} == {"algorithms/__init__.py"}
 
 

@@ -11,7 +11,8 @@
 
 A tensor on the fake GPU is a CPU tensor whose storage is tagged. It reports `CUDA` as its device to everything but
 torch itself, so its arithmetic is exactly that of the CPU. A run fails if an operator mixes devices, or if memory is
-used or freed before a stream is done with it. `Gpu.waits` lists where the host has waited for the current step.
+used or freed before a stream is done with it. `Gpu.waits` lists where the host has waited for the current step,
+and `Gpu.work` counts what all ranks together have done.
 
 A collective starts when all ranks' streams have reached it. Waits inside torch's CUDA kernels are modelled only for
 the operators in `_BLOCKING`.
@@ -20,6 +21,7 @@ the operators in `_BLOCKING`.
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from contextlib import contextmanager
 from functools import cache, partial
 from types import SimpleNamespace
@@ -46,15 +48,19 @@ _FACTORIES = "empty zeros ones full tensor as_tensor arange rand randn eye empty
 def run_on_fake_gpus(cluster, body, *, copy_seconds: float = 1e-3, is_default: bool = False):
     """Runs `body(communicator, gpu)` on every rank of a `SimulatedCluster`, and returns the results.
 
-    With `is_default`, the package's code runs as it does after `torch.set_default_device("cuda")`.
+    The body of `SimulatedHosts` also gets its host's network, before the GPU. With `is_default`, the package's code
+    runs as it does after `torch.set_default_device("cuda")`.
     """
     mode = _FakeGpus()
     mode.is_default = is_default
 
-    def with_gpu(communicator):
+    def with_gpu(communicator, *network):
         mode.scheduler = communicator._exchange.scheduler
-        gpu = mode.gpus[communicator.rank] = Gpu(mode.scheduler, mode.faults, copy_seconds)
-        return body(communicator, gpu)
+        gpu = mode.gpus[mode.scheduler.running] = Gpu(mode.scheduler, mode.faults, copy_seconds)
+        gpu.work = mode.work
+        if network:
+            mode.gpus[mode.scheduler.running + len(cluster.hosts)] = gpu  # its background thread
+        return body(communicator, *network, gpu)
 
     with pytest.MonkeyPatch.context() as patch:
         for install in (_patch_tensors, _patch_factories, _patch_cuda, _patch_cluster):
@@ -98,6 +104,7 @@ class _FakeGpus(TorchDispatchMode):
         super().__init__()
         self.gpus: dict[int, Gpu] = {}
         self.faults: list[str] = []
+        self.work: Counter[str] = Counter()
         self.scheduler = None
         self.is_default = False
 
@@ -137,15 +144,33 @@ class _FakeGpus(TorchDispatchMode):
             written += [
                 self.allocate(each) for each in new if each.layout == torch.strided and not each.is_meta
             ]
+        self._count(name, inputs, written or _tensors([result]), has_device=has_device)
         if gpu is None:
             return result
         if has_device:
             self._launch(gpu, name, inputs, written, is_non_blocking=arguments[-1] is True)
-        for each in inputs + written:
+        for each in written if "empty" in name else inputs + written:  # Those read only the shape.
             if (memory := _memory(each)) is not None:
                 stream = gpu.stream if has_device else None
                 memory.access(gpu, stream, writes=any(each is other for other in written))
         return result
+
+    def _count(self, name: str, inputs, results, *, has_device: bool) -> None:
+        if name.startswith(("empty", "new_empty")) or not results or results[0].is_meta:
+            return
+        dense = [each for each in inputs if each.layout == torch.strided]
+        if not has_device:
+            kind = "cpu_copied_elements" if name in ("copy_", "clone", "zero_", "zeros") else "cpu_elements"
+            self.work[kind] += max(each.numel() for each in (*dense, *results))
+        elif name == "copy_" and not all(map(is_on_gpu, dense)):
+            self.work["bytes_to_gpu" if is_on_gpu(dense[0]) else "bytes_from_gpu"] += dense[0].nbytes
+            if self.gpu is not None and self.gpu.stream is self.gpu.streams[0]:
+                self.work["bytes_between_steps"] += dense[0].nbytes
+        else:
+            self.work["kernels"] += 1
+            self.work["gpu_bytes"] += sum(
+                each.nbytes for each in (*dense, *results) if each.layout == torch.strided
+            )
 
     def _launch(self, gpu: Gpu, name: str, inputs, written, *, is_non_blocking: bool) -> None:
         on_host = [each for each in inputs if each.layout == torch.strided and not is_on_gpu(each)]
@@ -264,6 +289,7 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
     patch(torch.cuda, "Event", lambda **keywords: Event(mode.gpu, **keywords))
     patch(torch.cuda, "current_stream", lambda device=None: mode.gpu.stream)
     patch(torch.cuda, "set_device", lambda device: None)
+    patch(torch.cuda, "current_device", lambda: CUDA.index)
     patch(torch.cuda, "stream", on_stream)
     patch(torch.cuda, "synchronize", lambda device=None: mode.gpu and mode.gpu.synchronize())
     patch(
@@ -284,7 +310,7 @@ def _patch_cluster(patch, mode: _FakeGpus) -> None:
 
     def meet_when_computed(exchange, rank, key, kind, value, *arguments, **keywords):
         transport, scheduler = exchange._transport, exchange.scheduler
-        own = mode.gpu.stream.idle_at if mode.gpu and any(map(is_on_gpu, _tensors([value]))) else 0.0
+        own = mode.gpu.stream.idle_at if mode.gpu and any(map(_memory, _tensors([value]))) else 0.0
         start = ready_at[exchange, key] = max(ready_at.get((exchange, key), 0.0), own)
 
         def collective(*arguments, **keywords):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from contextlib import contextmanager
+from weakref import WeakKeyDictionary
 
 from greenlet import getcurrent, greenlet
 
@@ -38,13 +39,25 @@ class Gpu:
     def __init__(self, scheduler, faults: list[str], copy_seconds: float) -> None:
         self.scheduler, self.faults, self.copy_seconds = scheduler, faults, copy_seconds
         self.streams: list[Stream] = []
-        self.stream = Stream(self)
+        self._default_stream, self._stream_of_thread = Stream(self), WeakKeyDictionary()
         self.num_launches = self.num_bytes = self.peak_bytes = 0
+        self.work: Counter[str] = Counter()
+        """The totals of all ranks, because the simulated network does some of a rank's work while no rank runs."""
         self.capacity = 24e9
         self.host_clock: dict[Stream, int] = {}
         self.waits: list[Counter[str]] = []
         """For each `step`, how often each function has made the host wait for that step's work."""
         self.current_step: Counter[str] | None = None
+        self._training_thread = getcurrent()
+
+    @property
+    def stream(self) -> Stream:
+        """The current stream of the running thread."""
+        return self._stream_of_thread.get(getcurrent(), self._default_stream)
+
+    @stream.setter
+    def stream(self, stream: Stream) -> None:
+        self._stream_of_thread[getcurrent()] = stream
 
     def compute(self, seconds: float) -> None:
         """Queues a kernel of this duration on the current stream."""
@@ -59,7 +72,7 @@ class Gpu:
         self.current_step = None
 
     def count_wait(self) -> None:
-        if self.current_step is not None:
+        if self.current_step is not None and getcurrent() is self._training_thread:
             self.current_step[call_site()] += 1
 
     def wait_for_stream(self) -> None:

@@ -539,7 +539,11 @@ class AllReduceSGD(Algorithm):
     def _take_state_of_rank_0(self) -> None:
         states = [self.optimizer.state.get(each, {}) for each in self._trainable]
         tensors = [each for state in states for each in state.values() if isinstance(each, torch.Tensor)]
-        broadcast_tensors(self.communicator, [*self.parameters.buffers, *tensors], self._name("replicas"))
+        broadcast_tensors(
+            self.communicator,
+            [*(each.data for each in self.parameters.parameters), *tensors],
+            self._name("replicas"),
+        )
 
     def _gradients(self) -> list[torch.Tensor]:
         return [parameter.grad for parameter in self._trainable if parameter.grad is not None]

@@ -11,8 +11,9 @@ from statistics import fmean
 import torch
 
 from pushreduce.algorithms.auto.candidates import Candidate
-from pushreduce.algorithms.localsgd.whitening import whiten
+from pushreduce.algorithms.streaming.whitening import whiten
 from pushreduce.communication.interface.communicator import Communicator, HostSplit
+from pushreduce.communication.interface.staging import Staging
 from pushreduce.compression.formats import format_named
 
 _FIRST_ELEMENTS, _MAX_ELEMENTS, _GROWTH = 1 << 10, 1 << 24, 4
@@ -51,13 +52,15 @@ def measure_link(
     """Times averages of growing size, up to `num_elements`, which takes a few seconds per format. It is collective.
 
     Args:
-        compressed_on: the device of the compressed averages, if it is not `device`.
+        compressed_on: where the values of the compressed averages are stored, if that is not `device`.
     """
-    latency_seconds = _average_seconds(communicator, device, "none", 1)
+    latency_seconds = _average_seconds(communicator, Staging(device), "none", 1)
     enough = max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency_seconds)
     largest, seconds_per_element = min(num_elements, _MAX_ELEMENTS), {}
     for compression in dict.fromkeys([*["none"] * with_uncompressed, *compressions]):
-        place = device if compression == "none" else compressed_on or device
+        place = Staging(
+            device, None if compression == "none" or compressed_on in (None, device) else num_elements
+        )
         size, seconds_of = min(_FIRST_ELEMENTS, largest), partial(_average_seconds, communicator, place)
         while (
             seconds := seconds_of(compression, size, enough * (size < largest))
@@ -88,23 +91,26 @@ def measure_links_of_hosts(
 
 
 def _average_seconds(
-    communicator: Communicator, device: torch.device, compression: str, size: int, enough_seconds: float = 0.0
+    communicator: Communicator, place: Staging, compression: str, size: int, enough_seconds: float = 0.0
 ) -> float:
     """Returns the shortest of a few trials. The first may have to open connections and to grow TCP's window.
 
     A trial that takes less than `enough_seconds` is not repeated, because the caller goes on to a larger size.
     """
     # Random values keep a VPN that compresses its traffic from looking faster than it is.
-    values, name, trials = _random_values(size, device), f"auto.{compression}.{size}", []
-    mean = torch.empty_like(values)
+    values, name, trials = _random_values(size), f"auto.{compression}.{size}", []
+    message, mean = (place.empty(size, values.dtype) for _ in range(2))
     for _ in range(_NUM_TRIALS):
-        message = values.clone()
+        message.copy_(values)
         communicator.barrier()
         start = communicator.clock.now()
         if compression == "none":
             communicator.average(message, name, out=mean)
         else:
-            communicator.average_compressed_async(message, name, format_named(compression), out=mean).wait()
+            with place.aside():  # It selects the model's GPU for values in host memory.
+                communicator.average_compressed_async(
+                    message, name, format_named(compression), out=mean
+                ).wait()
         mean[-1].item()  # This waits for a GPU.
         # The ranks leave a barrier at different times, so only their mean is the duration of one average.
         trials.append(fmean(communicator.allgather(communicator.clock.now() - start)))
@@ -123,11 +129,13 @@ def measure_arithmetic(
     """Returns the slowest rank's time per element to compress a fragment and take its outer step. It is collective.
 
     Args:
-        state_device: where the messages are. Only the whitening runs on `device`.
+        state_device: where the messages are stored. The arithmetic runs on `device` in any case.
     """
     size = min(num_elements, _MAX_ELEMENTS_ON_CPU if state_device.type == "cpu" else _MAX_ELEMENTS)
     shape, wire_format = (-(-size // _SAMPLE_COLUMNS), _SAMPLE_COLUMNS), format_named(candidate.compression)
-    values = _random_values(math.prod(shape), state_device)
+    values = _random_values(math.prod(shape)).to(device)
+    staging = Staging(device, None if state_device == device else num_elements)
+    stored = staging.empty(len(values) * staging.is_offloaded, values.dtype)
     mean, payload = (
         torch.empty_like(values),
         values.new_empty(wire_format.num_bytes(len(values)), dtype=torch.uint8),
@@ -141,7 +149,9 @@ def measure_arithmetic(
         for _ in range(_ELEMENTWISE_OPERATIONS):
             mean.add_(values)
         if candidate.settings["outer"] == "whitened":
-            whiten(mean.view(shape), device)
+            whiten(mean.view(shape), values.view(shape), staging)
+        if staging.is_offloaded:  # The other copies can run beside the steps, but these two cannot.
+            mean.copy_(stored.copy_(mean, non_blocking=True), non_blocking=True)
         mean[-1].item()  # This waits for a GPU.
         return (communicator.clock.now() - start) / len(values)
 
@@ -166,6 +176,6 @@ def spare_bytes(device: torch.device) -> float:
     return _USABLE_SHARE * usable - torch.cuda.max_memory_allocated(device)
 
 
-def _random_values(size: int, device: torch.device) -> torch.Tensor:
+def _random_values(size: int) -> torch.Tensor:
     generator = torch.Generator().manual_seed(0)
-    return torch.rand(size, generator=generator, dtype=torch.float32, device="cpu").to(device)
+    return torch.rand(size, generator=generator, dtype=torch.float32, device="cpu")

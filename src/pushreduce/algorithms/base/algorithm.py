@@ -565,12 +565,6 @@ class DeferredUpdate:
             yield
         self._change = change.add_(weights)
 
-    def add(self, change: torch.Tensor, first: int, num_elements: int) -> None:
-        """Adds the `change` of the elements from `first` on. The parameters have `num_elements` in all."""
-        if self._change is None:
-            self._change = change.new_zeros(num_elements)
-        self._change[first : first + len(change)].add_(change)
-
     def apply_to(self, parameters: FlatParameters) -> None:
         """Adds the collected change, if there is one."""
         if self._change is not None:

@@ -1,7 +1,7 @@
 """The batches that have been dealt to one rank, for workers that share the data at their own pace.
 
 All ranks number the batches of the same endless sequence of epochs. The workers' messages ask for further numbers, and
-every worker computes the same deal from them (`localsgd/own_pace.py`). Numbers change hands only after a drain.
+every worker computes the same deal from them (`streaming/own_pace.py`). Numbers change hands only after a drain.
 """
 
 from __future__ import annotations

@@ -28,6 +28,12 @@ def rate_of(group: dict[str, Any]) -> float:
     return 1.0 if group.get("lr") is None else float(group["lr"])
 
 
+def trained_by(optimizer: torch.optim.Optimizer) -> set[torch.Tensor]:
+    """Returns the parameters that have a gradient and a learning rate."""
+    groups = filter(rate_of, optimizer.param_groups)
+    return {each for group in groups for each in group["params"] if each.grad is not None}
+
+
 def clear_gradients(optimizer: torch.optim.Optimizer, set_to_none: bool) -> None:
     """Calls `zero_grad`, which takes no argument in some wrappers of optimizers."""
     if set_to_none and len(signature(optimizer.zero_grad).parameters) == 0:

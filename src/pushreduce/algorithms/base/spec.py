@@ -83,11 +83,18 @@ class AlgorithmSpec:
     """Returns whether, with these settings, `finish()` moves the workers beyond their mean. The consensus distance
     then includes that step, and is no sign of lost accuracy.
     """
+    implementation_of_settings: Callable[[Any], str | None] = lambda _: None
+    """Returns the subclass of `Algorithm` that replaces `implementation` with these settings, or None."""
 
     @property
     def section(self) -> str:
         """The name of the algorithm's section in the settings."""
         return self.name.replace("-", "_")
+
+    def load_implementation(self, settings: Any, *, drop_in: bool = False) -> Any:
+        """Imports and returns the class for these settings, which may be None. See `drop_in` for that argument."""
+        other = None if settings is None else self.implementation_of_settings(settings)
+        return load(other or (drop_in and self.drop_in) or self.implementation)
 
 
 def load(part: str) -> Any:

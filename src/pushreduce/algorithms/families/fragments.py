@@ -45,61 +45,41 @@ class MessageMemory:
     Args:
         ends: the offsets of the fragments, from 0 to the number of elements.
         num_copies: 1 for a message that its mean overwrites, and 2 if the mean has its own memory.
-        has_workspace: whether a slot also holds the values that a compressor without a residual encodes.
-        is_offloaded: whether the slots are in host memory even if the parameters are not.
     """
 
     def __init__(
-        self,
-        parameters: FlatParameters,
-        ends: Sequence[int],
-        max_in_flight: int,
-        num_copies: int,
-        *,
-        has_workspace: bool,
-        is_offloaded: bool,
+        self, parameters: FlatParameters, ends: Sequence[int], max_in_flight: int, num_copies: int
     ) -> None:
         self._lengths = [end - first + ControlCounters.LENGTH for first, end in pairwise(ends)]
         self.is_shared = max_in_flight * max(self._lengths) < sum(self._lengths)
         """Whether fragments share slots. Otherwise each has its own."""
         sizes = [max(self._lengths)] * max_in_flight if self.is_shared else self._lengths
-        device = torch.device("cpu") if is_offloaded else parameters.device
-
-        def allocate(*, is_copied: bool) -> Sequence[torch.Tensor]:
-            pinned = is_copied and is_offloaded and parameters.device.type == "cuda"
-            return torch.empty(
-                sum(sizes), dtype=parameters.payload_dtype, device=device, pin_memory=pinned
-            ).split(sizes)
-
-        self._copies = [allocate(is_copied=True) for _ in range(num_copies)]
-        self._workspaces = allocate(is_copied=False) if has_workspace else None
+        dtype, device = parameters.payload_dtype, parameters.device
+        self._copies = [
+            torch.empty(sum(sizes), dtype=dtype, device=device).split(sizes) for _ in range(num_copies)
+        ]
 
     def of_round(self, number: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Returns the memory for a round's message and its mean."""
-        views = [self._slot(each, number) for each in self._copies]
+        length = self._lengths[number % len(self._lengths)]
+        views = [slots[number % len(slots)][:length] for slots in self._copies]
         return views[0], views[-1]
 
-    def workspace_of(self, number: int) -> torch.Tensor | None:
-        return self._slot(self._workspaces, number)[: -ControlCounters.LENGTH] if self._workspaces else None
 
-    def _slot(self, slots: Sequence[torch.Tensor], number: int) -> torch.Tensor:
-        return slots[number % len(slots)][: self._lengths[number % len(self._lengths)]]
-
-
-def layout_of(parameters: FlatParameters, fragment: Fragment, *, by_rows: bool) -> dict[int, torch.Tensor]:
-    """Returns views of a fragment's mean like the parameters in it, by index.
+def layout_of(
+    parameters: FlatParameters, fragment: torch.Tensor, first: int, *, by_rows: bool = False
+) -> dict[int, torch.Tensor]:
+    """Returns views of a fragment that starts at element `first`, like the parameters in it, by index.
 
     A part of a parameter is a matrix if the fragments are split `by_rows`, and otherwise a vector.
     """
-    dtypes = [buffer.dtype for buffer in parameters.buffers]
-    layout, begin = {}, -fragment.first
-    for index, each in sorted(enumerate(parameters.parameters), key=lambda item: dtypes.index(item[1].dtype)):
-        part = fragment.mean[max(begin, 0) : max(begin + each.numel(), 0)]
+    layout = {}
+    for index, each, begin in parameters.places():
+        part = fragment[max(begin - first, 0) : max(begin - first + each.numel(), 0)]
         if len(part) == each.numel() > 0:
             layout[index] = part.as_strided(each.size(), each.stride())
         elif len(part) > 0:
             layout[index] = part.view(-1, row_elements(each)) if by_rows else part
-        begin += each.numel()
     return layout
 
 

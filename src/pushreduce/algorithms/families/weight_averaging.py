@@ -1,17 +1,14 @@
 """The base class of algorithms that average their weights in a sequence of all-reduces, blocking or not.
 
-Each message holds the weights, or one fragment of them, followed by `ControlCounters`. The counters let all ranks track
-the run's progress, finish and stop together, and detect unequal learning rates. The algorithm decides when an
-all-reduce starts, when its result is applied, and how the result changes the weights.
+Each message holds the weights, or one fragment of them, followed by the counters of `counted_rounds.py`. The algorithm
+decides when an all-reduce starts, when its result is applied, and how the result changes the weights.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from itertools import compress
 from typing import Any
 
@@ -19,12 +16,10 @@ import torch
 from torch import nn
 from typing_extensions import Unpack
 
-from pushreduce.algorithms.base.algorithm import Algorithm, Shared
-from pushreduce.algorithms.base.local_update import rate_of
-from pushreduce.algorithms.base.waiting import Wait, Waits
-from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage, check_num_ranks
-from pushreduce.algorithms.components.drain_check import DrainCheck
-from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
+from pushreduce.algorithms.base.algorithm import Shared
+from pushreduce.algorithms.base.local_update import trained_by
+from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage
+from pushreduce.algorithms.families.counted_rounds import CountedRounds, InFlight
 from pushreduce.algorithms.families.fragments import Fragment, MessageMemory, decaying_in, layout_of
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.compressors import CombinedHandle, Compressor, load_states, states_of
@@ -32,16 +27,7 @@ from pushreduce.compression.differences import CompressedWeights
 from pushreduce.compression.setting import Compression, compression_named
 
 
-@dataclass(frozen=True)
-class _InFlight:
-    handle: Handle
-    own_samples: int
-    """The number of samples that the message reports."""
-    learning_rate: float
-    """The learning rate that the message reports, which is 0 in `finish()`."""
-
-
-class WeightAveraging(Algorithm):
+class WeightAveraging(CountedRounds):
     """One worker of a weight-averaging algorithm.
 
     Round t averages fragment t mod `num_fragments`. `_send` starts a round and `_synchronise` completes it, and several
@@ -60,10 +46,6 @@ class WeightAveraging(Algorithm):
     Args:
         num_fragments: see `FlatParameters.fragment_ends`.
         max_in_flight: the largest number of rounds in flight. The default is one for each fragment.
-        streams: whether fragments consist of rows instead of whole parameters, and are sent by a `LeanCompressor`.
-        offload: whether the messages and the copies of the weights are in host memory.
-        rounds_per_step: the largest number of rounds per step. It converts the learning-rate check's patience to
-            rounds.
         keeps_sent: whether the sent weights remain available beside the mean. Otherwise the mean overwrites them.
         compression: see `compression/differences.py`. Without `keeps_residual`, messages are not compressed while ranks
             finish, so that no residual remains. Nor are the first ones afterwards.
@@ -74,10 +56,10 @@ class WeightAveraging(Algorithm):
         alone_is_mean: whether `_apply_mean` has no effect with a single worker. If so, a single worker neither copies
             its weights nor calls that method.
 
-    See `Algorithm` for the other arguments.
+    See `CountedRounds` and `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: if there are more ranks than `ControlCounters` supports, or fewer weights than fragments.
+        ValueError: if there are fewer weights than fragments.
     """
 
     def __init__(
@@ -96,40 +78,30 @@ class WeightAveraging(Algorithm):
         keeps_residual: bool = False,
         counts_senders: bool = False,
         max_in_flight: int | None = None,
-        streams: bool = False,
-        offload: bool = False,
         **shared: Unpack[Shared],
     ) -> None:
-        super().__init__(model, optimizer, communicator, **shared)
-        check_num_ranks(type(self).__name__, communicator.size)
+        super().__init__(model, optimizer, communicator, rounds_per_step=rounds_per_step, **shared)
         self._is_own_mean = communicator.size == 1 and alone_is_mean  # If so, only counters are sent.
         compression = compression or compression_named(wire_dtype)
         self._is_compressed = not compression.is_none and communicator.size > 1
         self._keeps_residual = keeps_residual and self._is_compressed
         self._keeps_sent = keeps_sent or (self._is_compressed and wire_dtype != "full")
-        self._streams, self._state_device = (
-            streams,
-            torch.device("cpu") if offload else self.parameters.device,
+        ends = self.parameters.fragment_ends(num_fragments)
+        self._num_fragments, self._max_in_flight = (
+            num_fragments,
+            min(max_in_flight or num_fragments, num_fragments),
         )
-        ends = (self.parameters.row_ends if streams else self.parameters.fragment_ends)(num_fragments)
-        self._max_in_flight = min(max_in_flight or num_fragments, len(ends) - 1)
-        self._memory = memory = MessageMemory(
-            self.parameters,
-            ends,
-            num_fragments if self._is_own_mean else self._max_in_flight,
-            1 + self._keeps_sent,
-            has_workspace=streams and self._is_compressed,
-            is_offloaded=offload,
-        )
+        num_slots = num_fragments if self._is_own_mean else self._max_in_flight
+        self._memory = memory = MessageMemory(self.parameters, ends, num_slots, 1 + self._keeps_sent)
         self._fragments = [Fragment(first, *memory.of_round(i)) for i, first in enumerate(ends[:-1])]
         if self._is_own_mean:
             for fragment in self._fragments:
                 tails = [each[fragment.num_elements :] for each in (fragment.message, fragment.result)]
                 fragment.counted = CountedMessage(tails[0], ControlCounters.LENGTH, tails[1])
         if self._is_compressed:
-            self._common = self._new_state()
+            self._common = self.parameters.new_payload()
             common = self._common.split([each.num_elements for each in self._fragments])
-            for index, (fragment, its_common) in enumerate(zip(self._fragments, common, strict=True)):
+            for fragment, its_common in zip(self._fragments, common, strict=True):
                 layout = self._layout_of(fragment)
                 fragment.compressed = CompressedWeights(
                     communicator,
@@ -142,41 +114,12 @@ class WeightAveraging(Algorithm):
                     decaying=decaying_in(layout, self.parameters, optimizer)
                     if "bit" in compression.name
                     else (),
-                    workspace=memory.workspace_of(index),
                 )
                 fragment.compressed.full_precision = not keeps_residual
         self._reset_common()
-        self._in_flight: deque[_InFlight] = deque()
-        self._round = 0  # The first round that has not been applied.
-        self._is_drained = False
-        """Whether this rank has to start a `DrainCheck` before its next message."""
-        self._drain_check: DrainCheck | None = None
-        self._was_still_drained = False
-        """Whether the last `_finish` had nothing to send."""
-        self._mean_learning_rate = 0.0  # The latest mean over the ranks that are still training.
-        self._learning_rate_check = LearningRateCheck(communicator.rank, rounds_per_step=rounds_per_step)
-
-    def _new_state(self, dtype: torch.dtype | None = None) -> torch.Tensor:
-        """Allocates an uninitialised payload on the device of the messages."""
-        flat = self.parameters
-        return torch.empty(flat.num_elements, dtype=dtype or flat.payload_dtype, device=self._state_device)
 
     def _layout_of(self, fragment: Fragment) -> dict[int, torch.Tensor]:
-        return layout_of(self.parameters, fragment, by_rows=self._streams)
-
-    @abstractmethod
-    def _after_local_step(self) -> None:
-        """Calls `_synchronise` for each mean that is due and `_send` for the next. It runs after skipped steps too."""
-
-    def _count_step(self, num_samples: int) -> None:
-        """Records a local step in the trace and in `progress`."""
-        self._record("step", step=self._num_steps, num_samples=num_samples, learning_rate=self._learning_rate)
-        self._num_steps += 1
-        self.progress.own_samples += num_samples
-
-    def _skip_step(self) -> None:
-        """Counts as a step, because the other ranks' all-reduces need this rank's message."""
-        self._after_local_step()
+        return layout_of(self.parameters, fragment.mean, fragment.first)
 
     @abstractmethod
     def _apply_mean(self, fragment: Fragment) -> None:
@@ -194,11 +137,8 @@ class WeightAveraging(Algorithm):
 
         Comparing waits for a GPU, so it is done only for parameters that the last step did not train.
         """
-        groups, compressed = self.optimizer.param_groups, fragment.compressed
+        trained, compressed = trained_by(self.optimizer), fragment.compressed
         assert compressed is not None
-        trained = {
-            each for group in groups if rate_of(group) for each in group["params"] if each.grad is not None
-        }
         sent, common = (compressed.compressor.views(each) for each in (fragment.sent, compressed.common))
         are_equal = {
             index: (sent[index] == common[index].to(parameter.dtype)).all()
@@ -215,8 +155,6 @@ class WeightAveraging(Algorithm):
         assert len(self._in_flight) < self._max_in_flight, "the round's memory is still in use"
         if self._memory.is_shared:
             fragment.use_memory(*self._memory.of_round(number))
-            if fragment.compressed is not None:
-                fragment.compressed.use_workspace(self._memory.workspace_of(number))
         with self._timed("communication_seconds"):
             self._leave_drain(is_stepping=True)
             if not self._is_own_mean:
@@ -224,9 +162,7 @@ class WeightAveraging(Algorithm):
             if fragment.compressed is not None:
                 fragment.compressed.num_steps = self._num_steps - fragment.sent_at_step
             fragment.sent_at_step = self._num_steps
-            learning_rate = 0.0 if finishing else self._compared_learning_rate
-            samples = self.progress.own_samples - sum(each.own_samples for each in self._in_flight)
-            counters = ControlCounters(samples, int(finishing), int(self._stop_wanted), learning_rate)
+            counters = self._own_counters(finishing=finishing)
             counters.write_to(fragment.counted.counters)
             message = fragment.counted.counters if self._is_own_mean else fragment.message
             num_bytes = fragment.compressed.num_bytes(message) if fragment.compressed else message.nbytes
@@ -236,10 +172,10 @@ class WeightAveraging(Algorithm):
             handle = fragment.counted.average_async(self.communicator, name, fragment.compressed)
             if others:
                 handle = CombinedHandle([handle, *others], handle.wait)
-        self._in_flight.append(_InFlight(handle, samples, learning_rate))
+        self._in_flight.append(InFlight(handle, counters.samples, counters.learning_rate))
         end = fragment.first + fragment.num_elements
         compressed = fragment.compressed is not None and not fragment.compressed.full_precision
-        facts: dict[str, Any] = {"learning_rate": learning_rate, "rounded": compressed}
+        facts: dict[str, Any] = {"learning_rate": counters.learning_rate, "rounded": compressed}
         if fragment.compressed is not None and fragment.compressed.unchanged:
             facts["unchanged"] = list(fragment.compressed.unchanged)
         if number == index:
@@ -247,22 +183,6 @@ class WeightAveraging(Algorithm):
         self._record("post", round=number, first=fragment.first, end=end, **facts)
         self.stats.messages += 1
         self.stats.bytes_sent += num_bytes
-
-    def _leave_drain(self, *, is_stepping: bool) -> None:
-        """Tells the other ranks, once after each drain, whether this rank has taken a step since."""
-        if self._is_drained:
-            self._is_drained = False
-            self._drain_check = DrainCheck(
-                self.communicator,
-                self._name("drained"),
-                is_stepping=is_stepping,
-                stop_wanted=self._stop_wanted,
-                checksum=self._checksum_after_drain(is_stepping=is_stepping),
-            )
-
-    def _checksum_after_drain(self, *, is_stepping: bool) -> int:
-        """Returns a number that differs between ranks without steps if another drain would change their weights."""
-        return 0 if is_stepping or self._keeps_residual else self.parameters.checksum()
 
     def _send_beside(self, fragment: Fragment, name: str, *, finishing: bool) -> list[Handle]:
         """Starts any further all-reduces that must be done before `_apply_mean`."""
@@ -278,16 +198,6 @@ class WeightAveraging(Algorithm):
             "keeps_zeros": True,
         }
 
-    def _synchronise(self) -> bool:
-        """Waits for the oldest mean and applies it. Returns whether all ranks were finishing and need no more."""
-        self._wait_for_mean()
-        return self._receive_mean()
-
-    def _wait_for_mean(self) -> None:
-        """Blocks until the oldest all-reduce is done."""
-        with self._timed("blocked_seconds"):
-            self._wait(self._in_flight[0].handle)
-
     def _receive_mean(self) -> bool:
         """Reads the counters of the oldest all-reduce and calls `_apply_mean`. Returns as `_synchronise` does."""
         oldest, size = self._in_flight.popleft(), self.communicator.size
@@ -297,68 +207,13 @@ class WeightAveraging(Algorithm):
             self._apply_counters(totals, oldest.own_samples, oldest.learning_rate, self._round)
             if not self._is_own_mean:
                 self._apply_mean(fragment)
-        self._record("apply", round=self._round)
-        self._round += 1
-        check, self._drain_check = self._drain_check, None  # Every rank has sent it before this round.
-        checksums_differ = check is not None and check.result().checksums_differ
-        is_complete = True
+        checksums_differ, is_complete = self._end_round(), True
         if (compressed := fragment.compressed) is not None and self._keeps_residual:
             # If the ranks have started from different weights, only an exact mean gives them a common one again.
             is_complete, compressed.full_precision = not checksums_differ, checksums_differ
         elif compressed is not None:
             is_complete, compressed.full_precision = compressed.full_precision, totals.finishing > 0
         return is_complete and totals.finishing == size
-
-    def _apply_counters(
-        self, totals: ControlCounters, own_samples: int, learning_rate: float, round_number: int
-    ) -> None:
-        """Updates `progress` and the mean learning rate from a round's summed counters.
-
-        Args:
-            own_samples, learning_rate: the values that this rank sent in that round.
-        """
-        self.progress.agreed_samples += totals.samples
-        self.progress.own_samples -= own_samples
-        self.progress.stop_requested = self.progress.stop_requested or totals.stop_wanted > 0
-        if totals.finishing < self.communicator.size:
-            self._mean_learning_rate = totals.learning_rate / (self.communicator.size - totals.finishing)
-        if learning_rate > 0.0:
-            self._learning_rate_check.look(learning_rate, self._mean_learning_rate, round_number)
-
-    def _finish(self) -> Waits[None]:
-        """Takes rounds until every fragment has been averaged with all ranks finishing, or `_has_sent_all_steps`.
-
-        Ranks that are still training need this rank's messages in their rounds.
-        """
-        self._was_still_drained = yield from self._is_still_drained()
-        num_all_finishing = len(self._fragments) if self._was_still_drained else 0
-        while num_all_finishing < len(self._fragments):
-            if not self._in_flight:
-                self._send(finishing=True)
-            with self._timed("blocked_seconds"):
-                yield Wait(self._in_flight[0].handle.done)
-            num_all_finishing = num_all_finishing + 1 if self._synchronise() else 0
-            if num_all_finishing and self._has_sent_all_steps():
-                break
-        self._is_drained = self.communicator.size > 1
-
-    def _has_sent_all_steps(self) -> bool:
-        """Returns whether further rounds would change nothing, now that all ranks are finishing. All ranks agree."""
-        return False
-
-    def _is_still_drained(self) -> Waits[bool]:
-        """Returns whether no rank has anything to send since the last drain. The result is the same on all ranks."""
-        self._leave_drain(is_stepping=self.progress.own_samples > 0)
-        if (check := self._drain_check) is None:
-            return False
-        with self._timed("blocked_seconds"):
-            yield Wait(check.handle.done)
-        since = check.result()
-        if since.has_steps or since.checksums_differ:
-            return False
-        self._drain_check = None
-        self.progress.stop_requested = self.progress.stop_requested or since.stop_wanted
-        return True
 
     def _end_at_common(self) -> None:
         """Removes the rounding errors by which compressed workers differ after `_finish`, if they adopt the mean."""

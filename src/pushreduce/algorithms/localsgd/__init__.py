@@ -14,9 +14,7 @@ def _memory_model_sizes(settings: LocalSGDSettings) -> float:
     """
     in_flight, num_copies = settings.max_in_flight / settings.num_fragments, 1 + (settings.delay_steps > 0)
     if settings.is_lean:  # Its momentum has 16 bits, and a workspace takes the residual's place.
-        # Whitening a fragment that is one matrix needs two bytes per weight.
-        masks = 0.5 / settings.num_fragments * (settings.outer == "whitened")
-        return 1.5 + in_flight * (num_copies + settings.is_compressed) + masks
+        return 1.5 + in_flight * (num_copies + settings.is_compressed)
     outer = {"none": 0.0, "sparseloco": 1.0}.get(settings.outer, 2.0)
     return in_flight * num_copies + settings.is_compressed * (1.0 if outer else 2.0) + outer
 
@@ -26,6 +24,9 @@ SPEC = AlgorithmSpec(
     title="Local SGD",
     summary="the weights are averaged after every few local steps; SlowMo, DiLoCo or their relatives with --outer",
     implementation="pushreduce.algorithms.localsgd.algorithm:LocalSGD",
+    implementation_of_settings=lambda settings: (
+        "pushreduce.algorithms.streaming.fixed_rounds:FixedRounds" if settings.is_lean else None
+    ),
     settings=LocalSGDSettings,
     oracle="pushreduce.algorithms.localsgd.oracle:replay",
     allows_sharding=lambda settings: settings.averaged_steps == 0,

@@ -3,24 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import torch
-from torch import nn
 
 from pushreduce import torch_private
-from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
-from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
-from pushreduce.algorithms.localsgd.whitening import whiten
-from pushreduce.communication.interface.flat import FlatParameters, in_cpu_pieces, row_elements
-
-EQUALISED: dict[str, Callable[[nn.Module], list[nn.Parameter]]] = {
-    "isoloco": hidden_matrices,
-    "whitened": lambda model: [each for each in model.parameters() if each.dim() > 1],
-}
-"""The outer optimizers that change singular values, each with the function that finds its matrices."""
+from pushreduce.communication.interface.flat import in_cpu_pieces, row_elements
 
 
 class Matrix(NamedTuple):
@@ -34,10 +24,9 @@ class Matrix(NamedTuple):
         return values[self.offset :].as_strided(self.shape, self.strides)
 
 
-def equalised_in(model: nn.Module, parameters: FlatParameters, outer: str) -> set[int]:
-    """Returns the indices of the parameters whose singular values the outer optimizer changes."""
-    chosen = set(EQUALISED[outer](model)) if outer in EQUALISED else set()
-    return {index for index, each in enumerate(parameters.parameters) if each in chosen}
+def are_still(gradient: torch.Tensor, momentum: torch.Tensor) -> torch.Tensor:
+    """Returns the entries that have never changed, such as pruned weights. They must get no share of others' change."""
+    return gradient.logical_not().logical_and_(momentum.logical_not())
 
 
 class OuterStep:
@@ -47,18 +36,13 @@ class OuterStep:
 
     Args:
         layout: the result of `fragments.layout_of`.
-        equalised: the result of `equalised_in`.
-        device: where matrices are whitened.
+        equalised: the indices of the parameters whose singular values the caller changes. They become `matrices`.
     """
 
     def __init__(
-        self,
-        settings: LocalSGDSettings,
-        layout: Mapping[int, torch.Tensor],
-        equalised: set[int],
-        device: torch.device,
+        self, settings: LocalSGDSettings, layout: Mapping[int, torch.Tensor], equalised: set[int]
     ) -> None:
-        self._settings, self._device = settings, device
+        self._settings = settings
         self.sizes = {index: each.numel() for index, each in layout.items()}
         """The elements of each parameter, by its index."""
         self.matrices: list[Matrix] = []
@@ -72,19 +56,15 @@ class OuterStep:
             offset += view.numel()
 
     def by_parameter(self, values: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        return values.split(list(self.sizes.values()))
+        return values.split(list(self.sizes.values())) if len(self.sizes) > 1 else (values,)
 
-    def equalise(self, gradient: torch.Tensor, momentum: torch.Tensor) -> None:
-        """Changes the singular values of the matrices in `gradient`."""
-        for each in self.matrices:
-            matrix = each.view_of(gradient)
-            # An entry that has never changed, such as a pruned weight, must not take a share of the others' change.
-            is_still = matrix.logical_not().logical_and_(each.view_of(momentum).logical_not())
-            if self._settings.outer == "whitened":
-                whiten(matrix, self._device)
-            else:
-                make_isotropic(matrix)
-            matrix.masked_fill_(is_still, 0.0)
+    def describe(self, weight: float = 1.0) -> dict[str, Any]:
+        """Returns the entries of the fragment's first "post" event, for a worker whose change has that factor."""
+        facts: dict[str, Any] = {"sizes": list(self.sizes.values())}
+        places = [[each.offset, *each.shape] for each in self.matrices]
+        return (
+            facts | ({} if weight == 1.0 else {"weight": weight}) | ({"isotropic": places} if places else {})
+        )
 
     def apply(
         self,
@@ -94,13 +74,16 @@ class OuterStep:
         *,
         gamma: float = 1.0,
         is_late_part: bool = False,
+        have_changed: torch.Tensor | None = None,
     ) -> None:
         """Runs equations 5 and 6, and overwrites `gradient`.
 
         Args:
             is_late_part: whether to amend the previous step, as if its d had included this one. The step is linear.
+            have_changed: whether the whole parameter has an outer gradient [1], if the vectors are a piece of one.
         """
-        settings, have_changed = self._settings, self._have_changed(gradient)
+        settings = self._settings
+        have_changed = self._have_changed(gradient) if have_changed is None else have_changed
         for d, stored in in_cpu_pieces(gradient, momentum):  # The step takes the place of d.
             u = stored.to(d.dtype)
             stored.copy_((u if is_late_part else u.mul_(settings.outer_momentum)).add_(d))  # (5)

@@ -42,8 +42,8 @@ class LocalSGDSettings(WireSettings):
     then applies to all messages, and has no error feedback. --outer whitened always works in this way.
     """
     offload: bool = field(default=False, kw_only=True)
-    """Keep the outer optimizer's state and the messages in host memory, where the CPU compresses them. This leaves a
-    GPU's memory to the model, and makes the steps slower. It needs --outer whitened or --low-memory.
+    """Keep the outer optimizer's state and the messages in host memory, from which a GPU fetches small pieces. This
+    leaves its memory to the model, and adds copies to the steps. It needs --outer whitened or --low-memory.
     """
 
     pace: Literal["equal", "own"] = field(default="equal", kw_only=True)

@@ -15,6 +15,7 @@ import torch
 
 from pushreduce import torch_private
 from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
+from pushreduce.communication.interface.staging import Staging
 from pushreduce.communication.interface.wire_format import WireFormat
 
 NUM_LANES = 4
@@ -32,7 +33,10 @@ def batches(average: CompressedAverage, max_chunks: int | None = None) -> list[B
     """Divides the chunks into batches, which have no memory for their messages yet."""
     if not (chunks := average.chunks()):
         return []
-    num_elements = min(max(len(average.buffer) // _NUM_BATCHES + 1, _MIN_ELEMENTS), _MAX_ELEMENTS)
+    fewest = (
+        1 if average.is_staged else _MIN_ELEMENTS
+    )  # Values are stored in host memory if the GPU has little room.
+    num_elements = min(max(len(average.buffer) // _NUM_BATCHES + 1, fewest), _MAX_ELEMENTS)
     length = min(-(-num_elements // chunks[0].stop), max_chunks or _MAX_CHUNKS, _MAX_CHUNKS)
     return [Batch(average, chunks[first : first + length]) for first in range(0, len(chunks), length)]
 
@@ -60,7 +64,7 @@ class Batch:
 
     def __init__(self, average: CompressedAverage, chunks: Sequence[Chunk]) -> None:
         self.chunks, self._format = chunks, average.wire_format
-        self._rank, self._size = average.rank, average.size
+        self._rank, self._size, self._staging = average.rank, average.size, Staging(average.device)
         elements = slice(chunks[0].start, chunks[-1].stop)
         self._values, self._mean = average.buffer[elements], average.out[elements]
         self._own_parts = [chunk.values_of(self._rank) for chunk in chunks]
@@ -72,9 +76,17 @@ class Batch:
     @torch.inference_mode()
     def encode(self) -> None:
         """Encodes the other ranks' parts, and leaves the errors in their place."""
-        own = torch.cat(self._own_parts)  # Restoring these takes less memory than gathering all others.
-        self._all.encode(self._values)
-        self._set_own(own)
+        if self._staging.holds(self._values):
+            own = torch.cat(self._own_parts)  # Restoring these takes less memory than gathering all others.
+            self._all.encode(self._values)
+            torch_private.foreach_copy_(self._own_parts, own.split(self._own.lengths))
+            return
+        with self._staging.fetched(self._values) as (values,):
+            self._all.encode(values)
+            parts = zip(self._values.split(self._all.lengths), values.split(self._all.lengths), strict=True)
+            for index, (stored, errors) in enumerate(parts):
+                if index % self._size != self._rank:
+                    stored.copy_(errors, non_blocking=True)
 
     @torch.inference_mode()
     def write_parts(self) -> None:
@@ -91,10 +103,11 @@ class Batch:
             return
         for chunk in self.chunks:
             chunk.check_parts()
-        own = torch.cat(self._own_parts)
-        self._add_received(own)
-        self._own.encode(own.div_(self._size))
-        self._set_own(own.mul_(self._size))
+        with self._staging.fetched(*self._own_parts, writes=len(self.chunks)) as parts:
+            own = torch.cat(parts)
+            self._add_received(own)
+            self._own.encode(own.div_(self._size))
+            torch_private.foreach_copy_(parts, own.mul_(self._size).split(self._own.lengths))
 
     @torch.inference_mode()
     def write_means(self) -> list[torch.Tensor]:
@@ -107,7 +120,8 @@ class Batch:
         """Writes the chunks' mean."""
         by_chunk = [chunk.checked_means() for chunk in self.chunks]
         if not self._format.is_sparse:
-            self._all.decode([each for messages in by_chunk for each in messages], self._mean)
+            with self._staging.fetched(self._mean, writes=1, creates=1) as (mean,):
+                self._all.decode([each for messages in by_chunk for each in messages], mean)
             return
         values = torch.empty_like(self._mean.zero_())
         counts = torch.zeros_like(values) if self._format.counts_senders else None
@@ -131,11 +145,8 @@ class Batch:
         self._payloads(padded * len(senders)).decode(messages, received.view(-1))
         own.add_(received.sum(0)[: len(own)])
 
-    def _set_own(self, own: torch.Tensor) -> None:
-        torch_private.foreach_copy_(self._own_parts, own.split(self._own.lengths))
-
     def _payloads(self, lengths: list[int]) -> _Payloads:
-        return _Payloads(self._format, lengths, self._values.device)
+        return _Payloads(self._format, lengths, self._staging.device)
 
 
 class _Payloads:

@@ -100,7 +100,7 @@ class HostGroup(ABC):
         """Creates the group of this host's devices. It is collective.
 
         Args:
-            scratch: a tensor on this rank's device, as large as those that will be summed. It is overwritten.
+            scratch: a tensor on this rank's device.
 
         Raises:
             ValueError: on all ranks of the host, if no backend supports this type of device.
@@ -197,6 +197,7 @@ class Communicator(ABC):
 
         Args:
             buffer: a float32 or float64 tensor [num_elements]. Do not read or change it until the handle is done.
+                If it and `out` are in pinned memory, the current GPU encodes it after the current stream's work.
             out: the memory for the mean [num_elements], which must not overlap with `buffer`. It has the dtype of
                 `buffer`, a wider one, or that of a 16-bit format.
         """

@@ -69,6 +69,9 @@ class CompressedAverage:
             raise ValueError(f"'{name}' and its `out` must not share memory")
         self.buffer, self.out = buffer.detach(), out
         self.name, self.wire_format, self.rank, self.size = name, wire_format, rank, size
+        self.is_staged = not wire_format.is_sparse and buffer.is_pinned() and out.is_pinned()
+        self.device = torch.device("cuda", torch.cuda.current_device()) if self.is_staged else buffer.device
+        """Where the arithmetic runs. A GPU fetches the values from pinned memory."""
         self.error: CorruptMessageError | None = None
         """The fault of the first bad message. The exchange still goes on, so that no rank waits in vain."""
         block, num_parts = wire_format.block_elements, 1 if wire_format.is_sparse else size

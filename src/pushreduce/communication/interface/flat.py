@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import accumulate
+from itertools import accumulate, chain
 
 import torch
 from torch import nn
@@ -18,6 +18,7 @@ from pushreduce import torch_private
 
 _PIECE_ELEMENTS = 1 << 20
 _STAGED_ELEMENTS = 1 << 22
+_ALIGNMENT_BYTES = 16
 _Allocate = Callable[[int, torch.dtype], torch.Tensor]
 _handed_over: list[FlatParameters] = []
 
@@ -34,7 +35,10 @@ def in_cpu_pieces(*tensors: torch.Tensor) -> Iterable[Sequence[torch.Tensor]]:
 
 
 class FlatParameters:
-    """Moves parameters into flat buffers, one per dtype, and makes the parameters views of those buffers.
+    """Moves parameters into flat buffers, and makes the parameters views of those buffers.
+
+    There is one buffer per dtype. On a GPU, a further one begins wherever a parameter would not be aligned to 16 bytes,
+    which compiled kernels take for granted. That leaves no gap in a payload, so all devices have the same payloads.
 
     Tied parameters are stored once, and frozen ones (`requires_grad=False`) are left out. The parameter objects keep
     their identity, so existing optimizers stay valid. The model must not be moved to another device afterwards.
@@ -71,14 +75,25 @@ class FlatParameters:
             raise ValueError(f"parameters must be floating point, got {dtypes}: convert the model")
         self.payload_dtype = torch.float64 if torch.float64 in dtypes else torch.float32
         before = next((each for each in _handed_over if each._holds(self.parameters)), None)
+        self.by_buffer = [run for dtype in dtypes for run in self._aligned_runs(dtype)]
+        """The parameters in each buffer. Together they are in the order of a payload."""
         self._buffers: list[torch.Tensor] = (
-            before.buffers
-            if before
-            else [_alias([p for p in self.parameters if p.dtype == dtype], allocate) for dtype in dtypes]
+            before.buffers if before else [_alias(each, allocate) for each in self.by_buffer]
         )
         self.num_elements = sum(buffer.numel() for buffer in self._buffers)
         self._is_borrowed = False  # Memory from `move_to` may be freed by its owner.
         self._record_addresses()
+
+    def _aligned_runs(self, dtype: torch.dtype) -> list[list[nn.Parameter]]:
+        runs: list[list[nn.Parameter]] = [[]]
+        num_bytes = 0
+        for each in (each for each in self.parameters if each.dtype == dtype):
+            if num_bytes % _ALIGNMENT_BYTES and each.numel() > 0 and self.device.type != "cpu":
+                runs.append([])
+                num_bytes = 0
+            runs[-1].append(each)
+            num_bytes += each.nbytes
+        return runs
 
     @contextmanager
     def handed_over(self) -> Iterator[None]:
@@ -125,18 +140,17 @@ class FlatParameters:
 
     @property
     def buffers(self) -> list[torch.Tensor]:
-        """The flat buffers that the parameters are views of, one per dtype."""
+        """The flat buffers that the parameters are views of."""
         return list(self._buffers)
 
     def move_to(self, buffers: Sequence[torch.Tensor]) -> None:
         """Moves the parameters into `buffers`, which must have the sizes and dtypes of the current buffers."""
-        for ours, theirs in zip(self._buffers, buffers, strict=True):
+        for ours, theirs, parameters in zip(self._buffers, buffers, self.by_buffer, strict=True):
             theirs.copy_(ours)
             offset = 0
-            for parameter in self.parameters:
-                if parameter.dtype == ours.dtype:
-                    parameter.data = _view(theirs, offset, parameter)
-                    offset += parameter.numel()
+            for parameter in parameters:
+                parameter.data = _view(theirs, offset, parameter)
+                offset += parameter.numel()
         self._buffers, self._is_borrowed = list(buffers), True
         self._record_addresses()
 
@@ -162,22 +176,39 @@ class FlatParameters:
         """Returns a copy of each buffer in host memory, because a GPU may have no room for one."""
         return [each.to("cpu", copy=True) for each in self._buffers]
 
+    def restore(self, copies: Sequence[torch.Tensor]) -> None:
+        """Overwrites the parameters with a result of `host_copies`. It does nothing if there are no copies."""
+        for buffer, values in zip(self._buffers, copies, strict=False):
+            buffer.copy_(values)
+
     def fragment_ends(self, num_fragments: int) -> list[int]:
         """Returns the offsets that split the elements into fragments. See the function `fragment_ends`."""
-        return fragment_ends([each.numel() for each in self._in_order()], num_fragments)
+        return fragment_ends([each.numel() for each in chain(*self.by_buffer)], num_fragments)
 
     def row_ends(self, num_fragments: int) -> list[int]:
         """Returns the offsets of nearly equal fragments of whole rows. With too few rows, there are fewer fragments."""
-        ends, first = {0, self.num_elements}, 0
+        ends = {0, self.num_elements}
         goals = [self.num_elements * number // num_fragments for number in range(1, num_fragments)]
-        for each in self._in_order():
+        for _, each, first in self.places():
             row, end = row_elements(each), first + each.numel()
             ends.update(first + round((goal - first) / row) * row for goal in goals if first <= goal < end)
-            first = end
         return sorted(ends)
 
-    def _in_order(self) -> list[nn.Parameter]:
-        return [p for buffer in self._buffers for p in self.parameters if p.dtype == buffer.dtype]
+    def places(self) -> Iterator[tuple[int, nn.Parameter, int]]:
+        """Yields each parameter between its index and its first element, in the order of a payload."""
+        index_of, first = {each: index for index, each in enumerate(self.parameters)}, 0
+        for each in chain(*self.by_buffer):
+            yield index_of[each], each, first
+            first += each.numel()
+
+    def slices(self, elements: slice) -> list[torch.Tensor]:
+        """Returns the parts of the buffers that hold a range of the elements."""
+        firsts = accumulate(map(len, self._buffers), initial=0)
+        return [
+            buffer[max(elements.start - first, 0) : elements.stop - first]
+            for buffer, first in zip(self._buffers, firsts, strict=False)
+            if elements.start < first + len(buffer) and first < elements.stop
+        ]
 
     def copy_to(self, payload: torch.Tensor, first: int = 0) -> None:
         """Copies the parameters into `payload`, starting at element `first`, until either of them ends."""
@@ -234,11 +265,13 @@ class FlatParameters:
         factors = torch.arange(
             1, 2 * min(self.num_elements, _PIECE_ELEMENTS) + 2, 2, device=self.device
         ).pow_(3)
-        sums = [
-            (piece.view(integers.get(piece.element_size(), torch.uint8)) * factors[: len(piece)]).sum()
-            for buffer in self._buffers
-            for piece in buffer.split(_PIECE_ELEMENTS)
-        ]
+        sums = []
+        for first in range(
+            0, self.num_elements, _PIECE_ELEMENTS
+        ):  # The buffers end elsewhere on other devices.
+            parts = self.slices(slice(first, first + _PIECE_ELEMENTS))
+            bits = [each.view(integers.get(each.element_size(), torch.uint8)) for each in parts]
+            sums.append((torch.cat(bits) * factors[: sum(map(len, bits))]).sum())
         return hash(tuple(torch.stack(sums).tolist()))
 
     def swap(self, payload: torch.Tensor) -> None:

@@ -199,7 +199,8 @@ class AverageHandle:
 class CompressedHandle(AverageHandle):
     """The handle of a compressed average. Its second stage starts in the background once the first is complete.
 
-    The caller's buffer is NaN until the end, so that a premature read is noticed.
+    The caller's buffer is NaN until the end, so that a premature read is noticed. That is left out for one in pinned
+    memory, which a GPU may still be writing.
 
     Args:
         use: how many times this rank has used the name before.
@@ -209,8 +210,9 @@ class CompressedHandle(AverageHandle):
         self, exchange: Exchange, use: int, average: CompressedAverage, release: Callable[[], object]
     ) -> None:
         name, wire_format, rank, size = average.name, average.wire_format, average.rank, average.size
-        self._average = CompressedAverage(average.buffer.clone(), name, wire_format, average.out, rank, size)
-        self._batches = chunk_batches.batches(self._average) if average.buffer.is_cuda else []
+        values = average.buffer if average.is_staged else average.buffer.clone()
+        self._average = CompressedAverage(values, name, wire_format, average.out, rank, size)
+        self._batches = chunk_batches.batches(self._average) if average.device.type == "cuda" else []
         self._chunks = [chunk for batch in self._batches for chunk in batch.chunks] or self._average.chunks()
         self._use = use
         self._kind = f"{wire_format.name} average {name!r} (use {use}) of {tuple(average.buffer.shape)}"
@@ -223,11 +225,17 @@ class CompressedHandle(AverageHandle):
         self._exchange, self._rank, self._name = exchange, rank, name
         meeting = self._send_means() if wire_format.is_sparse else self._send_parts()
         super().__init__(exchange, rank, name, meeting, average.buffer, None, release)
-        with torch.inference_mode():
-            average.buffer.fill_(torch.nan)
+        self._encoded = (
+            torch.cuda.current_stream(average.device).record_event() if average.is_staged else None
+        )
+        if not average.is_staged:
+            with torch.inference_mode():
+                average.buffer.fill_(torch.nan)
 
     def wait(self) -> torch.Tensor:
         mean = super().wait()
+        if self._encoded is not None:
+            self._encoded.synchronize()
         if self._average.error is not None:
             raise self._average.error
         return mean
@@ -254,12 +262,12 @@ class CompressedHandle(AverageHandle):
         return self._meet(stage, lambda: [mean for batch in batches for mean in batch.write_means()])
 
     def _meet(self, stage: str, messages: Callable[[], list[torch.Tensor]]) -> CollectiveOperation:
-        buffer = self._average.buffer
+        buffer, device = self._average.buffer, self._average.device
 
         @cache
         def on_arrival() -> list[torch.Tensor]:  # Waiting any earlier would hold up the step.
-            if buffer.is_cuda:
-                torch.cuda.synchronize(buffer.device)
+            if device.type == "cuda":
+                torch.cuda.synchronize(device)
             return messages()
 
         key, kind = (stage + self._name, self._use), stage + self._kind
@@ -281,14 +289,17 @@ class CompressedHandle(AverageHandle):
 
     @torch.inference_mode()
     def _gather(self) -> None:
-        if not self._buffer.isnan().all():
+        if not (self._average.is_staged or self._buffer.isnan().all()):
             self._raise_buffer_changed()
         for sender, (_, messages) in self._meeting.values.items():
             for chunk, message in zip(self._chunks, messages(), strict=True):
                 chunk.outgoing[sender] = message
         for each in self._batches or self._chunks:
             each.decode()
-        self._buffer.copy_(self._average.buffer)
+        if self._average.is_staged:
+            torch.cuda.synchronize(self._average.device)
+        else:
+            self._buffer.copy_(self._average.buffer)
         self._out = self._average.out
 
 

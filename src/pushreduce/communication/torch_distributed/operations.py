@@ -48,11 +48,15 @@ class Operation:
     def __post_init__(self) -> None:
         if self.is_on_gpu:
             self.computed = torch.cuda.Event()
-            self.computed.record(torch.cuda.current_stream(self.source.device))
+            self.computed.record(torch.cuda.current_stream(self.device))
+
+    @property
+    def device(self) -> torch.device:
+        return self.compressed.device if self.compressed else self.source.device
 
     @property
     def is_on_gpu(self) -> bool:
-        return self.source.device.type == "cuda"
+        return self.device.type == "cuda"
 
 
 class Runner:
@@ -93,7 +97,7 @@ class Runner:
     @contextmanager
     def _group_for(self, operations: Sequence[Operation]) -> Iterator[Any]:
         """Yields the group for the operations' device. On a GPU, it also orders them after the caller's work."""
-        device = operations[0].source.device
+        device = operations[0].device
         if device.type != "cuda":
             yield self._gloo
             return

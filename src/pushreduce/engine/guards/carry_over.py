@@ -24,14 +24,8 @@ Places = dict[str, list[int]]
 def places_in(algorithm: Algorithm) -> Places:
     """Returns the places of the synchronised parameters that are part of the model."""
     names = {each: name for name, each in unwrapped(algorithm.model).named_parameters()}
-    places, first = {}, 0
-    for buffer in algorithm.parameters.buffers:
-        for index, each in enumerate(algorithm.parameters.parameters):
-            if each.dtype == buffer.dtype:
-                if each in names:
-                    places[names[each]] = [index, first, first + each.numel()]
-                first += each.numel()
-    return places
+    places = (each for each in algorithm.parameters.places() if each[1] in names)
+    return {names[each]: [index, first, first + each.numel()] for index, each, first in places}
 
 
 def carry_over(

@@ -141,8 +141,8 @@ class ParameterSample:
         self.parameters: list[torch.nn.Parameter] = []
         """The parameter of each row of the sample."""
         self._indices = []
-        for buffer in flat.buffers:
-            own = [each for each in flat.parameters if each.dtype == buffer.dtype and each.numel() > 0]
+        for parameters in flat.by_buffer:
+            own = [each for each in parameters if each.numel() > 0]
             lengths = torch.tensor([each.numel() for each in own], dtype=torch.int64)[:, None]
             within = (2 * torch.arange(self._width) + 1) * lengths // (2 * self._width)
             self._indices.append((lengths.cumsum(0) - lengths + within).to(flat.device))
@@ -159,9 +159,9 @@ class RowSample:
 
     def __init__(self, flat: FlatParameters) -> None:
         self._flat, self._indices = flat, []
-        for buffer in flat.buffers:
+        for buffer, parameters in zip(flat.buffers, flat.by_buffer, strict=True):
             parts, first = [torch.zeros(min(len(buffer), 1), dtype=torch.int64, device="cpu")], 0
-            for each in (each for each in flat.parameters if each.dtype == buffer.dtype):
+            for each in parameters:
                 if each.dim() > 1 and each.numel() > 0:
                     width = each.numel() // len(each)
                     rows = torch.arange(0, len(each), len(each) // _MAX_ROWS + 1, device="cpu")

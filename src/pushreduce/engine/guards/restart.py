@@ -168,8 +168,7 @@ def _begin_anew(algorithm: Algorithm, reports: Sequence[Report | None]) -> None:
         communicator.average(part, f"restart.{algorithm.number}.{first}", out=part)
         flat.copy_from(part, first, divisor=len(loaders) / len(reports))
     algorithm.begin_at(samples)
-    for buffer, values in zip(flat.buffers, own, strict=False):
-        buffer.copy_(values)
+    flat.restore(own)
 
 
 @dataclass(frozen=True)

@@ -124,5 +124,4 @@ def move_to_consensus(algorithm: Algorithm) -> None:
         return
     with algorithm.consensus_after_finish():
         mean = algorithm.parameters.host_copies()
-    for buffer, values in zip(algorithm.parameters.buffers, mean, strict=True):
-        buffer.copy_(values)
+    algorithm.parameters.restore(mean)

@@ -486,8 +486,7 @@ class GuardedWorker(Worker):
         if self.drift is not None:
             self.drift.settle()
         if is_needed(self.algorithm, reports):
-            for buffer, values in zip(self.algorithm.parameters.buffers, written, strict=False):
-                buffer.copy_(values)
+            self.algorithm.parameters.restore(written)
             with account_of(self.coordinator.communicator).during("resume" if loaded else "drains"):
                 if loaded and places:
                     restart_from_other_parameters(self.algorithm, reports, loaded, places)

@@ -1,11 +1,8 @@
-"""Local SGD among hosts that come and go, as the first rank of a host sees it.
+"""The steps of streaming Local SGD (`algorithms/streaming`) among hosts that come and go, on the first rank of a host.
 
-The rank keeps a copy b of the part of its weights x that the shared weights y account for. After a step, it does this:
-
-    x <- x + y - b,  b <- y        on the fragments that a round has changed
-    offer x - b,     b <- x        on the next fragment, if the last offer has been accepted
-
-Neither waits for another host. The rank waits only after `max_staleness` steps without an accepted offer.
+A background thread sends and applies the rounds (`rounds.py`). After a step, the rank follows those that have been
+applied, and offers the next fragment if its last offer has been accepted. Neither waits for another host. The rank
+waits only after `max_staleness` steps without an accepted offer.
 """
 
 from __future__ import annotations
@@ -25,11 +22,14 @@ from torch import nn
 from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
 from pushreduce.communication.interface.broadcast import digest_of
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import JoinError
+from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.communication.runtime.health import outage, shutdown
 from pushreduce.engine.membership.description import (
@@ -40,8 +40,8 @@ from pushreduce.engine.membership.description import (
 )
 from pushreduce.engine.membership.ledger import Ledger, Row, Version
 from pushreduce.engine.membership.members import bytes_of, fill
-from pushreduce.engine.membership.rounds import Handover, Offer, Rounds
-from pushreduce.engine.membership.shared_model import SharedModel, parts_of
+from pushreduce.engine.membership.rounds import Contribution, Handover, Rounds
+from pushreduce.engine.membership.shared_model import SharedModel
 
 _POLL_SECONDS, _SECONDS_BEFORE_NOTICE = 0.1, 15.0
 _NUM_TIMED_STEPS, _NUM_STEPS_OF_SHARE = 5, 50
@@ -68,7 +68,7 @@ class _Step(NamedTuple):
     batches: Sequence[int]
 
 
-class LiveLocalSGD(Algorithm):
+class ChangingRounds(Algorithm):
     """The worker of one host. It joins the others at its first step, so that a state can be loaded first.
 
     Args:
@@ -100,19 +100,15 @@ class LiveLocalSGD(Algorithm):
         """Ends any wait for the other hosts."""
         self.is_stopping = self.has_joined = self.has_all_batches = False
         """The last says that the host has trained on its last batch of the run."""
-        flat, self._parts = self.parameters, parts_of(self, settings)
-        self._base = torch.empty(flat.num_elements, dtype=flat.payload_dtype, device="cpu")  # b
-        self._change = self._base.new_empty(max(each.num_elements for each in self._parts))
-        narrow = torch.bfloat16 if flat.payload_dtype == torch.float32 else flat.payload_dtype
-        first = SharedModel(
-            torch.empty_like(self._base), torch.zeros_like(self._base, dtype=narrow), Ledger(Version(""))
-        )
+        self._rule = rule = StreamingLocalSGD(self, settings, num_workers=None, offloads=True)
+        rule.outer = first = SharedModel.of(rule.outer, Ledger(Version("")))
+        self._parts = rule.fragments
         self._handover = Handover(first, Row(network.label))
         self._saved_data: str | None = None
         self.rounds = Rounds(
             network,
             self._handover,
-            self._parts,
+            rule,
             settings,
             outage_seconds=outage.given_seconds() or outage.DEFAULT_SECONDS,
             record=self._record,
@@ -127,7 +123,7 @@ class LiveLocalSGD(Algorithm):
         self.num_batches_wanted = 0
         """The caller sets how many the host wants beyond `batches`."""
         self._unsettled: deque[_Step] = deque()
-        self._sent_at_step, self._next_part, self._num_offered = [0] * len(self._parts), 0, 0
+        self._next_part = self._num_offered = 0
         self._recent: deque[tuple[float, float, int]] = deque(maxlen=_NUM_STEPS_OF_SHARE)
         """The seconds of work, the seconds of waiting and the samples of the last steps."""
         self._step_began_at, self._waited_seconds, self._seconds_alone = self._clock.now(), 0.0, 0.0
@@ -211,12 +207,21 @@ class LiveLocalSGD(Algorithm):
         self._local_update()
         self._record("step", step=self._num_steps, num_samples=num_samples, learning_rate=self._learning_rate)
         self._num_steps += 1
+        self._rule.count_step()
         self._keep(num_samples)
+        if self._handover.offer is not None:
+            self._rule.catch_up(self._wait_for_acceptance)
         self._time_step(num_samples)
         self._visit(is_stepping=True)
         limit = self.settings.max_staleness
         if self._num_steps - self._num_offered >= limit:
             self._wait_until(lambda: self._num_steps - self._num_offered < limit)
+
+    def _wait_for_acceptance(self, seconds: float) -> bool:
+        self.rounds.applied.clear()
+        if self._handover.offer is not None:
+            self.rounds.applied.wait(seconds)
+        return self._handover.offer is None
 
     def _skip_step(self) -> None:
         """Waits for a moment, because the caller has run out of batches and would otherwise spin."""
@@ -300,23 +305,17 @@ class LiveLocalSGD(Algorithm):
         self.generation, self.batches, self.used_batches = handover.generation, frozenset(), []
         self.end_of_deals, self.has_last_deal = 0, False
         self._unsettled.clear()
-        self._sent_at_step, self._num_offered = [self._num_steps] * len(self._parts), self._num_steps
+        self._num_offered = self._num_steps
         self._next_part = self.ledger.round % len(self._parts)
         if handover.is_ready:
-            self.parameters.copy_from(self._base.copy_(handover.model.weights))
+            self._rule.adopt()
             self._write_buffers(handover.buffers)
-            handover.changed_parts.clear()
             self._record("adopt", tag=self.ledger.version.tag)
 
     def _exchange(self, *, is_stepping: bool) -> None:
-        handover, flat = self._handover, self.parameters
-        for index in sorted(handover.changed_parts - {handover.offer.part if handover.offer else -1}):
-            elements = self._parts[index].elements
-            base, weights = self._base[elements], handover.model.weights[elements]
-            flat.add_(torch.sub(weights, base, out=base), elements.start)
-            base.copy_(weights)
-            handover.changed_parts.remove(index)
-            self._record("follow", tag=self.ledger.version.tag, part=index)
+        handover = self._handover
+        for part in self._rule.follow():
+            self._record("follow", tag=self.ledger.version.tag, part=self._parts.index(part))
         interval = self.settings.local_steps // len(self._parts) if is_stepping else 0
         if handover.offer is None and self._unsettled and self._num_steps - self._num_offered >= interval:
             handover.offer = self._offer()
@@ -335,24 +334,24 @@ class LiveLocalSGD(Algorithm):
         )
         self._estimate_progress(own_samples)
 
-    def _offer(self) -> Offer:
+    def _offer(self) -> Contribution:
         index, self._next_part = self._next_part, (self._next_part + 1) % len(self._parts)
-        part, since, change = self._parts[index], self._sent_at_step[index], None
+        part, unsent_steps, step = self._parts[index], self._rule.unsent_steps, self._num_steps
         counts: dict[str, Any] = {
-            "num_steps": self._num_steps - since,
-            "num_samples": sum(each.num_samples for each in self._unsettled if each.number > since),
+            "num_steps": unsent_steps[part],
+            "num_samples": sum(
+                each.num_samples for each in self._unsettled if each.number > step - unsent_steps[part]
+            ),
         }
-        if self._num_steps > since:
-            change, base = self._change[: part.num_elements], self._base[part.elements]
-            change.copy_(base)
-            self.parameters.copy_to(base, part.elements.start)
-            if (
-                not torch.sub(base, change, out=change).sum().isfinite()
-            ):  # It must never reach the other hosts.
-                self._refuse_non_finite(self._num_steps)
-        self._sent_at_step[index] = self._num_offered = self._num_steps
+        offer, self._num_offered = self._rule.offer(part) if unsent_steps[part] else None, step
+        total = HostCopy(sum_of(self.parameters.slices(part.elements)))
+
+        def check() -> None:
+            if offer is not None and not math.isfinite(total.wait()):
+                self._refuse_non_finite(step)
+
         settled = []
-        while self._unsettled and self._unsettled[0].number <= min(self._sent_at_step):
+        while self._unsettled and self._unsettled[0].number <= step - max(unsent_steps.values()):
             settled.append(self._unsettled.popleft())
         counts["settled_samples"] = sum(each.num_samples for each in settled)
         counts["settled_batches"] = [batch for each in settled for batch in each.batches]
@@ -364,8 +363,8 @@ class LiveLocalSGD(Algorithm):
                 )
             self._handover.buffers = buffers
         self._record("offer", part=index, first=part.elements.start, end=part.elements.stop, **counts)
-        self.stats.messages += change is not None
-        return Offer(index, change, counts)
+        self.stats.messages += offer is not None
+        return Contribution(index, offer, counts, check)
 
     def _estimate_progress(self, own_samples: int) -> None:
         progress, rows = self.progress, self._handover.rows
@@ -402,8 +401,7 @@ class LiveLocalSGD(Algorithm):
         self.progress.agreed_samples, self.progress.own_samples = self.ledger.version.samples, 0
         if self.is_ready and handover.own.is_done:
             with handover.lock:
-                self.parameters.copy_from(self._base.copy_(handover.model.weights))
-                handover.changed_parts.clear()
+                self._rule.adopt()
         yield from ()
 
     @contextmanager
@@ -411,12 +409,11 @@ class LiveLocalSGD(Algorithm):
         own = self.parameters.host_copies()
         with self._handover.lock:
             if self.ledger.version.tag:
-                self.parameters.copy_from(self._handover.model.weights)
+                self.parameters.copy_from(self._rule.settled().weights)
         try:
             yield
         finally:
-            for buffer, values in zip(self.parameters.buffers, own, strict=True):
-                buffer.copy_(values)
+            self.parameters.restore(own)
 
     def close(self) -> None:
         super().close()
@@ -430,6 +427,7 @@ class LiveLocalSGD(Algorithm):
         """Returns the shared model, with the keys of `LocalSGD`. The batches of unsent steps are open in its ledger."""
         with self._handover.lock:
             model = self._handover.model
+            self._rule.staging.wait()
             if not self.has_joined and not model.ledger.version.tag:
                 self.parameters.copy_to(model.weights)
             return {
@@ -450,7 +448,7 @@ class LiveLocalSGD(Algorithm):
             model.weights.copy_(state["outer_weights"])
 
     def common_state(self) -> dict[str, torch.Tensor]:
-        return {f"{self.settings.outer}_momentum": self._handover.model.momentum}
+        return {f"{self.settings.outer}_momentum": self._rule.settled().momentum}
 
     def begin_at(self, samples: int) -> None:
         if self.has_joined:
@@ -470,5 +468,5 @@ class LiveLocalSGD(Algorithm):
 
 
 def memory_model_sizes(settings: LocalSGDSettings) -> float:
-    """Returns the host memory of y, u, b and three buffers for a fragment, in sizes of the float32 weights."""
+    """Returns the host memory of y, u and three fragments, and of the rounds that a paused host has yet to follow."""
     return 2.5 + 3 / settings.num_fragments

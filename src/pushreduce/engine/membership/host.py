@@ -23,7 +23,7 @@ from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed.communicator import time_limit_seconds
 from pushreduce.communication.torch_distributed.live.network import LiveNetwork
 from pushreduce.engine.host_worker import HostWorker
-from pushreduce.engine.membership.algorithm import Data, LiveLocalSGD
+from pushreduce.engine.membership.algorithm import ChangingRounds, Data
 from pushreduce.engine.membership.description import shared_buffers
 
 if TYPE_CHECKING:
@@ -102,12 +102,12 @@ class LiveHost(HostWorker):
             )
         if not isinstance(settings, LocalSGDSettings) or settings.pace != "own":
             raise UsageError("hosts can join only Local SGD at its own pace: choose the algorithm auto")
-        self.leader: LiveLocalSGD | None = None
+        self.leader: ChangingRounds | None = None
         """The algorithm, on the host's first rank."""
 
-        def build(alone: Communicator) -> LiveLocalSGD:
+        def build(alone: Communicator) -> ChangingRounds:
             network = LiveNetwork(hosts) if isinstance(hosts, str) else hosts()
-            self.leader = leader = LiveLocalSGD(
+            self.leader = leader = ChangingRounds(
                 model, optimizer, alone, settings, network, time_limit_seconds=time_limit_seconds(), **shared
             )
             if communicator.is_real:
@@ -157,7 +157,7 @@ class LiveHost(HostWorker):
     def _among_ranks(self, value: T) -> list[T]:
         return self.communicator.allgather(value) if self.communicator.size > 1 else [value]
 
-    def _deal(self, leader: LiveLocalSGD) -> _Deal:
+    def _deal(self, leader: ChangingRounds) -> _Deal:
         is_void, self._leaders_generation = leader.generation != self._leaders_generation, leader.generation
         new, self._dealt = leader.batches - (frozenset() if is_void else self._dealt), leader.batches
         return _Deal(

@@ -22,7 +22,6 @@ class Row(NamedTuple):
     num_steps: int = 0
     num_samples: int = 0
     """These two describe the change that the host sends in this round."""
-    decay: Sequence[float] = ()
     settled_samples: int = 0
     settled_batches: Sequence[int] = ()
     """These two describe the steps whose last fragment is sent in this round."""

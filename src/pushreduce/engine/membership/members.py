@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import struct
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgpack
 import torch
 
+from pushreduce.communication.interface import chunk_batches
 from pushreduce.communication.interface.averages import CHUNK_BYTES
-from pushreduce.communication.interface.compressed_average import CompressedAverage
+from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
 from pushreduce.communication.interface.host_network import Mesh, Transfer
-from pushreduce.communication.interface.wire_format import WireFormat
+from pushreduce.communication.interface.staging import Staging, synchronise_stream
+from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat
+from pushreduce.communication.runtime.waiting import SingleRankHandle
+from pushreduce.compression.compressors import CombinedHandle
 from pushreduce.engine.membership.roster import Membership
 
 _LENGTH = struct.Struct("<I")
 _FRAME_BYTES = 512
 """A value that fits into this takes one exchange."""
+_SMALL_BYTES = 1 << 14
+"""Up to this size, every host receives and sums the whole vector, which saves the second stage of an average."""
 
 
 class MembershipLostError(Exception):
@@ -77,27 +85,61 @@ class Members:
         ]
         return b"".join(part for each in transfers for part in self._result(each))
 
-    def average(self, values: torch.Tensor, wire_format: WireFormat, out: torch.Tensor) -> None:
-        """Works like `Communicator.average_compressed_async`, for tensors on the CPU."""
+    def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor) -> Handle:
+        """Works like the `Communicator`'s method, for a vector. A large one is overwritten, and averaged at once."""
+        own = buffer.cpu()
+        if own.nbytes > _SMALL_BYTES:
+            mean = self.average_compressed_async(
+                own, name, HalfPrecision(own.dtype), out=torch.empty_like(own)
+            )
+            return SingleRankHandle(out.copy_(mean.wait()))
+        transfer = self._start([bytes_of(own)] * self.size, [own.nbytes] * self.size)
+
+        def complete() -> torch.Tensor:
+            self._receive_rows(transfer, rows := own.new_empty(self.size, len(own)))
+            return out.copy_(sum(rows[1:], rows[0]) / self.size)
+
+        return CombinedHandle([], complete)
+
+    def average_compressed_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
+    ) -> Handle:
+        """Works like the `Communicator`'s method, but returns only when the average is done."""
+        average = CompressedAverage(buffer, name, wire_format, out, self.rank, self.size)
         if self.size == 1:
-            out.copy_(values)
-            values.zero_()
-            return
-        name = f"change of membership {self.membership.number}"
-        average = CompressedAverage(values, name, wire_format, out, self.rank, self.size)
-        chunks, parts, means = average.chunks(), [], []
-        for chunk in chunks:
-            chunk.use_memory(torch.zeros(2 * chunk.num_bytes, dtype=torch.uint8, device="cpu"))
-            chunk.encode()
-            parts.append(self._start_rows(list(map(bytes_of, chunk.outgoing))))
-        for chunk, transfer in zip(chunks, parts, strict=True):
-            self._receive_rows(transfer, chunk.incoming)
-            means.append(self._start_rows([bytes_of(chunk.reduce())] * self.size))
-        for chunk, transfer in zip(chunks, means, strict=True):
-            self._receive_rows(transfer, chunk.outgoing)
-            chunk.decode()
+            for mean, values in Staging(average.device, len(buffer)).pieces(out, buffer, writes=2, creates=1):
+                mean.copy_(values)
+                values.zero_()
+        else:
+            on_gpu = average.device.type == "cuda"
+            self._exchange(
+                chunk_batches.batches(average) if on_gpu else list(map(_OnCpu, average.chunks())), average
+            )
+        synchronise_stream(average.device)
         if average.error is not None:
             raise average.error
+        return SingleRankHandle(out)
+
+    def _exchange(self, batches: Sequence[chunk_batches.Batch | _OnCpu], average: CompressedAverage) -> None:
+        """Hosts with any kind of device send the same messages in the same order."""
+        parts, means = deque[Transfer](), deque[Transfer]()
+        for batch in batches:
+            for chunk in batch.chunks:
+                chunk.use_memory(torch.zeros(2 * chunk.num_bytes, dtype=torch.uint8, device="cpu"))
+            batch.encode()
+            synchronise_stream(average.device)
+            batch.write_parts()
+            parts.extend(self._start_rows(list(map(bytes_of, chunk.outgoing))) for chunk in batch.chunks)
+        for batch in batches:
+            for chunk in batch.chunks:
+                self._receive_rows(parts.popleft(), chunk.incoming)
+            batch.reduce()
+            synchronise_stream(average.device)
+            means.extend(self._start_rows([bytes_of(each)] * self.size) for each in batch.write_means())
+        for batch in batches:
+            for chunk in batch.chunks:
+                self._receive_rows(means.popleft(), chunk.outgoing)
+            batch.decode()
 
     def _start_rows(self, rows: list[bytes]) -> Transfer:
         rows[self.rank] = b""
@@ -105,7 +147,7 @@ class Members:
 
     def _receive_rows(self, transfer: Transfer, rows: torch.Tensor) -> None:
         for row, data in zip(rows, self._result(transfer), strict=True):
-            fill(row[: len(data)], data)
+            fill(row, data)
         transfer.received = []
 
     def _start(self, messages: Sequence[bytes], sizes: Sequence[int]) -> Transfer:
@@ -118,6 +160,22 @@ class Members:
         self._wait(lambda: transfer.received is not None)
         assert transfer.received is not None
         return transfer.received
+
+
+class _OnCpu:
+    """Gives a chunk the methods of a GPU's batch."""
+
+    def __init__(self, chunk: Chunk) -> None:
+        self.chunks, self.encode, self.decode = [chunk], chunk.encode, chunk.decode
+
+    def write_parts(self) -> None:
+        """Does nothing, because `encode` has written them."""
+
+    def reduce(self) -> None:
+        self._mean = self.chunks[0].reduce()
+
+    def write_means(self) -> list[torch.Tensor]:
+        return [self._mean]
 
 
 def bytes_of(vector: torch.Tensor) -> bytes:

@@ -4,7 +4,7 @@ A membership begins with `ledger.elect`. Hosts that lack the elected model fetch
 
 1. The hosts gather a `Row` each.
 2. Each joiner receives the next piece of the model. It applies the rounds to the pieces that it has, like all others.
-3. The hosts average their changes of fragment t mod F. A host without one to offer sends zeros.
+3. The hosts send fragment t mod F, as streaming Local SGD does (`algorithms/streaming`).
 4. They confirm that they have the mean, and only then apply it.
 
 If the membership breaks, the round leaves no trace, and the change is offered again in the next membership.
@@ -23,32 +23,37 @@ from typing import Any, NamedTuple
 
 import torch
 
+from pushreduce import torch_private
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.streaming.algorithm import Round, StreamingLocalSGD, gain_of
+from pushreduce.algorithms.streaming.fragment import Fragment, Offer
 from pushreduce.communication.interface.errors import JoinError
 from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.engine.membership.ledger import Claim, Ledger, Row, Version, elect
 from pushreduce.engine.membership.members import Members, MembershipLostError
 from pushreduce.engine.membership.report import Report
 from pushreduce.engine.membership.roster import Roster
-from pushreduce.engine.membership.shared_model import Part, SharedModel, have_drifted
+from pushreduce.engine.membership.shared_model import SharedModel, have_drifted
 
 _POLL_SECONDS, _IDLE_SECONDS, _LATE_SECONDS = 0.5, 0.05, 0.25
 _PIECE_BYTES, _MESSAGES_PER_PIECE = (1 << 19, 1 << 28), 2
 """A joiner's piece is at least as large as two messages, which limits the rounds that a large model needs."""
 _RESERVE_ROUNDS, _RESERVE_SHARE = 3, 0.25
-"""The hosts' reserve of batches is that of `localsgd/own_pace.py`."""
+"""The hosts' reserve of batches is that of `streaming/own_pace.py`."""
 _PATIENCE_SECONDS = 1.0, 30.0
 """The limits of the time for which a silent host stays a member. The others must have work for twice as long."""
 
 
-class Offer(NamedTuple):
-    """A host's change of one fragment."""
+class Contribution(NamedTuple):
+    """What a host has ready for the next round of one fragment."""
 
     part: int
-    change: torch.Tensor | None
+    offer: Offer | None
     """It is None if the host has taken no step since it last offered this fragment."""
     counts: Mapping[str, Any]
     """The entries of the row that carries it."""
+    check: Callable[[], None]
+    """Raises FloatingPointError if the offer is not finite. It waits for a GPU."""
 
 
 @dataclass
@@ -60,8 +65,7 @@ class Handover:
     """The entries of the next row that do not belong to an offer."""
     buffers: bytes = b""
     """The model's buffers, which a joiner receives with its last piece."""
-    offer: Offer | None = None
-    changed_parts: set[int] = field(default_factory=set)
+    offer: Contribution | None = None
     generation: int = 0
     """When it changes, the host's unsent steps and its batches are void, and training continues from `model`."""
     is_ready: bool = False
@@ -83,8 +87,9 @@ class _Pending(NamedTuple):
     ledger: Ledger
     rows: dict[str, Row]
     part: int
-    offer: Offer | None
-    gradient: torch.Tensor | None
+    offer: Contribution | None
+    sent: Round | None
+    gain: float
 
 
 class _ClosedError(Exception):
@@ -103,13 +108,14 @@ class Rounds:
         self,
         network: HostNetwork,
         handover: Handover,
-        parts: Sequence[Part],
+        rule: StreamingLocalSGD,
         settings: LocalSGDSettings,
         *,
         outage_seconds: float,
         record: Callable[..., None],
     ) -> None:
-        self._network, self._handover, self._parts, self._settings = network, handover, parts, settings
+        self._network, self._handover, self._rule, self._settings = network, handover, rule, settings
+        self._parts = rule.fragments
         self._clock, self._outage_seconds, self._record = network.clock, outage_seconds, record
         self.roster, self.report = Roster(network), Report()
         self.applied = network.new_signal()
@@ -120,7 +126,7 @@ class Rounds:
         """The job's model while this host fetches it. Its own stays whole until the copy is complete."""
         self._num_fetched = 0
         self._fetched_buffers = b""
-        self._piece_bytes = max(_PIECE_BYTES[0], _MESSAGES_PER_PIECE * parts[0].message_bytes)
+        self._piece_bytes = max(_PIECE_BYTES[0], _MESSAGES_PER_PIECE * rule.fragments[0].num_bytes)
         self._pending: _Pending | None = None
         self._num_harmless_suspensions = self._num_told_suspensions = 0
         self._minority_since: float | None = None
@@ -136,6 +142,8 @@ class Rounds:
 
     def run(self) -> None:
         try:
+            if (device := self._rule.staging.device).type == "cuda":
+                torch.cuda.set_device(device)  # A new thread would create a context on GPU 0.
             while True:
                 with suppress(MembershipLostError):
                     self._serve(self._enter_membership())
@@ -212,16 +220,19 @@ class Rounds:
         if self._copy is None:
             self.report.begin_fetching(has_trained=self.roster.is_running)
         self._copy, self._num_fetched = None, 0  # This frees an earlier copy first.
-        self._copy = handover.model.blank(ledger)
+        self._copy = SharedModel.of(self._rule.new_outer_state(), ledger)
         self.roster.may_start &= ledger.version.samples <= handover.model.ledger.version.samples
         with handover.lock:
             handover.is_ready, handover.offer = False, None
+            self._rule.forget_rounds()
             handover.generation += 1
 
     def _restart(self, model: SharedModel) -> None:
         handover, self.roster.is_running = self._handover, True
         with handover.lock:
             handover.model, handover.is_ready, handover.offer = model, True, None
+            self._rule.outer = model
+            self._rule.forget_rounds()
             handover.buffers, self._fetched_buffers = self._fetched_buffers or handover.buffers, b""
             handover.generation += 1
             self._record("restart", tag=model.ledger.version.tag)
@@ -243,18 +254,22 @@ class Rounds:
                 self._begin_fetching(self._handover.model.ledger)
             self._record("send", token=members.membership.token, round=number, has_offer=offer is not None)
             self._pass_pieces(members, rows)
-            gradient = None
-            if any(row.num_steps for row in rows):
-                part.average(members, rows)
-                gradient = part.outer_gradient(self._followed, rows)
+            samples = [row.num_samples for row in rows]
+            gain, sent = gain_of(samples, [row.num_steps for row in rows], max(samples)), None
+            if gain:
+                own = offer.offer if offer and rows[members.rank].num_steps else None
+                name = f"change of membership {members.membership.number}"
+                sent = self._rule.send(members, name, part, own, samples[members.rank] / max(samples))
+                with self._rule.staging.aside():
+                    sent.handle.wait()
             by_name = dict(zip(members.membership.hosts, rows, strict=True))
             ledger = self._followed.ledger.after(members.membership.token, by_name)
-            self._pending = _Pending(ledger, by_name, index, offer, gradient)
+            self._pending = _Pending(ledger, by_name, index, offer, sent, gain)
             members.barrier()
             self._round_seconds.append(self._clock.now() - start)
             self._apply(self._pending)
 
-    def _await_offer(self, index: int) -> Offer | None:
+    def _await_offer(self, index: int) -> Contribution | None:
         """Returns the offer for a fragment, after waiting for about a step. So the rounds follow the slowest host."""
         handover, settings, rows = self._handover, self._settings, self._handover.rows.values()
         if handover.is_stepping and handover.is_ready:
@@ -265,9 +280,7 @@ class Rounds:
             if not self._wait(lambda: handover.offer is not None or not handover.is_stepping, seconds):
                 handover.is_stepping = False
         elif not any(row.num_steps or row.num_fetched is not None for row in rows):
-            self._wait(
-                lambda: handover.offer is not None and handover.offer.change is not None, _IDLE_SECONDS
-            )
+            self._wait(lambda: handover.offer is not None and handover.offer.offer is not None, _IDLE_SECONDS)
         offer = handover.offer
         return offer if offer is not None and offer.part == index and not self._is_absent() else None
 
@@ -276,23 +289,22 @@ class Rounds:
         limit = max(self._outage_seconds, 10 * handover.own.step_seconds)
         return self._clock.now() - handover.visited_at > limit and len(handover.rows) > 1
 
-    def _own_row(self, part: Part, offer: Offer | None) -> Row:
+    def _own_row(self, part: Fragment, offer: Contribution | None) -> Row:
         handover, since, is_switching = self._handover, self._minority_since, self.roster.can_switch
         self._num_told_suspensions = self._network.num_suspensions
         if self._copy is not None:
             return Row(self._network.label, self._num_fetched, self._piece_bytes, is_switching=is_switching)
         row = handover.own._replace(
-            fingerprint=part.fingerprint(handover.model),
+            fingerprint=handover.model.fingerprint(part.elements),
             is_absent=offer is None and self._is_absent(),
             is_switching=is_switching,
             has_slept=self._has_slept,
             has_waited=since is not None and self._clock.now() - since > self._outage_seconds,
         )
-        if offer is not None:
-            row = row._replace(**offer.counts)
-        if offer is not None and offer.change is not None:
-            row = row._replace(decay=part.load(offer.change, handover.model, row.num_steps))
-        return row
+        if offer is None:
+            return row
+        offer.check()  # Weights that are not finite must never reach the other hosts.
+        return row._replace(**offer.counts)
 
     def _pass_pieces(self, members: Members, rows: Sequence[Row]) -> None:
         """Sends each joiner the next piece of the model as it is before this round. The holders take turns."""
@@ -329,9 +341,8 @@ class Rounds:
         handover, model, rows, self._pending = self._handover, self._followed, pending.rows, None
         own, before = rows[self._network.name], model.ledger.version
         with handover.lock:
-            if pending.gradient is not None:
-                self._parts[pending.part].step(model, pending.gradient)
-                handover.changed_parts.add(pending.part)
+            if pending.sent is not None:
+                self._rule.apply(pending.sent, pending.gain, model)
             model.ledger, handover.rows = pending.ledger, rows
             is_accepted = pending.offer is not None and pending.offer is handover.offer
             if is_accepted:
@@ -344,6 +355,8 @@ class Rounds:
                 is_accepted=is_accepted,
             )
             self.report.count(model.ledger, rows)
+        self._rule.staging.wait()  # This thread reads y on the CPU.
+        self._rule.late_reads.read_all()
         self._plan_reserve(model.ledger, rows)
         if before.is_secure_with([row for row in rows.values() if row.num_fetched is None]):
             self._minority_since, self._num_harmless_suspensions = None, self._num_told_suspensions
@@ -353,6 +366,7 @@ class Rounds:
             self._copy = None
             self.report.end_fetching()
             self._restart(model)
+            torch_private.free_cached_pinned_memory()  # That of the host's own y and u.
         elif own.is_absent:
             self._restart(model)
         self.applied.set()

@@ -28,7 +28,6 @@ from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.initial_model import keeping
 from pushreduce.algorithms.base.local_update import LocalUpdater, refuse_closure
-from pushreduce.algorithms.base.spec import load
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.algorithms.components.control_counters import ControlCounters
@@ -127,7 +126,7 @@ class ShardedHostWorker(HostWorker):
         self._stand_in = stand_in = _StandIn(optimizer, shards, self._collect_update)
 
         def build(leaders: Communicator) -> Algorithm:
-            implementation = load(spec(name).implementation)
+            implementation = spec(name).load_implementation(settings)
             inner: Algorithm = implementation(shards.whole_model, stand_in, leaders, settings, seed=seed)
             return inner
 

@@ -18,25 +18,30 @@ def sharing_memory(
 
     After a drain, an outer optimizer's weights are those of the model. `torch.save` writes shared memory once.
     """
-    buffer, *others = parameters.buffers
-    vectors = (each for each in algorithm_state.values() if torch.is_tensor(each) and not others)
-    twin = next((each for each in vectors if _are_equal(each, buffer)), None)
-    if twin is None:
+    buffers = parameters.buffers
+    vectors = (
+        each
+        for each in algorithm_state.values()
+        if torch.is_tensor(each) and each.shape == (parameters.num_elements,)
+    )
+    splits = (each.split(list(map(len, buffers))) for each in vectors)
+    twins = next((each for each in splits if all(map(_are_equal, each, buffers))), None)
+    if twins is None:
         return model_state
 
     def view_of(tensor: Any) -> Any:
-        offset = tensor.data_ptr() - buffer.data_ptr() if torch.is_tensor(tensor) else -1
-        if not 0 <= offset < buffer.nbytes:
-            return tensor
-        return twin.as_strided(
-            tensor.size(), tensor.stride(), twin.storage_offset() + offset // twin.itemsize
-        )
+        for buffer, twin in zip(buffers, twins, strict=True) if torch.is_tensor(tensor) else ():
+            if 0 <= (offset := tensor.data_ptr() - buffer.data_ptr()) < buffer.nbytes:
+                return twin.as_strided(
+                    tensor.size(), tensor.stride(), twin.storage_offset() + offset // twin.itemsize
+                )
+        return tensor
 
     return {name: view_of(each) for name, each in model_state.items()}
 
 
 def _are_equal(vector: torch.Tensor, buffer: torch.Tensor) -> bool:
-    if (vector.shape, vector.dtype) != (buffer.shape, buffer.dtype) or not vector.is_contiguous():
+    if vector.dtype != buffer.dtype or not vector.is_contiguous():
         return False
     pieces = zip(vector.split(_PIECE_ELEMENTS), buffer.split(_PIECE_ELEMENTS), strict=True)
     return all(

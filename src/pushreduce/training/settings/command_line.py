@@ -322,7 +322,13 @@ def _values_of_shared_names(given: Mapping[str, Any], algorithm: str) -> dict[st
 def _refuse_ignored(settings: Settings, base: Settings) -> None:
     """Refuses the options that an evaluation would ignore. It uses only those of the data and the model."""
     of_data = [base.data, *([settings.of_workload] if settings.of_workload is not None else [])]
-    matters = {"evaluate", "device", "dtype", *(name for each in of_data for name, _ in leaves(each))}
+    matters = {
+        "evaluate",
+        "device",
+        "dtype",
+        "autocast",
+        *(name for each in of_data for name, _ in leaves(each)),
+    }
     for (name, given), (_, saved) in zip(leaves(settings), leaves(base), strict=True):
         if name not in matters and given != saved:
             raise SettingsError(f"{documented_option(settings, name)} has no effect on --evaluate: remove it")

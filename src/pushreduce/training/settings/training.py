@@ -65,9 +65,9 @@ class TrainingSettings(Section):
     dtype: Literal["float32", "float64", "bfloat16"] = "float32"
     """The type of the model's parameters."""
     autocast: Literal["none", "auto", "bfloat16", "float16"] = "none"
-    """Run the forward and backward passes in mixed precision. Parameters, updates and messages stay in float32. With
-    float16, the loss is scaled and steps whose gradient overflows are skipped. "auto" is bfloat16 if all ranks have
-    GPUs that support it, and otherwise none.
+    """Run the passes of training and evaluation in mixed precision. Parameters, updates and messages stay in float32.
+    With float16, the loss is scaled and steps whose gradient overflows are skipped. "auto" is bfloat16 if all ranks
+    have GPUs that support it, and otherwise none.
     """
     channels_last: bool = False
     """Store images and convolution weights in the channels-last memory format, which is faster on GPUs."""

@@ -83,7 +83,7 @@ def test_autocast_computes_in_bfloat16_and_keeps_float32_parameters(tmp_path: Pa
         return types, {p.dtype for p in loop.model.parameters()}
 
     for types, parameters in SimulatedCluster(2).run(body):
-        assert torch.bfloat16 in types
+        assert types == {torch.bfloat16}, "evaluations too"
         assert parameters == {torch.float32}
 
 

@@ -42,7 +42,7 @@ class CompressedAverages:
 
     def start(self, average: CompressedAverage) -> list[Transfer]:
         """Starts an average, and returns the transfers that make it up."""
-        device, cpu_lanes = average.buffer.device, average.lanes()
+        device, cpu_lanes = average.device, average.lanes()
         on_gpu = torch.ones(average.size, 1, dtype=torch.uint8, device="cpu")
         transfers = []
         # A rank on a CPU has one chunk per lane in flight, so a longer batch would wait for it forever.
@@ -68,7 +68,7 @@ class CompressedAverages:
         ]
 
     def _gather_devices(self, average: CompressedAverage, on_gpu: torch.Tensor) -> Steps:
-        own = on_gpu.new_full((1,), average.buffer.is_cuda)
+        own = on_gpu.new_full((1,), average.device.type == "cuda")
         yield from self._send(average, "devices", own, on_gpu)
 
     def _run_lane(self, average: CompressedAverage, lane: Iterator[Chunk]) -> Steps:
@@ -81,7 +81,7 @@ class CompressedAverages:
 
     def _run_batch(self, average: CompressedAverage, batch: chunk_batches.Batch) -> Steps:
         # Other lanes run between the steps, so no step may end inside a stream's block.
-        stream = self._transfers.arrival_stream(average.buffer.device)
+        stream = self._transfers.arrival_stream(average.device)
         if not average.wire_format.is_sparse:
             with stream.at_once():
                 batch.encode()

@@ -24,7 +24,7 @@ from pushreduce.communication.torch_distributed.communicator import time_limit_s
 from pushreduce.communication.torch_distributed.live import addresses
 from pushreduce.communication.torch_distributed.live.addresses import Address
 
-_PROTOCOL = 1
+_PROTOCOL = 2
 
 
 class LiveNetwork(HostNetwork):

@@ -1,18 +1,10 @@
-"""Lets each worker of Local SGD take as many steps as it can (`--pace own`).
+"""Lets each of a fixed set of workers take as many steps as it can (`--pace own`).
 
 A worker whose mean has not arrived takes further steps instead of waiting, as in LASGD. The rounds then follow the
 slowest worker, and a worker that is four times as fast takes four times as many steps in each of them.
 
-With n_i the steps that worker i has taken since it last sent a fragment, d_i its change, and w_i in proportion to its
-batch size times n_i, the outer gradient is
-
-    d <- sum_i w_i d_i * max_i n_i / sum_i w_i n_i
-
-This is a mean step, times the steps of the fastest worker. With a plain mean, slow workers would shorten the fastest
-one's update. Their steps count less, because they are computed at older weights, and extrapolating them overshoots.
-With equal steps and batches, d is the plain mean.
-
-Beside each round, the workers gather a `_Row` each. It also asks for further batches of the data (`batch_queue.py`).
+Beside each round, the workers gather a `_Row` each. It gives them the round's gain (`algorithm.py`), and asks for
+further batches of the data (`batch_queue.py`).
 """
 
 from __future__ import annotations
@@ -26,6 +18,8 @@ from typing import NamedTuple
 import torch
 
 from pushreduce.algorithms.base.batch_queue import Claimant
+from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.streaming.algorithm import gain_of
 from pushreduce.communication.interface.communicator import Communicator, Handle
 
 _NUM_TIMED_STEPS = 5
@@ -52,34 +46,21 @@ class _Row(NamedTuple):
 
 
 class OwnPace:
-    """One worker's count of steps and time, and what it knows of the others'.
+    """One worker's count of steps and time, and what it knows of the others'."""
 
-    Args:
-        delay_steps: the steps that the slowest worker takes while a round is in flight.
-    """
-
-    def __init__(
-        self,
-        communicator: Communicator,
-        *,
-        num_fragments: int,
-        local_steps: int,
-        delay_steps: int,
-        max_staleness: int,
-    ) -> None:
+    def __init__(self, communicator: Communicator, settings: LocalSGDSettings) -> None:
         self._communicator, self._clock, self._waited_seconds = communicator, communicator.clock, 0.0
-        self._local_steps, self._delay_steps, self._max_staleness = local_steps, delay_steps, max_staleness
+        self._local_steps, self._delay_steps = settings.local_steps, settings.delay_steps
+        self._max_staleness = settings.max_staleness
         self.claimant: Claimant | None = None
         self._is_claiming = False
-        self._num_steps, self._sent_at_step = 0, [0] * num_fragments
+        self._num_steps = 0
         self._in_flight: deque[tuple[Handle, int]] = deque()  # Each has the step at which it was sent.
         self._last_step_at: float | None = None
         self._recent_seconds: deque[float] = deque(maxlen=_NUM_TIMED_STEPS)
         self._total_seconds = self._step_seconds = self._slowest_seconds = self._fastest_seconds = 0.0
         self._patience_steps = 1.0
         self._own_samples = self._all_samples = 0.0
-        self.gain = 0.0
-        """The factor from the last round's mean of w_i d_i to d. It is 0 if that round held no step."""
         self.has_unsent_steps = False
         """Whether any worker had steps left to send when it started the last round."""
 
@@ -119,25 +100,17 @@ class OwnPace:
             self._patience_steps = max(self._patience_steps - waited_steps, 0.0)
         return not handle.done()
 
-    def relative_steps(self, fragment: int) -> float:
-        """Returns the part of w_i that comes from n_i. It is 1 for a whole block, and for a message without steps."""
-        return (self._num_steps - self._sent_at_step[fragment]) / self._local_steps or 1.0
-
-    def send(self, fragment: int, name: str, weight: float, *, holds_steps: bool, claims: bool) -> Handle:
-        """Starts gathering the rows of a round.
+    def send(self, name: str, weight: float, num_steps: int, has_unsent: bool, *, claims: bool) -> Handle:
+        """Starts gathering the rows of a round whose message holds `num_steps` of this worker.
 
         Args:
             weight: the part of w_i that comes from the batch size.
-            holds_steps: whether the round's message holds this worker's change.
             claims: whether to ask for batches.
         """
-        num_steps = (self._num_steps - self._sent_at_step[fragment]) * holds_steps
-        self._sent_at_step[fragment] += num_steps
         num_wanted = 0
         if claims and self.claimant is not None and not self._is_claiming:
             num_wanted = self.claimant.num_wanted(self._reserve_steps())
             self._is_claiming = num_wanted > 0
-        has_unsent = min(self._sent_at_step) < self._num_steps
         own = _Row(weight * num_steps, num_steps, has_unsent, num_wanted, self._step_seconds)
         # In float32, the backends can fuse it with the round's control counters.
         rows = torch.zeros(self._communicator.size, len(own), dtype=torch.float32, device="cpu")
@@ -154,13 +127,10 @@ class OwnPace:
         seconds += min(self._max_staleness * self._fastest_seconds, _RESERVE_SHARE * self._total_seconds)
         return min(seconds / self._step_seconds, self._max_staleness * (_MIN_RESERVE_ROUNDS + 1))
 
-    def receive(self) -> None:
-        """Reads the rows of the oldest round, which is done, and deals the batches that they ask for."""
+    def receive(self) -> float:
+        """Reads the rows of the oldest round, which is done, deals the batches they ask for, and returns the gain."""
         rank, size = self._communicator.rank, self._communicator.size
         rows = [_Row(*each) for each in (size * self._in_flight.popleft()[0].wait()).view(size, -1).tolist()]
-        most_steps = round(max(each.num_steps for each in rows))
-        total = sum(each.weighted_steps * round(each.num_steps) for each in rows) / self._local_steps
-        self.gain = size * most_steps / total if most_steps else 0.0
         self.has_unsent_steps = any(each.has_unsent_steps for each in rows)
         if known := [each.step_seconds for each in rows if each.step_seconds]:
             self._slowest_seconds, self._fastest_seconds = max(known), min(known)
@@ -169,6 +139,8 @@ class OwnPace:
             first = self.claimant.end + sum(wanted[:rank])
             self.claimant.receive(range(first, first + wanted[rank]), self.claimant.end + sum(wanted))
             self._is_claiming &= not wanted[rank]
+        num_steps = [round(each.num_steps) for each in rows]
+        return gain_of([each.weighted_steps for each in rows], num_steps, self._local_steps)
 
     def share_after(self, own_samples: int, all_samples: int) -> float | None:
         """Counts the samples of a round, and returns this worker's recent share of them, if it has had any."""

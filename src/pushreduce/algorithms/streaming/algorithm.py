@@ -1,0 +1,284 @@
+"""Streaming Local SGD: the workers average one fragment of the weights after another, and never stop training for it.
+
+All workers know the weights y and the momentum u of an outer optimizer. Worker i trains its own weights x_i. On the
+elements of one fragment, a round is:
+
+    s_i <- x_i                                          (1)  `offer`
+    z <- y + mean_i Q(w_i (s_i - y))                    (2)  `send`, while the local steps go on
+    d <- g whiten(y - z)                                (3)  `apply`
+    u <- beta u + d,  y <- y - alpha (d + beta u)       (4)
+    x_i <- x_i + y - s_i                                (5)  `follow`
+
+This is Streaming DiLoCo (Douillard et al. 2025) with a whitened outer gradient (`whitening.py`). Q is the compression.
+Line 5 keeps the steps that the worker has taken since line 1. A worker without an offer takes part with s_i = y.
+
+The weight w_i is in proportion to the samples in the change. With n_i its steps, the gain is
+
+    g = max_i n_i / mean_i(w_i n_i)
+
+So d is a mean step, times the steps of the fastest worker. With a plain mean, slow workers would shorten the fastest
+one's update. Their steps count less, because they are computed at older weights, and extrapolating them overshoots.
+With equal steps and batches, w_i and g are 1.
+
+When the lines run depends on the membership: see `fixed_rounds.py`, and `engine/membership` for hosts that come and go.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any, NamedTuple, Protocol
+
+import torch
+
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.local_update import trained_by
+from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.streaming.fragment import Fragment, Offer
+from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.host_copy import LateReads
+from pushreduce.communication.interface.staging import Staging
+from pushreduce.communication.interface.wire_format import WireFormat
+from pushreduce.compression.compressors import CombinedHandle
+from pushreduce.compression.formats import format_named
+
+_POLL_SECONDS = 1e-3
+
+
+class Peers(Protocol):
+    """The workers of one round. A `Communicator` has these methods."""
+
+    def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor) -> Handle: ...
+
+    def average_compressed_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
+    ) -> Handle: ...
+
+
+@dataclass(eq=False)
+class OuterState:
+    """y and u."""
+
+    weights: torch.Tensor
+    momentum: torch.Tensor
+
+
+class Round(NamedTuple):
+    """One worker's part of a round that has been sent."""
+
+    fragment: Fragment
+    offer: Offer | None
+    mean: torch.Tensor
+    decay: torch.Tensor
+    """The mean factor of each matrix's weight decay, which is sent apart (`compression/weight_decay.py`)."""
+    handle: Handle
+
+
+class StreamingLocalSGD:
+    """One worker's weights x, y and u. Besides those, it needs memory for three fragments per round in flight.
+
+    Args:
+        owner: the algorithm that takes the local steps and decides when to call the methods.
+        num_workers: their number, or None if it may change. A worker then needs no y in order to take part in a round.
+        offloads: whether everything but x is stored in host memory.
+        late_reads: reports the drift, and a change that does not fit float16. The default is a new one.
+    """
+
+    def __init__(
+        self,
+        owner: Algorithm,
+        settings: LocalSGDSettings,
+        *,
+        num_workers: int | None,
+        offloads: bool,
+        late_reads: LateReads | None = None,
+    ) -> None:
+        self._flat = flat = owner.parameters
+        self._optimizer, self._gauges = owner.optimizer, owner.stats.gauges
+        self.late_reads = late_reads or LateReads()
+        self.staging = staging = Staging(flat.device, flat.num_elements if offloads else None)
+        compression = settings.chosen_compression
+        self.format = None if compression.is_none or num_workers == 1 else format_named(compression.name)
+        self.fragments = [
+            Fragment(owner, settings, slice(*each), staging, self.format, num_workers)
+            for each in pairwise(flat.row_ends(settings.num_fragments))
+        ]
+        self.outer = self.new_outer_state()
+        self.unsent_steps = dict.fromkeys(self.fragments, 0)
+        """n_i for each fragment."""
+        self._offers: dict[Fragment, Offer] = {}  # Those that no round has applied yet.
+        self._moves: dict[
+            Fragment, torch.Tensor | None
+        ] = {}  # y - s_i for `follow`. None stands for s_i = x_i.
+        self._is_blocking, self._length = (
+            not settings.delay_steps,
+            max(each.length for each in self.fragments),
+        )
+        num_rounds = 1 if num_workers is None else min(settings.max_in_flight, len(self.fragments))
+        self._num_spare = num_rounds * (1 + (not self._is_blocking) + (self.format is not None))
+        self._spare = [staging.empty(self._length, flat.payload_dtype) for _ in range(self._num_spare)]
+
+    def count_step(self) -> None:
+        for fragment in self.fragments:
+            self.unsent_steps[fragment] += 1
+
+    def offer(self, fragment: Fragment) -> Offer:
+        """Runs line 1. The fragment must have no earlier offer, and nothing to `follow`."""
+        snapshot, first, trained = self._take(fragment), fragment.elements.start, trained_by(self._optimizer)
+        with self.staging.between_steps():
+            for (piece,) in self.staging.pieces(snapshot, writes=1, creates=1):
+                self._flat.copy_to(piece, first)
+                first += len(piece)
+        untrained = [index for index in fragment.layout if self._flat.parameters[index] not in trained]
+        self._offers[fragment] = Offer(snapshot, self.unsent_steps[fragment], untrained)
+        self.unsent_steps[fragment] = 0
+        return self._offers[fragment]
+
+    def send(self, peers: Peers, name: str, fragment: Fragment, offer: Offer | None, weight: float) -> Round:
+        """Starts line 2, with w_i as `weight`. The offer stays valid, in case the round is never applied."""
+        # Without steps in between, line 5 does not need s_i, so the mean can take its place.
+        mean = offer.snapshot if offer and self._is_blocking else self._take(fragment)
+        values = mean if self.format is None else self._take(fragment)
+        with self.staging.aside():
+            decay = fragment.write_change(values, offer, self.outer.weights[fragment.elements], weight)
+            handles = [peers.average_async(decay, f"{name}.decay", out=decay)] if len(decay) else []
+            if self.format is not None:
+                handles.append(peers.average_compressed_async(values, name, self.format, out=mean))
+            else:
+                self.staging.wait()  # Only a compressed average can follow a GPU's work on host memory.
+                handles.append(peers.average_async(values, name, out=mean))
+
+        def complete() -> torch.Tensor:
+            if values is not mean:
+                fragment.keep_errors(values)
+                self._release(values)
+            return mean
+
+        return Round(fragment, offer, mean, decay, CombinedHandle(handles, complete))
+
+    def apply(self, sent: Round, gain: float, outer: OuterState | None = None) -> None:
+        """Runs lines 3 and 4 once the round's handle has been waited for. It does not touch the model.
+
+        Args:
+            gain: g, or 0 if the round holds no step. Momentum alone must not move y.
+            outer: another y and u than those that x follows, such as the copy that a new host is fetching.
+        """
+        fragment, staging, follows = sent.fragment, self.staging, outer in (None, self.outer)
+        state, own = outer or self.outer, fragment.elements
+        with staging.aside():
+            move = None  # It holds s_i, and then y - s_i.
+            if follows and sent.offer is None:
+                move = self._take(fragment)
+                for target, source in staging.pieces(move, state.weights[own], writes=1, creates=1):
+                    target.copy_(source)
+            elif follows and not self._is_blocking:
+                move = self._offers[fragment].snapshot
+            outer_part = state.weights[own], state.momentum[own]
+            distances = fragment.step(*outer_part, move, sent.mean, sent.decay, gain, self.late_reads)
+            if distances and sent.offer is not None:
+                self.late_reads.add(torch.cat(distances), self._report_drift)
+            self._release(sent.mean)
+            if follows:
+                self._note_move(fragment, move, is_offered=sent.offer is not None)
+
+    def _note_move(self, fragment: Fragment, move: torch.Tensor | None, *, is_offered: bool) -> None:
+        if is_offered:
+            del self._offers[fragment]
+        missed = self._offers.get(
+            fragment
+        )  # It came too late for this round, and must keep its distance from y.
+        for total in (missed and missed.snapshot, earlier := self._moves.get(fragment)):
+            for target, source in () if total is None else self.staging.pieces(total, move, writes=1):
+                target.add_(source)
+        if earlier is None:
+            self._moves[fragment] = move
+        else:
+            self._release(move)
+
+    def follow(self) -> list[Fragment]:
+        """Runs line 5 for the rounds that have been applied, and returns their fragments. Call it between two steps."""
+        due = [each for each in self.fragments if each in self._moves and each not in self._offers]
+        for fragment in due:
+            move, first = self._moves.pop(fragment), fragment.elements.start
+            source = self.outer.weights[fragment.elements] if move is None else move
+            with self.staging.between_steps():
+                for (piece,) in self.staging.pieces(source):
+                    (self._flat.copy_from if move is None else self._flat.add_)(piece, first)
+                    first += len(piece)
+            self._release(move)
+        return due
+
+    def catch_up(self, wait_for_round: Callable[[float], bool]) -> None:
+        """Waits until a GPU has finished the current step, unless a round ends first.
+
+        The CPU is up to a step ahead of the GPU, so it would take a round for late that in fact is in time.
+
+        Args:
+            wait_for_round: waits for at most the given seconds, and returns whether the round has ended.
+        """
+        if self._flat.device.type == "cuda":
+            step_end = torch.cuda.current_stream(self._flat.device).record_event()
+            while not (step_end.query() or wait_for_round(_POLL_SECONDS)):
+                pass
+
+    def _report_drift(self, distances: list[float]) -> None:
+        self._gauges["drift"] = math.hypot(*distances)
+
+    # -- memory and state ------------------------------------------------------------------------------------------
+
+    def _take(self, fragment: Fragment) -> torch.Tensor:
+        """Returns memory for a fragment. Only rounds that x cannot follow at once need more than there is at first."""
+        try:
+            memory = self._spare.pop()  # A background thread may take the last one at any time.
+        except IndexError:
+            memory = self.staging.empty(self._length, self._flat.payload_dtype)
+        return memory[: fragment.length]
+
+    def _release(self, memory: torch.Tensor | None) -> None:
+        if memory is not None and len(self._spare) < self._num_spare:
+            self._spare.append(memory.as_strided((self._length,), (1,)))
+
+    def new_outer_state(self) -> OuterState:
+        """Allocates y and u, and sets them to zero. The momentum of float32 weights has 16 bits."""
+        length, wide = self._flat.num_elements, self._flat.payload_dtype
+        dtypes = wide, torch.bfloat16 if wide == torch.float32 else wide
+        return OuterState(*(self.staging.empty(length, each).zero_() for each in dtypes))
+
+    def settled(self) -> OuterState:
+        """Returns y and u, once the CPU may read and write them."""
+        self.staging.wait()
+        return self.outer
+
+    def forget_rounds(self) -> None:
+        """Drops the offers, the unsent steps, and all that x has yet to follow."""
+        self._offers, self._moves, self.unsent_steps = {}, {}, dict.fromkeys(self.fragments, 0)
+
+    def adopt(self) -> None:
+        """Sets x to y."""
+        self.forget_rounds()
+        self._flat.copy_from(self.settled().weights)
+
+    def residuals(self) -> dict[str, Any]:
+        """Returns the entries of a state for what compression has left out, with the keys that `LocalSGD` has too."""
+        if self.format is None:
+            return {}
+        blocks = [[each.mixed_places, each.mixed_errors] for each in self.fragments]
+        return {"rests": {}, "bases": [[] for _ in blocks], "mixed_blocks": blocks}
+
+    def load_residuals(self, state: dict[str, Any]) -> None:
+        """Restores those of `residuals` that belong to the same fragments, and sets the others to zero."""
+        self.staging.wait()
+        saved = state.get("mixed_blocks", ())
+        for index, fragment in enumerate(self.fragments):
+            if index < len(saved) and torch.equal(saved[index][0].cpu(), fragment.mixed_places.cpu()):
+                fragment.mixed_errors.copy_(saved[index][1])
+            else:
+                fragment.mixed_errors.zero_()
+
+
+def gain_of(samples: Sequence[float], num_steps: Sequence[int], unit: float) -> float:
+    """Returns g for workers whose w_i is their `samples` over `unit`, or 0 if none has taken a step."""
+    total = sum(each * its_steps for each, its_steps in zip(samples, num_steps, strict=True))
+    return len(samples) * max(num_steps) / (total / unit) if total else 0.0

@@ -1,0 +1,275 @@
+"""The arithmetic of a round on one fragment of the weights. The lines are those of `algorithm.py`.
+
+The work is done group by group. A group is the whole fragment, unless that is stored in host memory. It then consists
+of as many parameters as a GPU can fetch at once, or of one larger parameter, which each operation fetches in pieces.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import reduce
+from itertools import accumulate
+from typing import NamedTuple
+
+import torch
+
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.families.fragments import decaying_in, layout_of
+from pushreduce.algorithms.localsgd.outer_step import OuterStep
+from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.streaming.whitening import whiten
+from pushreduce.communication.interface.flat import in_cpu_pieces
+from pushreduce.communication.interface.host_copy import LateReads
+from pushreduce.communication.interface.staging import Staging
+from pushreduce.communication.interface.wire_format import WireFormat
+from pushreduce.compression.differences import refuse_overflow
+from pushreduce.compression.error_feedback import views_of
+from pushreduce.compression.weight_decay import add_decay, remove_decay
+
+
+class Offer(NamedTuple):
+    """A worker's weights for a round."""
+
+    snapshot: torch.Tensor
+    num_steps: int
+    untrained: list[int]
+    """The indices of the parameters that the last step has not trained."""
+
+
+class _Group(NamedTuple):
+    elements: slice
+    """Its place in the fragment."""
+    layout: dict[int, torch.Tensor]
+    step: OuterStep
+    is_large: bool
+
+    def views(self, vector: torch.Tensor) -> dict[int, torch.Tensor]:
+        return dict(zip(self.layout, views_of(vector, list(self.layout.values())), strict=True))
+
+
+class Fragment:
+    """Some rows of the parameters. All vectors that its methods take have its `length`, and are stored by `staging`.
+
+    Compression has no error feedback, except in the few blocks that hold parts of several parameters. One that changes
+    slowly would otherwise follow the rounding errors of its neighbour.
+
+    Args:
+        elements: its place among all weights.
+        num_workers: see `StreamingLocalSGD`.
+    """
+
+    def __init__(
+        self,
+        owner: Algorithm,
+        settings: LocalSGDSettings,
+        elements: slice,
+        staging: Staging,
+        wire_format: WireFormat | None,
+        num_workers: int | None,
+    ) -> None:
+        self._flat = flat = owner.parameters
+        self.elements, self.length = elements, elements.stop - elements.start
+        self._staging, self._format, self._is_fixed = staging, wire_format, num_workers is not None
+        # A mean of more than two equal weights is rounded, but a mean of zeros is not.
+        self._sends_changes = wire_format is not None or num_workers not in (1, 2)
+        self._whitens, self._keeps_snapshot = settings.outer == "whitened", settings.delay_steps > 0
+        outline = torch.empty(self.length, device="meta")
+        self.layout = layout = layout_of(flat, outline, elements.start, by_rows=True)
+        """The shape and the strides of each parameter's part, by the parameter's index."""
+        is_quantised = wire_format is not None and "bit" in wire_format.name
+        self.decaying = decaying_in(layout, flat, owner.optimizer) if is_quantised else []
+        matrices = {index for index in layout if self._whitens and flat.parameters[index].dim() > 1}
+        self.outer_step = OuterStep(settings, layout, matrices)
+        self._groups = list(self._grouped(settings, matrices))
+        size = wire_format.block_elements if wire_format else 1
+        ends = list(accumulate(each.numel() for each in layout.values()))
+        starts = sorted({end - end % size for end in ends[:-1] if end % size})
+        places = [place for start in starts for place in range(start, min(start + size, self.length))]
+        self._places_on_host = torch.tensor(places, dtype=torch.int64, device="cpu")
+        self._places = self._places_on_host.to(staging.device)
+        self.mixed_places = self._places_on_host if staging.is_offloaded else self._places
+        self.mixed_errors = staging.empty(len(places), flat.payload_dtype).zero_()
+        self.unchanged: dict[int, torch.Tensor] = {}
+        """Whether the last offer has left each untrained parameter at y. Its rounding error is then not sent."""
+        sent_bytes = wire_format.num_bytes(self.length) if wire_format else 0
+        self.num_bytes = (
+            sent_bytes + (len(self.decaying) if wire_format else self.length) * flat.payload_dtype.itemsize
+        )
+
+    def _grouped(self, settings: LocalSGDSettings, matrices: set[int]) -> Iterator[_Group]:
+        limit, layouts, lengths = self._staging.max_elements, list[dict[int, torch.Tensor]](), list[int]()
+        for index, each in self.layout.items():
+            if not layouts or lengths[-1] + each.numel() > limit:
+                layouts.append({})
+                lengths.append(0)
+            layouts[-1][index], lengths[-1] = each, lengths[-1] + each.numel()
+        for layout, length, end in zip(layouts, lengths, accumulate(lengths), strict=True):
+            # Only contiguous rows can be copied in the background.
+            is_large = length > limit and all(each.is_contiguous() for each in layout.values())
+            yield _Group(slice(end - length, end), layout, OuterStep(settings, layout, matrices), is_large)
+
+    # -- line 2 ----------------------------------------------------------------------------------------------------
+
+    def write_change(
+        self, values: torch.Tensor, offer: Offer | None, weights: torch.Tensor, weight: float
+    ) -> torch.Tensor:
+        """Fills `values` with w_i (s_i - y) less its weight decay, and returns the factor of each `decaying` matrix."""
+        self.unchanged, factors = {}, dict[int, torch.Tensor]()
+        if offer is not None and (offer.num_steps or self._format is None):
+            for group in self._groups:
+                factors |= self._write_group(group, values, offer, weights, weight)
+        else:
+            origin = None if self._sends_changes else weights
+            for piece, y in self._staging.pieces(values, origin, writes=1, creates=1):
+                piece.zero_() if y is None else piece.copy_(y)
+        if not factors:
+            return torch.zeros(len(self.decaying), dtype=values.dtype, device=self._staging.device)
+        return torch.stack([factors[index] for index in self.decaying])
+
+    def _write_group(
+        self, group: _Group, values: torch.Tensor, offer: Offer, weights: torch.Tensor, weight: float
+    ) -> dict[int, torch.Tensor]:
+        staging, vectors = self._staging, [each[group.elements] for each in (values, offer.snapshot, weights)]
+        is_rounded = weight != 1.0 or (self._sends_changes and self._format is None)
+        writes = 1 + (is_rounded and self._keeps_snapshot)
+        with staging.fetched(*(() if group.is_large else vectors), writes=writes, creates=1) as copies:
+            change, snapshot, weights = copies or vectors
+            untrained = [each for each in offer.untrained if each in group.layout and self._format]
+            changes, snapshots, before = map(group.views, (change, snapshot, weights))
+            for index in untrained:
+                pairs, dtype = (
+                    staging.pieces(snapshots[index], before[index]),
+                    self._flat.parameters[index].dtype,
+                )
+                self.unchanged[index] = reduce(
+                    torch.logical_and, [(s == y.to(dtype)).all() for s, y in pairs]
+                )
+            for pieces in staging.pieces(change, snapshot, weights, writes=writes, creates=1):
+                self._weigh(*pieces, weight=weight)
+            for index in untrained:
+                for (piece,) in staging.pieces(changes[index], writes=1):
+                    piece.masked_fill_(self.unchanged[index], 0.0)
+            factors = {
+                index: remove_decay(changes[index], before[index], offer.num_steps, staging)
+                for index in self.decaying
+                if index in group.layout
+            }
+            self._add_errors(change, group.elements.start)
+        return factors
+
+    def _weigh(self, change: torch.Tensor, s: torch.Tensor, y: torch.Tensor, *, weight: float) -> None:
+        """Writes the message. s becomes the weights that it stands for, so that line 5 keeps its rounding error."""
+        if self._sends_changes and self._format is None:
+            torch.sub(s, y, out=change).mul_(weight)
+            if self._keeps_snapshot:
+                torch.mul(change, 1.0 / weight, out=s).add_(y)
+            return
+        if weight != 1.0:
+            s.lerp_(y, 1.0 - weight)
+        torch.sub(s, y, out=change) if self._sends_changes else change.copy_(s)
+        if weight != 1.0 and self._keeps_snapshot:
+            s.lerp_(y, 1.0 - 1.0 / weight)
+
+    def _add_errors(self, change: torch.Tensor, first: int) -> None:
+        """Adds the last round's errors to the mixed blocks of `change`, except where that is zero."""
+        for (piece,) in self._staging.pieces(change, writes=1) if len(self._places) else ():
+            own = slice(*self._places_on_host.numpy().searchsorted([first, first + len(piece)]))
+            places = self._places[own] - first
+            with self._staging.fetched(self.mixed_errors[own]) as (errors,):
+                piece.index_add_(0, places, errors * (piece.index_select(0, places) != 0))
+            first += len(piece)
+
+    def keep_errors(self, errors: torch.Tensor) -> None:
+        """Takes those of the mixed blocks from what a compressed average has left in its buffer."""
+        torch.index_select(errors, 0, self.mixed_places, out=self.mixed_errors)
+
+    # -- lines 3 and 4 ---------------------------------------------------------------------------------------------
+
+    def step(
+        self,
+        weights: torch.Tensor,
+        momentum: torch.Tensor,
+        snapshot: torch.Tensor | None,
+        mean: torch.Tensor,
+        decay: torch.Tensor,
+        gain: float,
+        late_reads: LateReads,
+    ) -> list[torch.Tensor]:
+        """Updates y and u, overwrites `mean`, and replaces `snapshot` by its distance to the new y.
+
+        Returns:
+            Vectors that together have the norm of z - s_i, if the workers are fixed. Without a `snapshot`, x_i takes
+            its place.
+        """
+        staging, factors, distances = self._staging, dict(zip(self.decaying, decay, strict=True)), []
+
+        def step_group(group: _Group) -> None:
+            vectors = [
+                each if each is None else each[group.elements] for each in (weights, momentum, snapshot, mean)
+            ]
+            with staging.fetched(*(() if group.is_large else vectors), writes=3) as copies:
+                y, u, s, d = copies or vectors
+                assert y is not None and u is not None and d is not None  # noqa: PT018
+                if gain:
+                    if not self._whitens:
+                        self._add_decay(group, d, y, factors, sign=1)
+                    distances.extend(self._to_gradient(d, y, s, group.elements.start, late_reads))
+                    for matrix in group.step.matrices:
+                        whiten(matrix.view_of(d), matrix.view_of(u), staging)
+                    if self._whitens:  # Whitening would spread the decay over all directions.
+                        self._add_decay(group, d, y, factors, sign=-1)
+                    self._descend(group, y, u, d, gain)
+                for move, new in () if s is None else staging.pieces(s, y, writes=1):
+                    torch.sub(new, move, out=move)
+
+        for each in self._groups:
+            step_group(each)
+        return distances
+
+    def _add_decay(
+        self,
+        group: _Group,
+        change: torch.Tensor,
+        y: torch.Tensor,
+        factors: dict[int, torch.Tensor],
+        sign: int,
+    ) -> None:
+        changes, weights = group.views(change), group.views(y)
+        for index in factors.keys() & group.layout.keys():
+            for pair in self._staging.pieces(changes[index], weights[index], writes=1):
+                add_decay(pair[0], pair[1], factors[index], sign)
+
+    def _to_gradient(
+        self,
+        mean: torch.Tensor,
+        weights: torch.Tensor,
+        snapshot: torch.Tensor | None,
+        first: int,
+        late: LateReads,
+    ) -> list[torch.Tensor]:
+        """Turns the mean of the messages into y - z."""
+        distances, first = [], self.elements.start + first
+        for z, y, s in self._staging.pieces(mean, weights, snapshot, writes=1):
+            if self._format is not None and self._format.name == "float16":
+                late.add(z.sum().isfinite(), refuse_overflow)
+            if not self._is_fixed:
+                # A new host has only a part of y, and whitening would spread the rounding errors of y - z over it.
+                z.neg_()
+                continue
+            if self._sends_changes:
+                z.add_(y)
+            if s is None:
+                distances.append(self._flat.partial_distances(z, first))
+            else:
+                distances.append(torch.stack([torch.dist(a, b) for a, b in in_cpu_pieces(z, s)]))
+            torch.sub(y, z, out=z)
+            first += len(z)
+        return distances
+
+    def _descend(self, group: _Group, y: torch.Tensor, u: torch.Tensor, d: torch.Tensor, gain: float) -> None:
+        has_changed = None
+        if group.is_large:
+            has_changed = reduce(torch.logical_or, [each.any() for (each,) in self._staging.pieces(d)])[None]
+        for weights, momentum, gradient in self._staging.pieces(y, u, d, writes=2):
+            scaled = gradient if gain == 1.0 else gradient.mul_(gain)
+            group.step.apply(weights, momentum, scaled, have_changed=has_changed)

@@ -1,0 +1,83 @@
+"""Whitens an outer gradient: in each block of a matrix, the large singular values become about equal.
+
+Local steps soon reach the minimum along an update's few largest directions, so outer momentum overshoots there. The
+mean also shrinks all other directions, because the workers agree less on them. Whitening corrects both, as IsoLoCo's
+step does (`localsgd/isotropic.py`). Each block keeps its norm, so an update of low rank does not vanish.
+
+A block B is scaled to norm 1, and multiplied by a rational approximation of (B B^T)^(-1/2):
+
+    sum_t t (B B^T + t^2 I)^-1,    which maps a singular value s to  sum_t s t / (s^2 + t^2)
+
+That is nearly constant between the two values of t, and proportional to s below them. A third, smaller t would inflate
+the noise of quantisation. Because blocks have a limited height, the work per weight does not grow with a model's width.
+"""
+
+from __future__ import annotations
+
+import torch
+
+from pushreduce.algorithms.localsgd.outer_step import are_still
+from pushreduce.communication.interface.staging import Staging
+
+_MAX_BLOCK_ROWS = 128
+_SHIFTS = (1 / 2, 1 / 14)
+_BATCH_ELEMENTS = 1 << 22
+"""Blocks are whitened together up to this size, which bounds the memory of the intermediate results."""
+
+
+def whiten(matrix: torch.Tensor, momentum: torch.Tensor, staging: Staging) -> None:
+    """Whitens a float32 or float64 `matrix` [rows, columns] in place, except for the entries that `are_still`."""
+    is_tall = matrix.shape[0] > matrix.shape[1]
+    with torch.autocast(staging.device.type, enabled=False):
+        if is_tall and not staging.holds(matrix):
+            _whiten_by_rows(matrix, momentum, staging)
+            return
+        for stack in zip(*(_blocks(each.T if is_tall else each) for each in (matrix, momentum)), strict=True):
+            for blocks, momenta in staging.pieces(*stack, writes=1):
+                size = max(1, _BATCH_ELEMENTS // blocks[0].numel())
+                for batch, its in zip(blocks.split(size), momenta.split(size), strict=True):
+                    batch.copy_(_whitened(batch).masked_fill_(are_still(batch, its), 0.0))
+
+
+def _blocks(wide: torch.Tensor) -> list[torch.Tensor]:
+    """Returns the blocks of a matrix as one or two views [blocks, height, columns], whose heights differ by 1."""
+    height, num_taller = divmod(len(wide), -(-len(wide) // _MAX_BLOCK_ROWS))
+    boundary = num_taller * (height + 1)
+    parts = (wide[:boundary], height + 1), (wide[boundary:], height)
+    return [rows.unflatten(0, (-1, its_height)) for rows, its_height in parts if len(rows) > 0]
+
+
+def _whitened(blocks: torch.Tensor) -> torch.Tensor:
+    norms = _at_least_tiny(torch.linalg.vector_norm(blocks, dim=(1, 2), keepdim=True))
+    unit = blocks / norms
+    white = _inverse_root(unit @ unit.mT) @ unit
+    return white.mul_(norms / _at_least_tiny(torch.linalg.vector_norm(white, dim=(1, 2), keepdim=True)))
+
+
+def _whiten_by_rows(tall: torch.Tensor, momentum: torch.Tensor, staging: Staging) -> None:
+    """Every block of a tall matrix spans all its rows, so one pass over them adds up B B^T, and another applies it."""
+    by_piece = [[each @ each.mT for each in _blocks(rows.T)] for (rows,) in staging.pieces(tall)]
+    factors = []
+    for gram in (torch.stack(each).sum(0) for each in zip(*by_piece, strict=True)):
+        unit = gram / _root_of_trace(gram).square_()
+        factor = _inverse_root(unit)
+        factors.append(factor / _root_of_trace(factor @ unit @ factor.mT))
+    for rows, momenta in staging.pieces(tall, momentum, writes=1):
+        for blocks, its, factor in zip(_blocks(rows.T), _blocks(momenta.T), factors, strict=True):
+            blocks.copy_((factor @ blocks).masked_fill_(are_still(blocks, its), 0.0))
+
+
+def _inverse_root(gram: torch.Tensor) -> torch.Tensor:
+    identity = torch.eye(gram.shape[-1], dtype=gram.dtype, device=gram.device)
+    shifted = torch.stack([(gram / t).add_(identity, alpha=t) for t in _SHIFTS])
+    # Unlike `inv`, this does not wait for a GPU. The matrices are positive definite, so it cannot fail.
+    return torch.linalg.inv_ex(shifted).inverse.sum(0)
+
+
+def _root_of_trace(grams: torch.Tensor) -> torch.Tensor:
+    return _at_least_tiny(grams.diagonal(dim1=1, dim2=2).sum(1).clamp_(min=0.0).sqrt_()[:, None, None])
+
+
+def _at_least_tiny(norms: torch.Tensor) -> torch.Tensor:
+    """Raises norms to the size below which their squares would underflow."""
+    return norms.clamp_(min=torch.finfo(norms.dtype).tiny ** 0.4)

@@ -1,0 +1,115 @@
+"""Computes on a GPU with tensors that are stored in host memory, one piece at a time.
+
+A CPU would need seconds for the arithmetic of one average of a large model, in which a GPU takes many steps. The pieces
+are copied and worked on in a side stream, beside the passes of training. The training thread does not wait for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import repeat
+from typing import Any
+
+import torch
+
+_PIECES_PER_MODEL, _MIN_ELEMENTS, _MAX_ELEMENTS = 48, 1 << 20, 1 << 26
+"""The arithmetic holds about eight pieces at once. At this size, only an embedding is larger than one piece."""
+
+
+class Staging:
+    """The place of some tensors, and the way to compute with them. Unless they are offloaded, nothing is copied.
+
+    Args:
+        device: where the arithmetic runs.
+        offloaded_elements: the number of weights in the model, if its copies are stored in host memory.
+    """
+
+    def __init__(self, device: torch.device, offloaded_elements: int | None = None) -> None:
+        self.device, self.max_elements = device, 1 << 62
+        self.is_offloaded = offloaded_elements is not None and device.type != "cpu"
+        if self.is_offloaded and offloaded_elements:
+            self.max_elements = min(
+                max(offloaded_elements // _PIECES_PER_MODEL, _MIN_ELEMENTS), _MAX_ELEMENTS
+            )
+        self._stream = torch.cuda.Stream(device) if self.is_offloaded and device.type == "cuda" else None
+
+    def empty(self, num_elements: int, dtype: torch.dtype) -> torch.Tensor:
+        """Allocates an uninitialised vector in that place."""
+        device = "cpu" if self.is_offloaded else self.device
+        return torch.empty(num_elements, dtype=dtype, device=device, pin_memory=self._stream is not None)
+
+    # -- the order of the work -------------------------------------------------------------------------------------
+
+    def aside(self) -> AbstractContextManager[object]:
+        """Returns the context for all arithmetic that does not touch the model's parameters."""
+        return nullcontext() if self._stream is None else torch.cuda.stream(self._stream)
+
+    @contextmanager
+    def between_steps(self) -> Iterator[None]:
+        """Surrounds work on the model's parameters, and orders it after and before the work `aside`."""
+        if self._stream is None:
+            yield
+            return
+        own = torch.cuda.current_stream(self.device)
+        own.wait_stream(self._stream)
+        yield
+        self._stream.wait_stream(own)
+
+    def wait(self) -> None:
+        """Blocks until the CPU may read and write the stored tensors."""
+        if self._stream is not None:
+            with self.aside():
+                synchronise_stream(self.device)
+
+    # -- copies ----------------------------------------------------------------------------------------------------
+
+    def holds(self, tensor: torch.Tensor) -> bool:
+        """Returns whether the device can compute with `tensor` as it is."""
+        return tensor.device.type == self.device.type
+
+    @contextmanager
+    def fetched(
+        self, *tensors: torch.Tensor | None, writes: int = 0, creates: int = 0
+    ) -> Iterator[list[Any]]:
+        """Provides contiguous tensors on the device. A None stays None.
+
+        Args:
+            writes: how many of the first tensors are stored again afterwards.
+            creates: how many of those are only written, so that their old values are not needed.
+        """
+        may_queue = self.device.type == "cuda"
+
+        def fetch(tensor: torch.Tensor | None, is_read: bool) -> torch.Tensor | None:
+            if tensor is None or self.holds(tensor):
+                return tensor
+            if is_read:
+                return tensor.to(self.device, non_blocking=may_queue)
+            return torch.empty(tensor.shape, dtype=tensor.dtype, device=self.device)
+
+        copies = [fetch(each, index >= creates) for index, each in enumerate(tensors)]
+        yield copies
+        for tensor, copy in zip(tensors[:writes], copies, strict=False):
+            if tensor is not None and copy is not None and copy is not tensor:
+                tensor.copy_(copy, non_blocking=may_queue)
+
+    def pieces(
+        self, tensor: torch.Tensor, *others: torch.Tensor | None, writes: int = 0, creates: int = 0
+    ) -> Iterator[Sequence[Any]]:
+        """Yields matching rows of tensors of one shape as `fetched` does. Those on the device are yielded whole."""
+        if self.holds(tensor):
+            yield [tensor, *others]
+            return
+        num_rows = max(1, self.max_elements * len(tensor) // max(tensor.numel(), 1))
+        splits = (repeat(None) if each is None else each.split(num_rows) for each in (tensor, *others))
+        for parts in zip(*splits, strict=False):
+            with self.fetched(*parts, writes=writes, creates=creates) as copies:
+                yield copies
+
+
+def synchronise_stream(device: torch.device) -> None:
+    """Waits for the work on a GPU's current stream. Unlike the stream's own method, it sleeps instead of spinning."""
+    if device.type == "cuda":
+        is_done = torch.cuda.Event(blocking=True)
+        is_done.record(torch.cuda.current_stream(device))
+        is_done.synchronize()
