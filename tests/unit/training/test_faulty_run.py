@@ -166,6 +166,18 @@ def test_a_deleted_run_directory_is_not_recreated(tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
 
 
+def test_a_directory_that_goes_just_after_a_checkpoint_is_reported(tmp_path: Path, monkeypatch) -> None:
+    draft, publish = Draft.begin(tmp_path / "checkpoints", 1, num_ranks=1, keep=1), Draft.publish
+
+    def publish_and_move(self) -> None:
+        publish(self)
+        (tmp_path / "checkpoints").rename(tmp_path / "elsewhere")
+
+    monkeypatch.setattr(Draft, "publish", publish_and_move)
+    with pytest.raises(CheckpointError, match=r"cannot save .*No such file or directory"):
+        draft.write(0, {"rank0": {}}, {})
+
+
 @pytest.mark.slow_except("allreduce", "lasgd", "sgp", "localsgd", "parameter-server")
 @pytest.mark.parametrize("name", algorithms.specs())
 def test_a_rank_that_diverges_ends_all_and_spoils_neither_models_nor_checkpoints(

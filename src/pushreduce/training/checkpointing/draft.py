@@ -127,7 +127,10 @@ class Draft:
             return False
         except OSError as error:
             raise cannot_save(rank, self.final, error) from error
-        self.remove_old_ones()
+        try:
+            self.remove_old_ones()
+        except OSError as error:  # The directory itself has gone.
+            raise cannot_save(rank, self.final, error) from error
         return True
 
     @property
