@@ -55,9 +55,8 @@ def remove_decay(
 def add_decay(change: torch.Tensor, weights: torch.Tensor, factor: torch.Tensor, sign: int) -> None:
     """Adds a c to `change`, or subtracts it if `sign` is -1."""
     if factor.device.type != "cpu" or factor != 0:
-        change.add_(
-            weights * factor, alpha=sign
-        )  # Unlike a fused operation, this rounds alike on all hardware.
+        # Unlike a fused operation, this rounds alike on all hardware.
+        change.add_(weights * factor, alpha=sign)
 
 
 def _factors(change: torch.Tensor, weights: torch.Tensor, tolerance: float) -> torch.Tensor:

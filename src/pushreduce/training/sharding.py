@@ -130,10 +130,8 @@ class ShardedRankModel(RankModel):
         with super().own_passes():
             try:
                 yield
-            except (
-                ValueError,
-                OSError,
-            ):  # The ranks can agree on these only once all have made their passes.
+            except (ValueError, OSError):
+                # The ranks can agree on these errors only once all have made their passes.
                 self._fill_in()
                 raise
             self._fill_in()

@@ -93,8 +93,7 @@ class Blocks(CountedRounds):
 
     def _averaged_step(self, num_samples: int, *, finishing: bool = False) -> Waits[bool]:
         """Takes a warm-up step of SGD-AR, with no gradient for 0 samples. Returns whether all ranks were finishing."""
-        own = ControlCounters(self.progress.own_samples, int(finishing), int(self._stop_wanted))
-        own.learning_rate = 0.0 if finishing else self._compared_learning_rate
+        own = self._own_counters(finishing=finishing)
         with self._timed("communication_seconds"):
             # A single rank's gradient is already the exact mean.
             gradients = self._gradients.start(num_samples) if self.communicator.size > 1 else None

@@ -109,13 +109,10 @@ class StreamingLocalSGD:
         self.unsent_steps = dict.fromkeys(self.fragments, 0)
         """n_i for each fragment."""
         self._offers: dict[Fragment, Offer] = {}  # Those that no round has applied yet.
-        self._moves: dict[
-            Fragment, torch.Tensor | None
-        ] = {}  # y - s_i for `follow`. None stands for s_i = x_i.
-        self._is_blocking, self._length = (
-            not settings.delay_steps,
-            max(each.length for each in self.fragments),
-        )
+        self._moves: dict[Fragment, torch.Tensor | None] = {}
+        """y - s_i for `follow`. None stands for s_i = x_i."""
+        self._is_blocking = not settings.delay_steps
+        self._length = max(each.length for each in self.fragments)
         num_rounds = 1 if num_workers is None else min(settings.max_in_flight, len(self.fragments))
         self._num_spare = num_rounds * (1 + (not self._is_blocking) + (self.format is not None))
         self._spare = [staging.empty(self._length, flat.payload_dtype) for _ in range(self._num_spare)]
@@ -186,9 +183,8 @@ class StreamingLocalSGD:
     def _note_move(self, fragment: Fragment, move: torch.Tensor | None, *, is_offered: bool) -> None:
         if is_offered:
             del self._offers[fragment]
-        missed = self._offers.get(
-            fragment
-        )  # It came too late for this round, and must keep its distance from y.
+        # An offer that came too late for this round must keep its distance from y.
+        missed = self._offers.get(fragment)
         for total in (missed and missed.snapshot, earlier := self._moves.get(fragment)):
             for target, source in () if total is None else self.staging.pieces(total, move, writes=1):
                 target.add_(source)
@@ -197,6 +193,7 @@ class StreamingLocalSGD:
         else:
             self._release(move)
 
+    @torch.no_grad()
     def follow(self) -> list[Fragment]:
         """Runs line 5 for the rounds that have been applied, and returns their fragments. Call it between two steps."""
         due = [each for each in self.fragments if each in self._moves and each not in self._offers]
@@ -213,7 +210,7 @@ class StreamingLocalSGD:
     def catch_up(self, wait_for_round: Callable[[float], bool]) -> None:
         """Waits until a GPU has finished the current step, unless a round ends first.
 
-        The CPU is up to a step ahead of the GPU, so it would take a round for late that in fact is in time.
+        The CPU is up to a step ahead of the GPU, so a round that ends in time would otherwise seem late.
 
         Args:
             wait_for_round: waits for at most the given seconds, and returns whether the round has ended.

@@ -75,7 +75,7 @@ class FixedRounds(Blocks):
 
     def _after_local_step(self, *, may_run_ahead: bool = False) -> None:
         self._num_local_steps += 1
-        self._follow()  # Rounds may have been applied since the last step, by `assist`.
+        self._rule.follow()  # Rounds may have been applied since the last step, by `assist`.
         while self._is_mean_due or self._is_message_due:
             if not self._is_mean_due:
                 self._send()
@@ -128,10 +128,6 @@ class FixedRounds(Blocks):
         self._end_round()
         return totals.finishing == self.communicator.size
 
-    def _follow(self) -> None:
-        with torch.no_grad():
-            self._rule.follow()
-
     def _describe(self, fragment: Fragment, own: ControlCounters, *, is_first: bool) -> dict[str, Any]:
         """Returns the entries of a "post" event. Only a trace needs them, so it may wait for a GPU."""
         self._rule.staging.wait()
@@ -158,10 +154,9 @@ class FixedRounds(Blocks):
         assert self._pace is not None
         handle = self._in_flight[0].handle
 
-        def wait(seconds: float) -> bool:
+        def wait(seconds: float) -> None:
             with self._timed("blocked_seconds"):
                 self._run(until(handle.done, seconds))
-            return handle.done()
 
         self._rule.catch_up(lambda seconds: self.communicator.wait_until(handle.done, seconds))
         return self._pace.runs_ahead_of(handle, wait)
@@ -193,7 +188,7 @@ class FixedRounds(Blocks):
     # -- finishing -------------------------------------------------------------------------------------------------
 
     def _finish_blocks(self) -> Waits[None]:
-        self._follow()
+        self._rule.follow()
         yield from super()._finish_blocks()
         if self._pace is not None:
             self._pace.pause()

@@ -33,9 +33,8 @@ def batches(average: CompressedAverage, max_chunks: int | None = None) -> list[B
     """Divides the chunks into batches, which have no memory for their messages yet."""
     if not (chunks := average.chunks()):
         return []
-    fewest = (
-        1 if average.is_staged else _MIN_ELEMENTS
-    )  # Values are stored in host memory if the GPU has little room.
+    # Values are stored in host memory if the GPU has little room.
+    fewest = 1 if average.is_staged else _MIN_ELEMENTS
     num_elements = min(max(len(average.buffer) // _NUM_BATCHES + 1, fewest), _MAX_ELEMENTS)
     length = min(-(-num_elements // chunks[0].stop), max_chunks or _MAX_CHUNKS, _MAX_CHUNKS)
     return [Batch(average, chunks[first : first + length]) for first in range(0, len(chunks), length)]

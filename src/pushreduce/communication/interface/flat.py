@@ -195,7 +195,7 @@ class FlatParameters:
         return sorted(ends)
 
     def places(self) -> Iterator[tuple[int, nn.Parameter, int]]:
-        """Yields each parameter between its index and its first element, in the order of a payload."""
+        """Yields (index, parameter, offset of its first element) for each parameter, in the order of a payload."""
         index_of, first = {each: index for index, each in enumerate(self.parameters)}, 0
         for each in chain(*self.by_buffer):
             yield index_of[each], each, first
@@ -266,9 +266,8 @@ class FlatParameters:
             1, 2 * min(self.num_elements, _PIECE_ELEMENTS) + 2, 2, device=self.device
         ).pow_(3)
         sums = []
-        for first in range(
-            0, self.num_elements, _PIECE_ELEMENTS
-        ):  # The buffers end elsewhere on other devices.
+        # The pieces have a fixed length, because the buffers end elsewhere on other devices.
+        for first in range(0, self.num_elements, _PIECE_ELEMENTS):
             parts = self.slices(slice(first, first + _PIECE_ELEMENTS))
             bits = [each.view(integers.get(each.element_size(), torch.uint8)) for each in parts]
             sums.append((torch.cat(bits) * factors[: sum(map(len, bits))]).sum())

@@ -18,6 +18,7 @@ from pushreduce.communication.interface import chunk_batches
 from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_BYTES, SEGMENT_BYTES
 from pushreduce.communication.interface.communicator import dtype_of_sum
 from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
+from pushreduce.communication.interface.staging import synchronise_stream
 from pushreduce.communication.torch_distributed import direct_average
 from pushreduce.communication.torch_distributed.links import ending_job_on_failure
 
@@ -114,12 +115,7 @@ class Runner:
                 assert operation.computed is not None
                 self._stream.wait_event(operation.computed)
             yield group
-        self._wait_for_stream()
-
-    def _wait_for_stream(self) -> None:
-        finished = torch.cuda.Event(blocking=True)  # A blocking event does not spin on a core.
-        finished.record(self._stream)
-        finished.synchronize()
+            synchronise_stream(device)
 
     def _average_in_segments(self, group: Any, source: torch.Tensor, target: torch.Tensor) -> None:
         stages = direct_average.stages if self._is_direct(source) else self._average
@@ -197,8 +193,9 @@ class Runner:
         stages = directly if self._is_direct(operations[0].source) else by_collectives
         averages = [each.compressed for each in operations if each.compressed is not None]
         if operations[0].is_on_gpu:
+            in_batches = partial(self._stages_of_batch, operations[0].device)
             lanes = [
-                chain.from_iterable(map(self._stages_of_batch, chunk_batches.lane(batches, number)))
+                chain.from_iterable(map(in_batches, chunk_batches.lane(batches, number)))
                 for batches in map(chunk_batches.batches, averages)
                 for number in range(chunk_batches.NUM_LANES)
             ]
@@ -208,18 +205,18 @@ class Runner:
         for operation, average in zip(operations, averages, strict=True):
             operation.failure = operation.failure or average.error
 
-    def _stages_of_batch(self, batch: chunk_batches.Batch) -> Iterator[Any]:
+    def _stages_of_batch(self, device: torch.device, batch: chunk_batches.Batch) -> Iterator[Any]:
         means: list[torch.Tensor] = []
         exchanges = [_exchange(self._gloo, chunk, partial(means.pop, 0)) for chunk in batch.chunks]
         if batch.chunks[0].has_first_stage:
             batch.encode()
-            self._wait_for_stream()
+            synchronise_stream(device)
             batch.write_parts()
             # The sends follow the receives at once, so that the link is busy while the next batch is encoded.
             receives, sends = ([next(each) for each in exchanges] for _ in range(2))
             yield partial(direct_average.together, receives + sends)
         batch.reduce()
-        self._wait_for_stream()
+        synchronise_stream(device)
         means.extend(batch.write_means())
         yield partial(direct_average.together, [next(each) for each in exchanges])
         batch.decode()

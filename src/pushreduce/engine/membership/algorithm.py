@@ -344,10 +344,10 @@ class ChangingRounds(Algorithm):
             ),
         }
         offer, self._num_offered = self._rule.offer(part) if unsent_steps[part] else None, step
-        total = HostCopy(sum_of(self.parameters.slices(part.elements)))
+        total = None if offer is None else HostCopy(sum_of(self.parameters.slices(part.elements)))
 
         def check() -> None:
-            if offer is not None and not math.isfinite(total.wait()):
+            if total is not None and not math.isfinite(total.wait()):
                 self._refuse_non_finite(step)
 
         settled = []
