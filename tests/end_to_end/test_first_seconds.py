@@ -21,6 +21,9 @@ runpy.run_path({str(TRAIN)!r}, run_name="__main__")
         ("--recipe language-model", "data/text does not exist"),
         ("--dataset cifar10 --data-dir cifar", "cifar does not exist"),
         ("--run-dir .", "already holds a run"),
+        ("--run-dir frist --resume", "frist holds no run"),
+        ("--run-dir new --auto-resume --recipe language-model", "data/text does not exist"),
+        ("--evaluate frist/model.pt", "frist/model.pt cannot be read"),
     ],
 )
 def test_a_wrong_path_is_reported_without_the_slow_imports(options, cause, tmp_path):

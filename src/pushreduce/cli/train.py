@@ -45,8 +45,9 @@ def main(argv: list[str] | None = None) -> None:
         if settings.join is not None:  # This saves the user the wait for the model and the data.
             addresses.parse_hosts(settings.join)
             addresses.read_secret()
-        if not request.may_resume:  # A run to resume has paths of its own, which another host may know.
-            _check_paths(settings)
+        # A run to resume has paths of its own, which another host may know.
+        if not request.may_resume or (saved is None and this_launch().num_ranks == 1):
+            _check_paths(request.settings(None))
         _say_started()
     except (SettingsError, UsageError) as error:
         problem = str(error)
@@ -70,6 +71,8 @@ def _check_paths(settings: Settings) -> None:
     """Raises UsageError for the wrong paths that can be found without the slow imports."""
     launch, run_dir = this_launch(), settings.run_dir
     try:
+        if settings.evaluate is not None and not os.path.exists(settings.evaluate):
+            raise ValueError(f"{settings.evaluate} cannot be read (no such file): pass the model.pt of a run")
         workloads.spec(settings.data.dataset).check_paths(settings.data, settings.of_workload)
         # If torchrun has restarted the job, the run is its own.
         if run_dir and not (settings.dry_run or is_torchrun()) and read_saved_run(run_dir):
