@@ -140,7 +140,7 @@ def run_rank(
     if settings.training.fsdp:
         from pushreduce.training.sharding import shard_model  # FSDP is slow to import.
 
-        shard_model(model, workload, communicator, device)
+        shard_model(model, workload, communicator, device, settings.training.autocast)
         settings = replace(settings, worker="host")
     batch_size = workload.batch_size_per_rank
     settings = replace(settings, data=replace(settings.data, batch_size_per_rank=batch_size))

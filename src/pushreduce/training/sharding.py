@@ -30,9 +30,16 @@ from pushreduce.workloads.interface import Samples, Workload
 
 
 def shard_model(
-    model: nn.Module, workload: Workload, communicator: Communicator, device: torch.device
+    model: nn.Module,
+    workload: Workload,
+    communicator: Communicator,
+    device: torch.device,
+    precision: str = "none",
 ) -> None:
     """Shards a model that is on the CPU, and moves it to `device` one layer at a time. It is collective.
+
+    Args:
+        precision: The value of --autocast.
 
     Raises:
         AgreedError: On all ranks, if the model or the workload cannot be sharded.
@@ -55,7 +62,8 @@ def shard_model(
         for each in [*_layers_of(model), model]:
             each.register_forward_hook(_without_views)
             fully_shard(each, mesh=mesh)
-        cast_weights_twice(model)
+        if precision != "none":
+            cast_weights_twice(model)
 
     agree(communicator, check)
     mesh = new_host_mesh(communicator, device.type)

@@ -24,7 +24,10 @@ RANKS = range(3)
         ("error", "no route"),
         ("sum", "NCCL gave a wrong result on rank 1"),
         ("version", "NCCL is 2.0 on rank 0 but 2.1 on rank 1"),
-        ("shared", "two ranks share a GPU"),
+        (
+            "shared",
+            "share a GPU, which NCCL refuses: start one rank per GPU, and in a script call torch.cuda.set",
+        ),
     ],
 )
 @pytest.mark.parametrize("caller", ["job", "host", "auto"])

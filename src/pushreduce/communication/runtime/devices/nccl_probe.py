@@ -66,7 +66,10 @@ class Probe:
         if not all(versions):
             return f"torch has no NCCL on rank {versions.index('')}: install a build that has it"
         if len(set(gpus)) < len(gpus):
-            return "two ranks share a GPU, which NCCL refuses: start one rank per GPU"
+            return (
+                "two ranks share a GPU, which NCCL refuses: start one rank per GPU, and in a script call "
+                "torch.cuda.set_device(pushreduce.local_rank())"
+            )
         return nccl.mixed_versions(versions)
 
     def _try(self, name: str, create: Callable[[], Any]) -> str:
