@@ -7,7 +7,8 @@ HEAVY = ("torch", "transformers", "datasets", "sklearn", "scipy", "matplotlib", 
 PROGRAM = f"""
 import atexit, os, runpy, sys
 rank = os.environ.get("PMI_RANK") or os.environ.get("OMPI_COMM_WORLD_RANK")
-atexit.register(lambda: print("rank", rank, "imported", [each for each in {HEAVY} if each in sys.modules], flush=True))
+# A single write cannot be interleaved with another rank's.
+atexit.register(lambda: os.write(1, f"rank {{rank}} imported {{[m for m in {HEAVY} if m in sys.modules]}}\\n".encode()))
 runpy.run_path({str(TRAIN)!r}, run_name="__main__")
 """
 
